@@ -213,6 +213,10 @@ class Refused(SnapshotError):
         super().__init__(sentence)
 
 
+class NoHost(Refused):
+    """A turn cannot send a message, because nobody hosts its target. That may change when a participant joins."""
+
+
 class DryRun(Refused):
     """A step was not done, because this cluster is a fork in dry-run and no result of the step is known."""
 

@@ -57,7 +57,7 @@ RECORDING_BYTES_MAX: Final = 256 * MIB
 IN_FLIGHT_BYTES_MAX: Final = 64 * MIB
 """Bytes in mailboxes and outgoing channels past which outside input is refused."""
 UNROUTED_MESSAGES_MAX: Final = 10_000
-"""Messages to agents that nobody hosts yet; more go to the dead letters."""
+"""Messages to agents that nobody hosts yet. From then on, turns and input that add more are refused."""
 UNROUTED_BYTES_MAX: Final = 64 * MIB
 """The same in bytes: ten thousand messages of the largest size would be ten gigabytes."""
 DEAD_LETTERS_MAX: Final = 1_000
@@ -194,6 +194,13 @@ CONSULT_ROWS_MAX: Final = 1_000
 """Rows of one page."""
 WAITING_LISTED_MAX: Final = 20
 """Agents that a heartbeat names as waiting for somebody's decision; the rest is a count."""
+ALERTS_LISTED_MAX: Final = 20
+"""Alerts of one kind that a heartbeat names; the rest is a count."""
+ALERT_DETAIL_CHARS_MAX: Final = 400
+"""The text of one alert: room for a handler, a file and an error. A heartbeat with all alerts has some 60 KB."""
+MISSING_AGENT_NS: Final = 2_000_000_000
+"""How long messages wait for an agent that nobody hosts until that is reported. Participants that start together
+join within this time."""
 QUESTION_BYTES_MAX: Final = 64 * KIB
 """One question: it is part of every cut while it is open."""
 STEPS_PER_TURN_MAX: Final = 10_000

@@ -18,8 +18,7 @@ Rules:
       order to begin. Frames of the new incarnation that come earlier are parked.
     * Where turns are logged, a restarted participant continues from its log, in a session of the same line, with the
       streams that `resume` gets. Its peers keep their streams, and send again what was not acknowledged.
-    * Messages to agents that no member hosts wait, up to a limit, for a topology that has these agents. Each cut
-      records them.
+    * Messages to agents that no member hosts wait for a topology that has these agents. Each cut records them.
 
 The machine owns a part for each job: `streams` sends, `receiver` takes frames, `router` finds a message's way, `cuts`
 does epochs. This module itself handles the coordinators' orders.
@@ -191,6 +190,11 @@ class ParticipantMachine:
         return self._router.unrouted_bytes
 
     @property
+    def router(self) -> Router:
+        """Routes, and the messages without one. Only the machine changes them."""
+        return self._router
+
+    @property
     def inputs(self) -> HadInputs:
         """Outside input with tokens that the agents here have received."""
         return self._router.inputs
@@ -235,7 +239,7 @@ class ParticipantMachine:
         return self._cuts.still_recording()
 
     def refusal(self, target: str, size: int) -> Overloaded | Refused | None:
-        """Why a message of this size would become a dead letter now; None: it would not."""
+        """Why a message of this size cannot be accepted now; None: it can."""
         return self._router.refusal(target, size)
 
     def has_had(self, message: Envelope) -> bool:
@@ -550,6 +554,7 @@ class ParticipantMachine:
                 if not waits:
                     self._persist(message.incarnation, now, out)
                 return
+            self._router.kinds.update(message.kinds)
             self._enter_topology(topology, now, out)
         elif version < self.topology.version:
             self._counts["orders_stale"] += 1

@@ -5,7 +5,8 @@ Outside input with a token passes once. An agent that has received it does not g
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
+from dataclasses import dataclass, field
 from struct import Struct
 from typing import TYPE_CHECKING, Final
 
@@ -31,6 +32,16 @@ _NOWHERE: Final = object()
 _pack_header: Final = Struct(">BI").pack
 
 
+@dataclass(slots=True)
+class Backlog:
+    """The messages that wait for one agent without a host."""
+
+    senders: Counter[str] = field(default_factory=Counter)
+    """How many of them each agent has sent."""
+    size: int = 0
+    """Bytes."""
+
+
 class Router:
     """Routes of the current topology, and messages without a route.
 
@@ -38,6 +49,9 @@ class Router:
         routes: Agent -> peer; None: the agent is hosted here. Missing: nobody hosts it, or no channel leads to its host.
         unrouted: Messages to agents that nobody hosts yet.
         unrouted_bytes: The size of these messages.
+        backlogs: The same messages, counted by target.
+        parked: Agents whose participant has left in order, and that wait for a host. No limit refuses their messages.
+        kinds: Kinds of agents that are hosted, or that the coordinators know of.
         inputs: Outside input with tokens that the agents here have received.
     """
 
@@ -47,12 +61,16 @@ class Router:
         self.routes: dict[str, Peer | None] = {}
         self.unrouted: deque[Delivery] = deque()
         self.unrouted_bytes = 0
+        self.backlogs: dict[str, Backlog] = {}
+        self.parked: frozenset[str] = frozenset()
+        self.kinds: set[str] = set()
         self.inputs = HadInputs(digests=digests)
 
     def enter(self, topology: Topology) -> None:
         """Take the routes of this topology. The streams must have entered it before."""
         me, streams = self._streams.participant, self._streams
         self.routes = {}
+        self.kinds.update(agent.partition("/")[0] for agent in (*topology.agents(), *self.parked))
         for agent in topology.agents():
             host = topology.host_of(agent)
             if host == me:
@@ -63,6 +81,7 @@ class Router:
     def send_waiting(self, out: list[Effect]) -> None:
         """Send the messages that waited for a topology. Those that still have no host wait again."""
         waited, self.unrouted, self.unrouted_bytes = self.unrouted, deque(), 0
+        self.backlogs = {}
         unrouted, _ = self.not_had(waited, range(len(waited)), out)
         self.send(unrouted, out)
 
@@ -70,12 +89,21 @@ class Router:
         """Let these messages wait for a topology, ahead of those that wait already."""
         earlier = list(deliveries)
         self.unrouted.extendleft(reversed(earlier))
-        self.unrouted_bytes += sum(len(data) for _, data in earlier)
+        for delivery in earlier:
+            self._count_waiting(delivery)
+
+    def _count_waiting(self, delivery: Delivery) -> None:
+        envelope, data = delivery
+        backlog = self.backlogs.get(envelope.target) or self.backlogs.setdefault(envelope.target, Backlog())
+        backlog.senders[envelope.source] += 1
+        backlog.size += len(data)
+        self.unrouted_bytes += len(data)
 
     def clear(self) -> None:
         """Forget everything, because an incarnation begins."""
         self._counts["items_lost"] += len(self.unrouted)
         self.unrouted.clear()
+        self.backlogs = {}
         self.unrouted_bytes = 0
         self.inputs = self.inputs.anew()
         self.routes = {}
@@ -130,10 +158,11 @@ class Router:
         if len(data) > MESSAGE_BYTES_MAX:
             reason = f"a message of {len(data)} bytes; at most {MESSAGE_BYTES_MAX} are carried"
         else:
-            refusal = self.refusal(envelope.target, len(data))
+            # The message was accepted, so it waits however many do. The limit refuses later turns and input.
+            refusal = self._no_channel(envelope.target)
             if refusal is None:
                 self.unrouted.append(delivery)
-                self.unrouted_bytes += len(data)
+                self._count_waiting(delivery)
                 return
             reason = str(refusal)
         self._dead_letter(delivery, reason, out)
@@ -143,13 +172,19 @@ class Router:
         out.append(DeadLetter(message=delivery, reason=reason))
 
     def refusal(self, target: str, size: int) -> Overloaded | Refused | None:
-        """Why a message of this size would become a dead letter now; None: it would not."""
-        if target in self.routes:
+        """Why a message of this size cannot be accepted now; None: it can."""
+        if target in self.routes or target in self.parked:
             return None
+        return self._no_channel(target) or self._no_room(target, size)
+
+    def _no_channel(self, target: str) -> Refused | None:
         topology, me = self._streams.topology, self._streams.participant
         host = None if topology is None else topology.host_of(AgentId(target))
-        if host is not None:
-            return Refused("no-channel", f"{target} is hosted by {host}, to which {me} has no channel")
+        if host is None:
+            return None
+        return Refused("no-channel", f"{target} is hosted by {host}, to which {me} has no channel")
+
+    def _no_room(self, target: str, size: int) -> Overloaded | None:
         if len(self.unrouted) >= UNROUTED_MESSAGES_MAX or self.unrouted_bytes + size > UNROUTED_BYTES_MAX:
             waiting = f"{len(self.unrouted)} messages of {self.unrouted_bytes} bytes"
             return Overloaded(f"nobody hosts {target}, and {waiting} wait already for agents that nobody hosts")

@@ -91,9 +91,10 @@ class CoordinatorLink:
             self._control.send(progress)
         beat = driver.machine.heartbeat()
         listed, count, questions = driver.operator_answers.waiting(WAITING_LISTED_MAX)
-        if beat is None or not (count or questions):
-            return beat
-        return msgspec.structs.replace(beat, waiting=listed, waiting_count=count, questions=questions)
+        if beat is None:
+            return None
+        alerts = driver.alerts.collect()
+        return msgspec.structs.replace(beat, waiting=listed, waiting_count=count, questions=questions, alerts=alerts)
 
     def say_who_waits(self) -> None:
         """Report at once which agents wait for people. The next heartbeat may come much later."""

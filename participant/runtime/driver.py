@@ -43,6 +43,7 @@ from participant.machine.events import (
     TimerFired,
 )
 from participant.machine.machine import ParticipantMachine
+from participant.runtime.alerts import AlertCollector
 from participant.runtime.base.tasks import TaskSet
 from participant.runtime.coordinator_link import CoordinatorLink
 from participant.runtime.disk.processes import NOTED, FolderProcesses
@@ -143,6 +144,7 @@ class Driver:
             logged=config.durability == "turn",
             digests=digests_with(program.registry),
         )
+        self.alerts = AlertCollector(self.hosts, self.machine.router, self.clock)
         self._make_parts(resources, boot_id)
         parts = (
             self.steps,

@@ -16,6 +16,7 @@ from typing import TypeAlias, TypeVar
 import msgspec
 
 from protocol.channels.resumption import Resumption
+from protocol.control.alerts import Alerts
 from protocol.control.operator_requests import ConsultRequest
 from protocol.errors import MalformedFrame, printable
 from protocol.limits import CONTROL_BYTES_MAX
@@ -90,6 +91,8 @@ class Heartbeat(Control, frozen=True, kw_only=True, tag="heartbeat"):
     waiting_count: int = 0
     questions: int = 0
     """Open ones."""
+    alerts: Alerts | None = None
+    """For people, as `waiting`. None: the participant has an older build, which does not send them."""
 
 
 class TopologyAccepted(Control, frozen=True, kw_only=True, tag="topology-accepted"):
@@ -278,6 +281,8 @@ class TopologyChanged(Control, frozen=True, kw_only=True, tag="topology-changed"
     incarnation: int
     version: int
     members: tuple[Member, ...]
+    kinds: tuple[str, ...] = ()
+    """Kinds of agents that may come: participants take them, or have hosted them. Messages to them are not refused."""
 
 
 class Restore(Control, frozen=True, kw_only=True, tag="restore"):

@@ -29,6 +29,7 @@ class _TopologyChanged(Control, frozen=True, kw_only=True, tag="topology-changed
     incarnation: int
     version: int
     members: msgspec.Raw
+    kinds: tuple[str, ...] = ()
 
 
 assert _TopologyChanged.__struct_fields__ == TopologyChanged.__struct_fields__
@@ -94,5 +95,6 @@ class OrderEncoder:
                 incarnation=message.incarnation,
                 version=message.version,
                 members=self._encoded,
+                kinds=message.kinds,
             )
         )

@@ -214,12 +214,17 @@ def test_a_message_to_an_agent_that_nobody_hosts_waits_for_a_topology_that_has_i
     assert world["a"].machine.outgoing_bytes > 0
 
 
-def test_too_many_messages_to_nobody_are_dead_letters(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_accepted_messages_to_nobody_all_wait_and_more_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("participant.machine.router.UNROUTED_MESSAGES_MAX", 2)
     world = World("ab")
     for _ in range(3):
         world["a"].pay("c", 1)
-    assert "wait already" in world["a"].dead[0].reason
+    machine = world["a"].machine
+    assert not world["a"].dead
+    assert machine.router.backlogs["agent/c"].senders == {"agent/a": 3}
+    assert "wait already" in str(machine.refusal("agent/c", 1))
+    machine.router.parked = frozenset({"agent/c"})
+    assert machine.refusal("agent/c", 1) is None
 
 
 def test_messages_to_nobody_are_bounded_in_bytes_too(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -228,13 +233,13 @@ def test_messages_to_nobody_are_bounded_in_bytes_too(monkeypatch: pytest.MonkeyP
     held = world["a"].machine.unrouted_bytes
     assert held > 0
     monkeypatch.setattr("participant.machine.router.UNROUTED_BYTES_MAX", 2 * held)
+    assert world["a"].machine.refusal("agent/c", held) is None
     world["a"].pay("c", 1)
-    assert not world["a"].dead
-    world["a"].pay("c", 1)
-    assert "wait already" in world["a"].dead[0].reason
+    assert "wait already" in str(world["a"].machine.refusal("agent/c", held))
     assert world["a"].machine.statistics()["unrouted_bytes"] == 2 * held
     world["a"].control(TopologyChanged, incarnation=1, version=2, members=World("abc").members())
     assert world["a"].machine.unrouted_bytes == 0
+    assert not world["a"].machine.router.backlogs
 
 
 def test_messages_that_are_no_envelopes_count_as_received_and_go_nowhere() -> None:

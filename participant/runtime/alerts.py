@@ -1,0 +1,98 @@
+"""Collects a participant's alerts (`protocol.control.alerts`) for its heartbeats.
+
+Alerts are read from the present state each time. So turns pay nothing for them, and no rollback leaves one behind.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING
+
+from participant.agents.message_types import RESERVED_PREFIX
+from protocol.control.alerts import FAILED_START, MISSING_AGENT, RETRYING, Alert, Alerts
+from protocol.limits import ALERTS_LISTED_MAX, MISSING_AGENT_NS
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Sequence
+
+    from participant.agents.host import AgentHost
+    from participant.machine.router import Router
+    from participant.runtime.base.clock import Clock
+
+log = logging.getLogger("cleancut.participant")
+
+
+class AlertCollector:
+    """Asks each source for its alerts.
+
+    Args:
+        hosts: The list of the agents that are here, which all parts of the participant share.
+        router: Holds the messages to agents that nobody hosts.
+        clock: The driver's clock.
+    """
+
+    def __init__(self, hosts: Sequence[AgentHost], router: Router, clock: Clock) -> None:
+        self.sources: list[Callable[[], Iterable[Alert]]] = [
+            lambda: retry_alerts(hosts),
+            MissingAgents(router, clock).alerts,
+        ]
+        """Each is called on the event loop for each heartbeat, and gives one alert for each agent and kind."""
+
+    def collect(self) -> Alerts:
+        """The alerts of this moment."""
+        return Alerts().plus(alert for source in self.sources for alert in source())
+
+
+class MissingAgents:
+    """Reports agents that nobody hosts, once messages have waited for them for `MISSING_AGENT_NS`."""
+
+    def __init__(self, router: Router, clock: Clock) -> None:
+        self._router = router
+        self._clock = clock
+        self._since: dict[str, int] = {}
+        """Agent -> instant at which messages were first seen to wait for it."""
+        self._logged: set[str] = set()
+
+    def alerts(self) -> list[Alert]:
+        """One alert for each such agent. New ones are logged, too."""
+        router, now = self._router, self._clock.now()
+        # Without routes no agent runs here: all messages wait, whoever hosts their targets.
+        backlogs = router.backlogs if router.routes else {}
+        self._since = {agent: self._since.get(agent, now) for agent in backlogs}
+        found = [self._alert(agent) for agent, since in self._since.items() if now - since >= MISSING_AGENT_NS]
+        new = [alert for alert in found if alert.agent not in self._logged]
+        self._logged = {alert.agent for alert in found}
+        for alert in new[:ALERTS_LISTED_MAX]:
+            log.warning("messages wait for %s until a participant hosts it: %s", alert.agent, alert.detail)
+        if len(new) > ALERTS_LISTED_MAX:
+            log.warning("messages wait for %d more agents that nobody hosts", len(new) - ALERTS_LISTED_MAX)
+        return found
+
+    def _alert(self, agent: str) -> Alert:
+        senders = self._router.backlogs[agent].senders
+        first = next(iter(senders))
+        detail = f"sent by {first}" + (f" and {len(senders) - 1} more" if len(senders) > 1 else "")
+        if agent in self._router.parked:
+            detail += "; its participant has left"
+        return Alert(kind=MISSING_AGENT, agent=agent, count=senders.total(), sender=first, detail=detail)
+
+
+def retry_alerts(hosts: Sequence[AgentHost]) -> Iterator[Alert]:
+    """Agents with messages that have failed and are tried again."""
+    for host in hosts:
+        if host.parked is not None or not (host.wait_until or host.retries or host.mailbox):
+            continue
+        failed = [(each.message, each.reason) for each in host.retrying()]
+        # The alert must last while the next attempt runs, which may take as long as a time-out.
+        if host.mailbox and host.mailbox[0][0].attempts and not host.wait_until and not host.dead:
+            failed.append((host.mailbox[0][0], "the next attempt is running"))
+        if not failed:
+            continue
+        message, reason = failed[0]
+        how = f"failed at attempt {message.attempts}: {reason}"
+        if message.type.startswith(RESERVED_PREFIX):
+            hook = message.type.removeprefix(RESERVED_PREFIX)
+            yield Alert(kind=FAILED_START, agent=host.id, detail=f"on_{hook} {how}")
+        else:
+            detail = f"{message.type} from {message.source} {how}"
+            yield Alert(kind=RETRYING, agent=host.id, count=len(failed), detail=detail)

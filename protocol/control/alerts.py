@@ -1,0 +1,75 @@
+"""Alerts: what holds work up at a participant, and may need a person. Heartbeats carry them to the leader.
+
+An alert describes the present. It ends when a heartbeat no longer has it. No machine decides anything by it.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from protocol.limits import ALERT_DETAIL_CHARS_MAX, ALERTS_LISTED_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+BLOCKED_LOOP: Final = "blocked-loop"
+"""Code holds the participant's event loop."""
+FAILED_START: Final = "failed-start"
+"""An agent's ``on_start``, ``on_restored`` or migration has failed, and is tried again."""
+STOPPED: Final = "stopped"
+"""An agent was stopped by its failure policy."""
+DEAD_LETTERS: Final = "dead-letters"
+"""An agent has dead letters."""
+MISSING_AGENT: Final = "missing-agent"
+"""Messages wait for an agent that nobody hosts."""
+RETRYING: Final = "retrying"
+"""Messages have failed, and wait for their next attempt."""
+
+KINDS: Final = (BLOCKED_LOOP, FAILED_START, STOPPED, DEAD_LETTERS, MISSING_AGENT, RETRYING)
+"""The kinds that this build knows, the most urgent first. A newer build may send others."""
+
+
+class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """One kind of trouble of one agent."""
+
+    kind: str
+    agent: str = ""
+    """"": it concerns no agent, as when other code holds the loop."""
+    count: int = 1
+    """How many messages, for `DEAD_LETTERS`, `MISSING_AGENT` and `RETRYING`; otherwise 1."""
+    detail: str = ""
+    """The facts in one line: handler, error, line of code. It may hold users' text. The views add what to do."""
+    sender: str = ""
+    """Who sent the messages, for `MISSING_AGENT`."""
+
+
+class Alerts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The alerts of one participant."""
+
+    listed: tuple[Alert, ...] = ()
+    """The first `ALERTS_LISTED_MAX` of each kind."""
+    totals: dict[str, int] = {}
+    """Kind -> sum of the counts of all its alerts, listed or not."""
+
+    def plus(self, alerts: Iterable[Alert]) -> Alerts:
+        """These alerts and some more, within the limits."""
+        totals = dict(self.totals)
+        by_kind: dict[str, list[Alert]] = {}
+        for alert in self.listed:
+            by_kind.setdefault(alert.kind, []).append(alert)
+        for alert in alerts:
+            totals[alert.kind] = totals.get(alert.kind, 0) + alert.count
+            listed = by_kind.setdefault(alert.kind, [])
+            if len(listed) < ALERTS_LISTED_MAX:
+                listed.append(msgspec.structs.replace(alert, detail=one_line(alert.detail)))
+        return Alerts(listed=tuple(alert for listed in by_kind.values() for alert in listed), totals=totals)
+
+
+def one_line(text: str, length_max: int = ALERT_DETAIL_CHARS_MAX) -> str:
+    """Users' text, cut, and safe to encode and print: control characters and lone surrogates are escaped."""
+    shown = text[: length_max + 1]
+    if not shown.isprintable():
+        shown = "".join(each if each.isprintable() else ascii(each)[1:-1] for each in shown)
+    return shown if len(shown) <= length_max else shown[: length_max - 3] + "..."
