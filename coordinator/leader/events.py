@@ -119,6 +119,14 @@ class Probed:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ProcessEnded:
+    """The driver knows for certain that a session's process has ended, so the leader need not wait for the lease."""
+
+    session: int
+    cause: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class CutAssembled:
     """The cut of an epoch passed the check; answer to `AssembleCut`."""
 
@@ -297,6 +305,7 @@ Event: TypeAlias = (
     | MessageArrived
     | Disconnected
     | Probed
+    | ProcessEnded
     | CutAssembled
     | CutRefused
     | SnapshotsUnreadable

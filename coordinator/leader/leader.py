@@ -52,6 +52,7 @@ from coordinator.leader.events import (
     PinRequested,
     PolicyChanged,
     Probed,
+    ProcessEnded,
     RestoreRequested,
     SetTimer,
     SnapshotsUnreadable,
@@ -87,7 +88,7 @@ from protocol.control.messages import (
     TopologyAccepted,
 )
 from protocol.ids import Instant
-from protocol.limits import LEASE_NS
+from protocol.limits import LEASE_NS, TOPOLOGY_SETTLE_NS
 from protocol.restore.forks import Fork
 
 if TYPE_CHECKING:
@@ -113,6 +114,7 @@ class Leader:
         identity: Identity with which the store was made. The cluster takes it if nothing has happened in it yet. "": a build
             without identities made the store.
         ages: Notes of this coordinator's earlier processes.
+        settle_ns: A join or leave waits this long for others, so that one topology is enough for all.
     """
 
     def __init__(
@@ -127,10 +129,11 @@ class Leader:
         fork: Fork | None = None,
         identity: str = "",
         ages: Ages | None = None,
+        settle_ns: int = TOPOLOGY_SETTLE_NS,
     ) -> None:
         self._context = LeaderContext(ledger, client=client, lease_ns=lease_ns, ages=ages)
         self._epochs = Epochs(self._context)
-        self._members = Members(self._context, self._epochs.where)
+        self._members = Members(self._context, self._epochs.where, settle_ns)
         self._rollbacks = Rollbacks(self._context, fences)
         self._ledger = ledger
         self._fork = fork
@@ -248,6 +251,8 @@ class Leader:
             case Probed():
                 if self._active:
                     self._members.probed(event, now)
+            case ProcessEnded():
+                self._members.process_ended(event, now)
             case CutAssembled():
                 self._epochs.assembled(event, now)
             case CutRefused():

@@ -39,7 +39,6 @@ from protocol.limits import (
     COMMAND_BYTES_MAX,
     SUSPECT_NS,
     TOPOLOGY_ACCEPT_NS,
-    TOPOLOGY_SETTLE_NS,
 )
 from protocol.snapshot.topology import check_targets
 
@@ -47,7 +46,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from coordinator.leader.context import LeaderContext
-    from coordinator.leader.events import Disconnected, Probed
+    from coordinator.leader.events import Disconnected, Probed, ProcessEnded
     from coordinator.leader.leases import Lease
     from coordinator.ledger import ParticipantRecord, Result
     from coordinator.ledger.commands import WaitingNote
@@ -72,11 +71,13 @@ class Members:
         context: Shared with the other parts.
         where: Called with a participant and the present instant. Returns the newest open epoch that the participant is a
             member of (0: none), what members that have not reported wait for, and how many they are.
+        settle_ns: A join or leave waits this long for others.
     """
 
-    def __init__(self, context: LeaderContext, where: Where) -> None:
+    def __init__(self, context: LeaderContext, where: Where, settle_ns: int) -> None:
         self._context = context
         self._where = where
+        self._settle_ns = settle_ns
         self._prober = Prober(context)
         self._told = 0
         """Version of the topology that this leader has sent to the members."""
@@ -313,14 +314,15 @@ class Members:
             how = "silent" if lease.connection is not None else gone
             silent_ns = now - lease.heard_at
             self._mark_lost(lease, f"{how} for {silent_ns / 1e9:.1f} s; its lease is {lease_ns / 1e9:.1f} s", now)
-        if now - context.leases.topology_since > TOPOLOGY_ACCEPT_NS:
+        accept_ns = max(TOPOLOGY_ACCEPT_NS, lease_ns)
+        if now - context.leases.topology_since > accept_ns:
             version = context.ledger.state.topology.version
             for session in context.leases.not_ready():
                 newcomer = context.leases.lease(session)
                 if newcomer is not None and newcomer.newcomer:
                     self._mark_lost(
                         newcomer,
-                        f"did not accept topology {version} within {TOPOLOGY_ACCEPT_NS / 1e9:.0f} s of joining",
+                        f"did not accept topology {version} within {accept_ns / 1e9:.0f} s of joining",
                         now,
                     )
 
@@ -334,6 +336,12 @@ class Members:
         if lease is not None:
             gone = f"disconnected ({lease.why_gone or 'no reason given'})"
             self._mark_lost(lease, f"{gone}, and nothing listens at {event.address} any more", now)
+
+    def process_ended(self, event: ProcessEnded, now: Instant) -> None:
+        """A session's process is certainly gone: the session is lost at once."""
+        lease = self._context.leases.lease(event.session)
+        if lease is not None:
+            self._mark_lost(lease, event.cause, now)
 
     def broken(self, message: StreamBroken, now: Instant) -> None:
         """A member reports that a peer has continued from a log that lacks something. The peer is lost."""
@@ -421,7 +429,7 @@ class Members:
             same = [each.id for each in ledger.participants.wanted_members()] == [
                 each.id for each in ledger.state.topology.members
             ]
-            self._settled_at = now if same else Instant(now + TOPOLOGY_SETTLE_NS)
+            self._settled_at = now if same else Instant(now + self._settle_ns)
         if context.ledger.epochs.open() or context.proposals.busy("topology"):
             return
         if now >= self._settled_at:

@@ -145,7 +145,7 @@ class Driver:
 
     Args:
         leader: The machine.
-        group: This coordinator's part of the replicated log.
+        group: This coordinator's part of the replicated log; None in a subclass that has another `_submit`.
         store: Object store of the cluster.
         keys: Sign manifests.
         clock: Instants.
@@ -160,7 +160,7 @@ class Driver:
     def __init__(
         self,
         leader: Leader,
-        group: RaftGroup,
+        group: RaftGroup | None,
         store: ObjectStore,
         keys: ClusterKeys,
         *,
@@ -285,7 +285,7 @@ class Driver:
         match effect:
             case Propose():
                 self.counts["proposals"] += 1
-                self._spawn(self._propose(effect))
+                self._submit(effect)
             case Send(connection=connection, message=message):
                 self.hub.send(connection, message)
             case CloseConnection(connection=connection, reason=reason):
@@ -323,12 +323,19 @@ class Driver:
             await asyncio.to_thread(self._keep_ages, written)
         self._ages = None
 
+    def _submit(self, order: Propose) -> None:
+        self._spawn(self._propose(order))
+
+    def _entry(self, order: Propose) -> str:
+        """The command as it goes into the log now."""
+        fp(_BEFORE_PROPOSE.get(order.command.kind, ""))
+        return encode_command(order.command, at=order.at(self._clock.wall()))
+
     async def _propose(self, order: Propose) -> None:
+        assert self._group is not None
         command = order.command
-        fp(_BEFORE_PROPOSE.get(command.kind, ""))
         try:
-            text = encode_command(command, at=order.at(self._clock.wall()))
-            await self._group.submit(text, timeout=SUBMIT_SECONDS_MAX)
+            await self._group.submit(self._entry(order), timeout=SUBMIT_SECONDS_MAX)
         except (Refused, LimitExceeded) as error:
             self.counts["refused"] += 1
             self.feed(CommandRefused(id=command.id, reason=str(error)))
