@@ -22,6 +22,7 @@ from urllib.parse import urlsplit
 
 from participant.runtime.base.backoff import Backoff
 from participant.runtime.base.late_trust import aiohttp
+from participant.runtime.base.pings import pings_of, stream_of
 from participant.runtime.base.tasks import TaskSet
 from protocol.control.messages import (
     Consulted,
@@ -158,6 +159,7 @@ class WebSocketDialer:
         self._token = token
         self._tls: ssl.SSLContext | Literal[True] = True if tls is None else tls
         self._session: aiohttp.ClientSession
+        self._tasks = TaskSet(lambda error: log.error("pings to a coordinator have failed", exc_info=error))
 
     async def __aenter__(self) -> None:
         """Get ready."""
@@ -166,16 +168,16 @@ class WebSocketDialer:
 
     async def __aexit__(self, *error: object) -> None:
         """Let go of all that is open."""
+        await self._tasks.close()
         await self._session.close()
 
     async def dial(self, url: str) -> aiohttp.ClientWebSocketResponse:
         """As `Dialer.dial`."""
         try:
-            return await self._session.ws_connect(
+            socket = await self._session.ws_connect(
                 f"{url}/v1/participant",
                 headers={"Authorization": f"Bearer {self._token}"},
                 max_msg_size=CONTROL_BYTES_MAX + 1,
-                heartbeat=PING_SECONDS,
                 compress=0,
                 ssl=self._tls,
             )
@@ -185,6 +187,14 @@ class WebSocketDialer:
                     "wrong-token", f"{url} refuses our token: is secret_file the one of this cluster? ({error.status})"
                 ) from None
             raise
+        self._tasks.spawn(self._cut_when_silent(socket), name="control pings")
+        return socket
+
+    async def _cut_when_silent(self, socket: aiohttp.ClientWebSocketResponse) -> None:
+        await pings_of(socket, PING_SECONDS, self._tasks).silence()
+        stream = stream_of(socket)
+        if stream is not None:
+            stream.abort()
 
 
 class ControlClient:
@@ -211,7 +221,7 @@ class ControlClient:
         """
         if not coordinators:
             raise ConfigError("coordinators", "name at least one, as host:port")
-        self._coordinators = [_url(text) for text in coordinators]
+        self._coordinators = [coordinator_url(text) for text in coordinators]
         self._dialer: Dialer = dialer or WebSocketDialer(token, tls)
         self._listener: ControlListener | None = None
         self._tasks = TaskSet(self._task_failed)
@@ -436,7 +446,8 @@ def _problem(error: Exception) -> str:
     return str(error) or type(error).__name__
 
 
-def _url(text: str) -> str:
+def coordinator_url(text: str) -> str:
+    """A coordinator's address as ``http[s]://host:port``. Raises `ConfigError` if it is none."""
     try:
         parts = urlsplit(text if "://" in text else f"http://{text}")
         port = parts.port

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import signal
 import socket
+import time
 import warnings
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING
@@ -12,6 +14,7 @@ from typing import TYPE_CHECKING
 import aiohttp
 import pytest
 
+from participant.runtime.base.pings import Pings
 from participant.runtime.transports import handshake
 from participant.runtime.transports.memory import MemoryHub, MemoryTransport
 from participant.runtime.transports.mqtt import MqttSettings, MqttTransport
@@ -367,3 +370,76 @@ def test_broker_settings_do_not_print_the_password() -> None:
     settings = MqttSettings.from_url("mqtt://user:sesame@h:1")
     assert settings.password == "sesame"
     assert "sesame" not in repr(settings)
+
+
+# --- pings
+
+
+@pytest.fixture
+def quick_pings(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("participant.runtime.transports.websocket.PING_SECONDS", 0.1)
+
+
+async def test_time_in_which_the_loop_was_held_does_not_count_against_an_answer() -> None:
+    loop = asyncio.get_running_loop()
+    sent = 0
+
+    def ping() -> None:
+        nonlocal sent
+        sent += 1
+        if sent <= 2:
+            loop.call_soon(time.sleep, 0.1)
+            loop.call_later(0.09, loop.call_soon, setattr, pings, "heard", True)
+
+    pings = Pings(ping, 0.02)
+    await pings.silence()
+    assert sent == 3
+
+
+@pytest.mark.usefixtures("quick_pings")
+async def test_a_peer_whose_loop_is_held_keeps_its_connection(sockets: Network) -> None:
+    a, a_sink = await sockets.join("a")
+    loop = asyncio.get_running_loop()
+
+    async def held() -> list[tuple[str, str]]:
+        b, sink = WebSocketTransport(cluster=CLUSTER, participant=participant_id("b"), keys=KEYS), Sink()
+        await b.start(sink)
+        try:
+            b.set_peers({"a": a.address})
+            loop.call_soon_threadsafe(a.set_peers, {"b": b.address})
+            await sink.wait(lambda: "a" in sink.up)
+            time.sleep(1)  # noqa: ASYNC251 - ten pings long
+            loop.call_soon_threadsafe(a.send, "b", b"still there")
+            await sink.wait(lambda: bool(sink.frames))
+            return sink.down + a_sink.down
+        finally:
+            await b.close()
+
+    assert await asyncio.to_thread(asyncio.run, held()) == []
+
+
+@pytest.mark.usefixtures("quick_pings")
+async def test_a_connection_that_carries_nothing_any_more_is_replaced(sockets: Network) -> None:
+    a, a_sink, b, b_sink = await sockets.pair()
+    b._connections["a"].stream.pause_reading()
+    await a_sink.wait(lambda: a_sink.up["b"] == 2)
+    assert a_sink.down == [("b", "silent, though the peer answers on a new connection")]
+    assert a.send("b", b"again")
+    await b_sink.wait(lambda: b_sink.frames == [b"again"])
+
+
+async def test_a_broker_that_answers_pings_is_kept_and_a_frozen_one_is_left(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("participant.runtime.transports.mqtt.PING_SECONDS", 1.0)
+    network = Network("mqtt", tmp_path)
+    await network.broker.start()
+    async with network.stack:
+        network.stack.callback(network.broker.kill)
+        _, a_sink, _, _ = await network.pair()
+        await asyncio.sleep(1.7)  # one ping, and the time for its answer
+        assert a_sink.down == []
+        network.broker._process.send_signal(signal.SIGSTOP)
+        await a_sink.wait(lambda: bool(a_sink.down))
+        network.broker._process.send_signal(signal.SIGCONT)
+        await a_sink.wait(lambda: a_sink.up["b"] > 1)

@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import socket
 import ssl
 from collections import deque
@@ -27,6 +28,7 @@ import aiomqtt
 import msgspec
 
 from participant.runtime.base.backoff import Backoff
+from participant.runtime.base.pings import Pings
 from participant.runtime.base.tasks import TaskSet
 from protocol.errors import ConfigError
 from protocol.ids import NAME_PATTERN, ClusterName, ParticipantId
@@ -38,7 +40,10 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.participant.mqtt")
 
-KEEPALIVE_SECONDS: Final = 5
+KEEPALIVE_SECONDS: Final = 1_200
+"""The most that hosted brokers allow. With a short time the broker would cut a participant whose event loop is held."""
+PING_SECONDS: Final = 6.0
+"""Time between two pings of our own. A broker that is gone is noticed after about 1.5 times this."""
 CLOSE_SECONDS: Final = 1.0
 FIRST_CONNECT_SECONDS: Final = 10.0
 """If a broker does not answer for this long at the start, the setting is taken to be wrong, and starting fails."""
@@ -264,7 +269,10 @@ class MqttTransport:
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._write(client), name="mqtt write")
+                pings: Pings = Pings(lambda: group.create_task(self._ping(client, pings)), PING_SECONDS)
+                group.create_task(self._fail_when_silent(pings), name="mqtt pings")
                 async for message in client.messages:
+                    pings.heard = True
                     self._arrived(message)
         except* aiomqtt.MqttError as errors:
             raise errors.exceptions[0] from None
@@ -279,6 +287,16 @@ class MqttTransport:
                 if self._sink is not None:
                     self._sink.peer_disconnected(peer, "no connection to the broker")
 
+    async def _ping(self, client: aiomqtt.Client, pings: Pings) -> None:
+        # The client has no call for MQTT's own ping. Every broker answers this request, and it changes nothing.
+        await client.unsubscribe(f"{self._root}/{self._me}/{self._me}", timeout=math.inf)
+        pings.heard = True
+
+    @staticmethod
+    async def _fail_when_silent(pings: Pings) -> None:
+        await pings.silence()
+        raise aiomqtt.MqttError("no answer to a ping")
+
     async def _write(self, client: aiomqtt.Client) -> None:
         while True:
             await self._wake.wait()
@@ -289,7 +307,10 @@ class MqttTransport:
                 # Each call waits for one turn of the event loop, so they run together. They keep the order in which
                 # they begin.
                 await asyncio.gather(
-                    *(client.publish(f"{self._root}/{self._me}/{peer}", frame, qos=0) for peer, frame in batch)
+                    *(
+                        client.publish(f"{self._root}/{self._me}/{peer}", frame, qos=0, timeout=math.inf)
+                        for peer, frame in batch
+                    )
                 )
             self._drained.set()
 

@@ -7,8 +7,10 @@ restarted, or its network came back before we noticed the loss.
 Frames may get lost, since the channel machine sends items again. So nothing here waits: if the send buffer of a
 connection is full, frames are dropped and counted.
 
-Compression is off, because it halves the throughput. The heartbeat ends connections whose peer does not read. So each
-connection has a task that reads from its first moment.
+The dialer pings. Silence does not end a connection, because user code may hold the peer's event loop. Instead the dialer
+tries a second connection. If the peer answers there while the first is still silent, the first is broken and is replaced.
+
+Compression is off, because it halves the throughput.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ import aiohttp
 from aiohttp import web
 
 from participant.runtime.base.backoff import Backoff
+from participant.runtime.base.pings import Pings, pings_of, stream_of
 from participant.runtime.base.tasks import TaskSet
 from participant.runtime.transports import handshake
 from protocol.errors import ConfigError, WireError
@@ -41,8 +44,8 @@ log = logging.getLogger("cleancut.participant.websocket")
 
 PATH: Final = "/cleancut/channel"
 HANDSHAKE_SECONDS: Final = 5.0
-HEARTBEAT_SECONDS: Final = 2.0
-"""Time between two heartbeats. A frozen peer is noticed after about 1.5 times this."""
+PING_SECONDS: Final = 2.0
+"""Time between two pings. A broken connection is noticed after about 1.5 times this."""
 CLOSE_SECONDS: Final = 1.0
 _MESSAGE_BYTES_MAX: Final = FRAME_BYTES_MAX + 1
 """One more than the longest frame, since aiohttp refuses a message that reaches its limit."""
@@ -263,9 +266,7 @@ class WebSocketTransport:
         if self._handshakes >= HANDSHAKES_MAX or self._sink is None:
             self._counts["refused"] += 1
             return web.Response(status=503, text="too many handshakes\n")
-        socket = web.WebSocketResponse(
-            heartbeat=HEARTBEAT_SECONDS, max_msg_size=_MESSAGE_BYTES_MAX, compress=False, timeout=CLOSE_SECONDS
-        )
+        socket = web.WebSocketResponse(max_msg_size=_MESSAGE_BYTES_MAX, compress=False, timeout=CLOSE_SECONDS)
         try:
             await socket.prepare(request)
         except (OSError, aiohttp.ClientError):
@@ -315,16 +316,36 @@ class WebSocketTransport:
                 continue
             said = ""
             backoff.reset()
-            # aiohttp has no public way from a client's socket to its transport.
-            stream = getattr(socket._conn, "transport", None)  # noqa: SLF001
-            await self._carry(_Connection(peer, socket, stream))
+            connection = _Connection(peer, socket, stream_of(socket))
+            pings = pings_of(socket, PING_SECONDS, self._tasks)
+            watch = self._tasks.spawn(self._drop_when_broken(connection, address, pings), name=f"ping {peer}")
+            try:
+                await self._carry(connection)
+            finally:
+                watch.cancel()
             await asyncio.sleep(backoff.next())
+
+    async def _drop_when_broken(self, connection: _Connection, address: str, pings: Pings) -> None:
+        while True:
+            await pings.silence()
+            if await self._answers(address) and not await pings.answered():
+                self._drop(connection, "silent, though the peer answers on a new connection")
+                return
+
+    async def _answers(self, address: str) -> bool:
+        """Whether the event loop at this address answers a request. Any answer will do."""
+        assert self._session is not None, "dialed before start"
+        url = f"http://{urlsplit(address).netloc}/"
+        try:
+            async with asyncio.timeout(HANDSHAKE_SECONDS), self._session.head(url, headers={"Connection": "close"}):
+                return True
+        except (TimeoutError, OSError, aiohttp.ClientError):
+            return False
 
     async def _introduce(self, peer: str, address: str) -> aiohttp.ClientWebSocketResponse:
         assert self._session is not None, "dialed before start"
         socket = await self._session.ws_connect(
             f"http://{urlsplit(address).netloc}{PATH}",
-            heartbeat=HEARTBEAT_SECONDS,
             max_msg_size=_MESSAGE_BYTES_MAX,
             compress=0,
         )
