@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, Literal, TypeAlias, assert_never
 import msgspec
 
 from protocol.envelope import Envelope
+from protocol.epochs.journal import FinishedStep
 from protocol.errors import describe
 from protocol.limits import DEAD_LETTERS_BYTES_MAX, DEAD_LETTERS_MAX
 from protocol.plain import Plain
@@ -119,11 +120,18 @@ class DeadLettered(Plain, frozen=True, kw_only=True):
     """The error with its type, or why no handler could take the message."""
     attempts: int
     at: int
-    """Instant."""
+    """Instant, on the clock of the process that put it aside."""
+    steps: tuple[FinishedStep, ...] = ()
+    """Finished steps of its turn. A retry does not do them again."""
+
+    @property
+    def id(self) -> str:
+        """Names it for a retry or a drop: the id of its message, in hex."""
+        return self.message.id.hex()
 
 
 class Stopped(Plain, frozen=True, kw_only=True):
-    """The agent was stopped by its failure policy. It handles no more messages."""
+    """The agent was stopped by its failure policy. It handles no messages until it is resumed."""
 
     agent: str
     message: Envelope

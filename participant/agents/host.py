@@ -30,6 +30,7 @@ from blake3 import blake3
 
 from participant.agents.agent import Agent, Handler
 from participant.agents.context import Context, encode_envelope
+from participant.agents.failed_steps import give_up
 from participant.agents.failure import (
     ASK_AGAIN,
     DeadLettered,
@@ -40,6 +41,7 @@ from participant.agents.failure import (
     Stopped,
     decide,
 )
+from participant.agents.letters import Letters
 from participant.agents.loading import load_fields
 from participant.agents.message_types import nearest
 from participant.agents.messages import RESERVED_PREFIX
@@ -65,6 +67,8 @@ if TYPE_CHECKING:
     from participant.state.schema import Schema
     from participant.state.serializers import PickleAllowed
     from protocol.epochs.journal import FinishedStep, Position
+    from protocol.epochs.letters import Letter
+    from protocol.epochs.manifest import StopCause
     from protocol.ids import ClusterIdentity
     from protocol.outputs.output import Output
 
@@ -272,6 +276,11 @@ class Turn:
             attempt=self.context.attempt,
             now=now,
         )
+        journal = host.journals.get(self.envelope.id)
+        if journal and type(outcome) is not RetryAfter:
+            give_up(journal, error)
+            if type(outcome) is DeadLettered:
+                outcome = msgspec.structs.replace(outcome, steps=tuple(journal.values()))
         host.end_calls(self.context, done=type(outcome) is DeadLettered)
         if type(outcome) is RetryAfter:
             self._count(outcome.attempt)
@@ -346,6 +355,7 @@ class AgentHost:
         "id",
         "id_bytes",
         "journals",
+        "letters",
         "lineage",
         "mailbox",
         "outputs",
@@ -356,6 +366,7 @@ class AgentHost:
         "sinks",
         "state",
         "steps",
+        "stop_cause",
         "targets",
         "timers",
         "turn",
@@ -381,6 +392,9 @@ class AgentHost:
         self.turn: Turn | None = None
         self.dead = False
         """Stopped by its failure policy."""
+        self.stop_cause: StopCause | None = None
+        self.letters = Letters()
+        """Its dead letters. The driver adds them, since it knows the time of day (`participant.agents.letters`)."""
         self.wait_until = 0
         """Instant before which no turn begins: the message at the head has failed, and all others wait behind it."""
         self.failure: RetryAfter | None = None
@@ -607,6 +621,8 @@ class AgentHost:
         journal: Iterable[FinishedStep] = (),
         questions: Iterable[OpenQuestion] = (),
         dead: bool = False,
+        stop_cause: StopCause | None = None,
+        letters: Iterable[Letter] = (),
         now: int = 0,
         allowed: PickleAllowed | None = None,
     ) -> None:
@@ -623,6 +639,8 @@ class AgentHost:
             journal: Finished steps of messages that were not handled yet.
             questions: Open questions of these messages. They go on with the time that was left.
             dead: The agent had been stopped by its failure policy.
+            stop_cause: Why.
+            letters: Its dead letters, oldest first.
             now: Driver time from which timers run on.
             allowed: The right to unpickle, where a field was saved with cloudpickle.
 
@@ -639,6 +657,8 @@ class AgentHost:
         self.parked = None
         self._load_journal(journal, questions, now)
         self.dead = dead
+        self.stop_cause = stop_cause
+        self.letters = Letters(letters)
         self.wait_until = 0
         self.retries = Retries()
 
@@ -693,9 +713,10 @@ class AgentHost:
         self.mailbox.popleft()
         if self.undone is not None:
             self.undone.turn_over(envelope.id)
+        steps = tuple(self.journals.get(envelope.id, {}).values())
         if self.journals or self.questions:
             self.forget_journal(envelope.id)
-        return DeadLettered(agent=self.id, message=envelope, data=data, reason=reason, attempts=0, at=now)
+        return DeadLettered(agent=self.id, message=envelope, data=data, reason=reason, attempts=0, at=now, steps=steps)
 
 
 def _took_too_long(error: BaseException | None) -> bool:

@@ -172,6 +172,11 @@ def next_token(token: str) -> str:
     return _token(b"cleancut effect again", token)
 
 
+def round_token(token: str, number: int) -> str:
+    """The token of a place whose step had failed and is done anew (`participant.agents.failed_steps`)."""
+    return _token(b"cleancut effect round", token, str(number)) if number else token
+
+
 def _token(what: bytes, *parts: str | bytes) -> str:
     """A digest in which each part has its length: no two lists of parts have one text."""
     encoded = (part if isinstance(part, bytes) else part.encode() for part in (what, *parts))

@@ -34,12 +34,14 @@ from protocol.epochs.manifest import AgentSnapshot, ChunkRef, FieldRef, Incoming
 from protocol.errors import LocalProtocolError
 
 if TYPE_CHECKING:
-    from collections.abc import Generator, Iterable, Iterator, Sequence
+    from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 
     from participant.agents.host import AgentHost
     from participant.machine.events import RecordedChannel
     from participant.state.fields import CutClock
     from protocol.epochs.journal import FinishedStep, OpenQuestion
+    from protocol.epochs.letters import Letter
+    from protocol.epochs.manifest import StopCause
     from protocol.ids import Digest
     from protocol.outputs.output import Output
 
@@ -61,6 +63,8 @@ class FrozenAgent(NamedTuple):
     outputs: tuple[Output, ...] = ()
     journal: tuple[FinishedStep, ...] = ()
     questions: tuple[OpenQuestion, ...] = ()
+    letters: tuple[Letter, ...] = ()
+    stop_cause: StopCause | None = None
 
 
 _IDLE: Final = FrozenAgent((), (), running=False, dead=False)
@@ -70,6 +74,8 @@ class _SavedAgent(NamedTuple):
     host: AgentHost
     """The host itself, not its id: another host with the same id has a history of its own."""
     cells: dict[str, SavedCell]
+    letters: tuple[Letter, ...] = ()
+    letter_chunks: tuple[Chunk, ...] = ()
 
 
 class Capturer:
@@ -204,10 +210,12 @@ class Frozen:
                 host.dead,
                 tuple(host.outputs.values()),
                 *host.frozen_journal(now),
+                host.letters.all(),
+                host.stop_cause,
             )
             for host in hosts
             # The message of a running turn is still in the mailbox, so it is included.
-            if host.mailbox or host.retries or host.timers or host.dead or host.outputs
+            if host.mailbox or host.retries or host.timers or host.dead or host.outputs or host.letters
         }
         self._snapshots: list[AgentSnapshot] = []
         self._unrouted = unrouted
@@ -343,7 +351,21 @@ class Frozen:
             asked = map(ENCODER.encode, agent.questions)
             questions = yield from self._steps(_array(asked, self._writer, len(agent.questions)))
             self._mailboxes[host.id] = (mailbox, timers, outputs, journal, questions)
+            if agent.letters:
+                chunks = yield from self._steps(self._letters(agent.letters, before))
+                self.saved[host.id] = _SavedAgent(host, cells, agent.letters, chunks)
         return worked
+
+    def _letters(
+        self, letters: tuple[Letter, ...], before: _SavedAgent | None
+    ) -> Generator[None, None, tuple[Chunk, ...]]:
+        """Dead letters may lie for weeks, so only those are written that the epoch before does not have."""
+        if before is not None and before.letters is letters:
+            return before.letter_chunks
+        known = {} if before is None else {chunk.digest: chunk for chunk in before.letter_chunks}
+        # The header has a chunk of its own, so that the other chunks stay the same when letters are added.
+        header = self._writer.put(container_header(len(letters), is_map=False), known)
+        return header, *(yield from _joined_parts(b"", map(ENCODER.encode, letters), self._writer, known))
 
     def _timers(self, agent: FrozenAgent) -> Iterator[bytes]:
         # Take timers from a heap, one by one. To sort a hundred thousand at once would block the event loop.
@@ -410,6 +432,9 @@ class Frozen:
             timers=self._refs(timers),
             timers_count=len(agent.timers),
             dead=agent.dead,
+            stop_cause=agent.stop_cause,
+            letters=self._refs(self.saved[host.id].letter_chunks),
+            letters_count=len(agent.letters),
             outputs=self._refs(outputs),
             outputs_count=len(agent.outputs),
             journal=self._refs(journal),
@@ -440,15 +465,15 @@ def _array(parts: Iterable[bytes], writer: ChunkWriter, count: int) -> Generator
     """Write encoded parts as chunks. Joined, these chunks are one msgpack array. Without parts there are no chunks."""
     if not count:
         return ()
-    return (yield from _joined_parts(container_header(count, is_map=False), parts, writer))
+    return (yield from _joined_parts(container_header(count, is_map=False), parts, writer, {}))
 
 
 def _items(items: Iterable[bytes], writer: ChunkWriter) -> Generator[None, None, tuple[Chunk, ...]]:
-    return (yield from _joined_parts(b"", items, writer))
+    return (yield from _joined_parts(b"", items, writer, {}))
 
 
 def _joined_parts(
-    header: bytes, parts: Iterable[bytes], writer: ChunkWriter
+    header: bytes, parts: Iterable[bytes], writer: ChunkWriter, known: Mapping[Digest, Chunk]
 ) -> Generator[None, None, tuple[Chunk, ...]]:
     chunks: list[Chunk] = []
     waiting = [header]
@@ -458,12 +483,12 @@ def _joined_parts(
         waiting.append(part)
         size += len(part)
         if size >= piece_bytes:
-            chunks.append(writer.put(b"".join(waiting), {}))
+            chunks.append(writer.put(b"".join(waiting), known))
             waiting, size = [], 0
             yield
         elif len(waiting) % PARTS_PER_STEP == 0:
             yield
     if size:
-        chunks.append(writer.put(b"".join(waiting), {}))
+        chunks.append(writer.put(b"".join(waiting), known))
         yield
     return tuple(chunks)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from participant.agents.host import SavedField
-from protocol.epochs.contents import decode_journal, decode_outputs, decode_questions
+from protocol.epochs.contents import decode_journal, decode_letters, decode_outputs, decode_questions
 from protocol.errors import ObjectCorrupt
 
 if TYPE_CHECKING:
@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from participant.agents.host import AgentHost
     from participant.state.serializers import PickleAllowed
     from protocol.epochs.journal import FinishedStep, OpenQuestion
+    from protocol.epochs.letters import Letter
     from protocol.epochs.manifest import AgentSnapshot, ChunkRef
     from protocol.outputs.output import Output
 
@@ -32,6 +33,7 @@ class SavedAgent(NamedTuple):
     outputs: list[Output]
     journal: list[FinishedStep]
     questions: list[OpenQuestion]
+    letters: list[Letter]
 
 
 def read_fields(snapshot: AgentSnapshot, read: Callable[[Iterable[ChunkRef]], bytes]) -> dict[str, SavedField]:
@@ -69,6 +71,7 @@ def read_agent(snapshot: AgentSnapshot, read: Callable[[Iterable[ChunkRef]], byt
         list(decode_outputs(read(snapshot.outputs), f"outputs of {snapshot.id}")),
         decode_journal(read(snapshot.journal), f"finished steps of {snapshot.id}"),
         decode_questions(read(snapshot.questions), f"questions of {snapshot.id}"),
+        decode_letters(read(snapshot.letters), f"dead letters of {snapshot.id}"),
     )
 
 
@@ -103,6 +106,8 @@ def load_agent(
         journal=saved.journal,
         questions=saved.questions,
         dead=snapshot.dead,
+        stop_cause=snapshot.stop_cause,
+        letters=saved.letters,
         now=now,
         allowed=allowed,
     )

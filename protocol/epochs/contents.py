@@ -16,6 +16,7 @@ from protocol import moments
 from protocol.channels.items import KIND_MESSAGE, item_kind, message_payload, split_items
 from protocol.envelope import Envelope
 from protocol.epochs.journal import FinishedStep, OpenQuestion
+from protocol.epochs.letters import Letter
 from protocol.errors import IllegalName, MalformedFrame, ObjectCorrupt, printable
 from protocol.ids import MESSAGE_ID_BYTES, agent_id
 from protocol.limits import MESSAGE_BYTES_MAX, NESTING_MAX
@@ -32,6 +33,7 @@ _tokens: Final = msgspec.msgpack.Decoder(list[tuple[bytes, bytes]])
 _outputs: Final = msgspec.msgpack.Decoder(list[Output])
 _journal: Final = msgspec.msgpack.Decoder(list[FinishedStep])
 _questions: Final = msgspec.msgpack.Decoder(list[OpenQuestion])
+_letters: Final = msgspec.msgpack.Decoder(list[Letter])
 _envelope: Final = msgspec.msgpack.Decoder(Envelope)
 _bytes: Final = msgspec.msgpack.Decoder(bytes)
 _BIN_HEADERS: Final = frozenset({0xC4, 0xC5, 0xC6})
@@ -55,7 +57,10 @@ def decode_keys(data: bytes, name: str) -> list[Any]:
 
 def decode_envelope(data: bytes | msgspec.Raw, name: str) -> Envelope:
     """One agent message, with legal names and an id of the right length."""
-    envelope = _decode(_envelope, data, name)
+    return _checked(_decode(_envelope, data, name), name)
+
+
+def _checked(envelope: Envelope, name: str) -> Envelope:
     if len(envelope.id) != MESSAGE_ID_BYTES:
         raise ObjectCorrupt("get", name, f"a message id of {len(envelope.id)} bytes, not {MESSAGE_ID_BYTES}")
     if len(envelope.body) > MESSAGE_BYTES_MAX:
@@ -105,6 +110,14 @@ def decode_journal(data: bytes, name: str) -> list[FinishedStep]:
 def decode_questions(data: bytes, name: str) -> list[OpenQuestion]:
     """Open questions of turns that were not over; none for no bytes."""
     return _of_messages(_decode(_questions, data, name), name) if data else []
+
+
+def decode_letters(data: bytes, name: str) -> list[Letter]:
+    """Dead letters, oldest first; none for no bytes."""
+    found = _decode(_letters, data, name) if data else []
+    for letter in found:
+        _checked(letter.message, name)
+    return found
 
 
 _Saved = TypeVar("_Saved", FinishedStep, OpenQuestion)

@@ -63,6 +63,16 @@ class FieldRef(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Chunks that joined are one msgpack array of keys that segments hold and the state does not."""
 
 
+class StopCause(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Why an agent has stopped."""
+
+    reason: Text
+    code: Text = ""
+    """Digest of the code that failed (`participant.agents.code_digest`)."""
+    full: bool = False
+    """No code failed: the agent has too many dead letters."""
+
+
 class AgentSnapshot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One agent at the cut."""
 
@@ -80,6 +90,11 @@ class AgentSnapshot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     timers_count: Count = 0
     dead: bool = False
     """Stopped by its failure policy."""
+    stop_cause: StopCause | None = None
+    """None: it has not stopped, or an older build wrote this."""
+    letters: tuple[ChunkRef, ...] = ()
+    """msgpack array of its dead letters (`protocol.epochs.letters`), oldest first."""
+    letters_count: Count = 0
     outputs: tuple[ChunkRef, ...] = ()
     """Chunks that joined are one msgpack array of encoded `Output`s (`protocol.outputs.output`), in order of emission: emitted
     before the cut, and not known by then to have reached their sink."""

@@ -26,6 +26,8 @@ import msgspec
 
 from participant.state.changes import Change
 from protocol.epochs.journal import FinishedStep
+from protocol.epochs.letters import Letter
+from protocol.epochs.manifest import StopCause
 
 Send: TypeAlias = tuple[str, int, msgspec.Raw]
 """One message of a turn: participant whose channel it took (empty: it went to an agent here, or to one that nobody
@@ -77,6 +79,11 @@ class EndedRecord(msgspec.Struct, array_like=True, tag=2, gc=False):
     sender: str
     attempts: int
     at: int
+    letter: Letter | None = None
+    """The dead letter. None: the agent was stopped, or an older build wrote this."""
+    stop_cause: StopCause | None = None
+    steps: tuple[FinishedStep, ...] = ()
+    """The journal with which a stopped agent resumes."""
 
 
 class ReceivedRecord(msgspec.Struct, array_like=True, tag=3, gc=False):
@@ -160,6 +167,28 @@ class FailedRecord(msgspec.Struct, array_like=True, tag=11, gc=False):
     at: int
 
 
+class UndeliveredRecord(msgspec.Struct, array_like=True, tag=12, gc=False):
+    """A message became a dead letter before it reached a mailbox."""
+
+    agent: str
+    """The agent that keeps it."""
+    letter: Letter
+
+
+class DecidedRecord(msgspec.Struct, array_like=True, tag=13, gc=False):
+    """A dead letter was retried or dropped."""
+
+    agent: str
+    message: bytes
+    retried: bool
+
+
+class ResumedRecord(msgspec.Struct, array_like=True, tag=14, gc=False):
+    """A stopped agent goes on."""
+
+    agent: str
+
+
 Record: TypeAlias = (
     TurnRecord
     | EndedRecord
@@ -172,6 +201,9 @@ Record: TypeAlias = (
     | DeliveredRecord
     | StreamRecord
     | FailedRecord
+    | UndeliveredRecord
+    | DecidedRecord
+    | ResumedRecord
 )
 
 encode_record = msgspec.msgpack.Encoder().encode

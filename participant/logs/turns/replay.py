@@ -14,26 +14,31 @@ in the log was acknowledged to somebody.
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
+from participant.agents import letters
 from participant.agents.context import encode_envelope
 from participant.agents.host import decode_envelope
 from participant.agents.messages import RESERVED_PREFIX
 from participant.logs.inputs import NO_DIGEST, came_with_token, digests_with, message_digest
 from participant.logs.turns.records import (
     AcknowledgedRecord,
+    DecidedRecord,
     DeliveredRecord,
     EndedRecord,
     FailedRecord,
     LifeRecord,
     PositionRecord,
     ReceivedRecord,
+    ResumedRecord,
     SentRecord,
     StreamRecord,
     TakenRecord,
     TurnRecord,
+    UndeliveredRecord,
     decode_records,
 )
 from participant.state.cells import KeyedState, WholeCell
@@ -137,7 +142,10 @@ class Replay:
         """Outgoing channel -> items that may have to be sent again, in order: messages of turns, or number and encoded
         item."""
         self._acknowledged: dict[str, int] = {}
-        self._unrouted: list[bytes] = list(unrouted)
+        self._unrouted = [(decode_envelope(data).id, data) for data in unrouted]
+        """Messages that had no route, with their ids. Some have left since."""
+        self._waiting = Counter(identity for identity, _ in self._unrouted)
+        """By id: how many of them still wait."""
         self._outputs: dict[bytes, tuple[str, EmittedOutput]] = {}
         self._delivered: dict[bytes, None] = {}
         """Ids of outputs in the epoch that sinks have taken since."""
@@ -217,7 +225,7 @@ class Replay:
             received=self._received,
             sent=sent,
             unacknowledged=unacknowledged,
-            unrouted=self._unrouted,
+            unrouted=self._still_waiting(),
             outputs=list(self._outputs.values()),
             input_position=self._input_position,
             lines=self._lines,
@@ -334,7 +342,8 @@ class Replay:
         envelope = decode_envelope(data)
         agent = self._hosts.get(envelope.target)
         if agent is None:
-            self._unrouted.append(data)
+            self._unrouted.append((envelope.id, data))
+            self._waiting[envelope.id] += 1
         else:
             agent.mailbox.append((envelope, data))
             if came_with_token(envelope.source, envelope.id):
@@ -362,6 +371,8 @@ class Replay:
                         self._delivered[identity] = None
             case EndedRecord():
                 self._ended(record)
+            case UndeliveredRecord() | DecidedRecord() | ResumedRecord():
+                self._outside_turn(record)
             case FailedRecord():
                 self._count(record.agent, record.message, record.attempts)
             case StreamRecord():
@@ -376,10 +387,17 @@ class Replay:
 
     def _leaves(self, identity: bytes) -> None:
         """Remove a message that waited for a route and has left."""
-        for index, data in enumerate(self._unrouted):
-            if decode_envelope(data).id == identity:
-                del self._unrouted[index]
-                return
+        if self._waiting[identity]:
+            self._waiting[identity] -= 1
+
+    def _still_waiting(self) -> list[bytes]:
+        """Messages without a route, in order. Of several with one id, the older ones have left."""
+        found = []
+        for identity, data in reversed(self._unrouted):
+            if self._waiting[identity]:
+                self._waiting[identity] -= 1
+                found.append(data)
+        return found[::-1]
 
     @property
     def _session(self) -> int:
@@ -403,7 +421,8 @@ class Replay:
     def _ended(self, record: EndedRecord) -> None:
         agent = self._agent(record.agent)
         if record.stopped:
-            agent.host.dead = True
+            letters.stop(agent.host, record.stop_cause)
+            letters.set_journal(agent.host, record.message, record.steps)
             self._count(record.agent, record.message, 0)
             return
         self._take_message(agent, record)
@@ -413,6 +432,20 @@ class Replay:
         if came_with_token(record.sender, record.message):
             self._inputs.setdefault(record.message, NO_DIGEST)
         agent.host.forget_journal(record.message)
+        if record.letter is not None:
+            letters.put_aside(agent.host, record.letter)
+
+    def _outside_turn(self, record: UndeliveredRecord | DecidedRecord | ResumedRecord) -> None:
+        host = self._agent(record.agent).host
+        if isinstance(record, ResumedRecord):
+            letters.resume(host)
+        elif isinstance(record, UndeliveredRecord):
+            self._leaves(record.letter.message.id)
+            letters.put_aside(host, record.letter)
+        elif not record.retried:
+            letters.drop(host, record.message)
+        elif (again := letters.retry(host, record.message)) is not None:
+            self._deliver(again[1])
 
     def _begun(self, record: LifeRecord) -> None:
         self._last = record

@@ -36,9 +36,12 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from participant.agents.host import TurnResult
+    from participant.logs.turns.records import DecidedRecord, ResumedRecord, UndeliveredRecord
     from participant.state.changes import Change
     from protocol.envelope import Envelope
     from protocol.epochs.journal import FinishedStep
+    from protocol.epochs.letters import Letter
+    from protocol.epochs.manifest import StopCause
 
 _LOGGED = -1
 
@@ -136,8 +139,19 @@ class TurnLogWriter:
             )
         )
 
-    def ended(self, envelope: Envelope, *, stopped: bool, reason: str, attempts: int, at: int) -> None:
-        """A message was put aside, or its agent was stopped."""
+    def ended(
+        self,
+        envelope: Envelope,
+        *,
+        stopped: bool,
+        reason: str,
+        attempts: int,
+        at: int,
+        letter: Letter | None = None,
+        stop_cause: StopCause | None = None,
+        steps: tuple[FinishedStep, ...] = (),
+    ) -> None:
+        """A message was put aside, or its agent was stopped. See `EndedRecord`."""
         if stopped:
             origin = self._origins.get(envelope.id, _HERE)
             source, number = origin.source, origin.number
@@ -156,9 +170,16 @@ class TurnLogWriter:
                     envelope.source,
                     attempts,
                     at,
+                    letter,
+                    stop_cause,
+                    steps,
                 )
             )
         )
+
+    def add(self, record: UndeliveredRecord | DecidedRecord | ResumedRecord) -> None:
+        """An agent has changed outside of a turn."""
+        self._waiting.append(encode_record(record))
 
     def failed(self, envelope: Envelope, *, reason: str, at: int) -> None:
         """A message has failed and is handled again later. Its envelope says how often it has failed."""

@@ -40,6 +40,7 @@ from protocol.failpoints import fp_store
 from protocol.ids import ClusterName, Epoch
 from protocol.limits import CONTENT_BYTES_MAX, KIB, MANIFEST_BYTES_MAX, RESTORE_RETRY_NS, SNAPSHOT_OBJECT_BYTES_MAX
 from protocol.restore.ancestry import identity_of
+from protocol.restore.renames import renamed_envelope
 from protocol.storage.memory import MemoryStore
 
 if TYPE_CHECKING:
@@ -279,6 +280,8 @@ class EpochLoader:
                     outputs=part.outputs,
                     journal=part.journal,
                     questions=[_aged(question, elapsed_ns) for question in part.questions],
+                    letters=part.letters,
+                    stop_cause=snapshot.stop_cause,
                     dead=snapshot.dead,
                     now=self._clock.now(),
                     allowed=allowed,
@@ -305,12 +308,15 @@ class EpochLoader:
     ) -> None:
         flying = sources.flying.get(snapshot.id, [])
         renames = sources.renames
-        mailbox = saved.mailbox
+        mailbox, letters = saved.mailbox, saved.letters
         timers = [(left - order.elapsed_ns, data) for left, data in saved.timers]
         if renames:
             where = f"messages of {snapshot.id}"
             mailbox = [renamed_bytes(data, renames, where) for data in mailbox]
             timers = [(left, renamed_bytes(data, renames, where)) for left, data in timers]
+            letters = [
+                msgspec.structs.replace(each, message=renamed_envelope(each.message, renames)) for each in letters
+            ]
         host.descend(snapshot.was or snapshot.id)
         self._note_ledgers(host, sources.snapshots[source], snapshot)
         self._note_stays(host, order)
@@ -322,6 +328,8 @@ class EpochLoader:
             outputs=saved.outputs,
             journal=saved.journal,
             questions=[_aged(question, order.elapsed_ns) for question in saved.questions],
+            letters=letters,
+            stop_cause=snapshot.stop_cause,
             dead=snapshot.dead,
             now=self._clock.now(),
             allowed=sources.allowed,

@@ -8,6 +8,7 @@ import secrets
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from participant.agents.failed_steps import DONE_BUT
 from participant.agents.steps import (
     IN_STEP,
     AskCall,
@@ -217,7 +218,7 @@ class StepCaller:
             data = encode_result(call.result, value, agent, call.name)
         except Unsavable as error:
             # The step has happened, so it must not be done again. This error is its end.
-            return await self._end(token, claim_id, State.FAILED, reason=f"it was done, and {error}")
+            return await self._end(token, claim_id, State.FAILED, reason=f"{DONE_BUT}{error}")
         self.counts["steps_done"] += 1
         return await self._end(token, claim_id, State.DONE, result=data)
 

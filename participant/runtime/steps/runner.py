@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 import msgspec
 
+from participant.agents.failed_steps import next_round, round_of
 from participant.agents.host import WaitingQuestion
 from participant.agents.steps import (
     PLAIN,
@@ -30,7 +31,7 @@ from participant.agents.steps import (
     finished_of,
     outcome_of,
 )
-from participant.effects.entries import Kind, State, effect_token
+from participant.effects.entries import Kind, State, effect_token, round_token
 from participant.effects.ledger import Claimed
 from participant.effects.undone import History
 from participant.runtime.base.part import Part
@@ -238,6 +239,10 @@ class StepRunner(Part):
         # The ledger must know of all rollbacks first. Otherwise it could delete entries that a rollback has made
         # necessary again.
         await self._reopen()
+        if dead := {letter.message.id for host in self._hosts for letter in host.letters.all()}:
+            # The retry of a dead letter must find the calls that it began: they may have been carried out.
+            begun = (entry.closed_after for entry in await self.entries(tuple(State)) if entry.message_id in dead)
+            oldest = min([oldest, *(after for after in begun if after >= 0)])
         return await self._ledger.ask(lambda: self.backend.prune(oldest, self._ledger.fence()))
 
     def turn_parked(self) -> None:
@@ -372,13 +377,15 @@ class StepRunner(Part):
         token = call.place
         try:
             finished = host.journals.get(context.message_id, {}).get(call.position)
-            if finished is None:
+            if finished is not None:
+                self._caller.counts["steps_replayed"] += 1
+            while finished is None:
                 token, unclear = await self._places.token(host, context, call)
                 calls.come_to(call.place, token)
                 finished = await self._keyed_otherwise(host, context, calls, call, token)
                 finished = finished or await self._finished(host, context, calls, call, token, unclear)
-            else:
-                self._caller.counts["steps_replayed"] += 1
+                if await self._begun_anew(host, context, calls, call, finished):
+                    finished = None
             if finished.intent != call.intent:
                 await self._accept_divergence(context, calls, call, token, finished.shown)
             self._keep(host, context, call, finished)
@@ -558,11 +565,13 @@ class StepRunner(Part):
         token = call.place
         try:
             finished = host.journals.get(context.message_id, {}).get(call.position)
-            if finished is None:
+            while finished is None:
                 token, _ = await self._places.token(host, context, call)
                 calls.come_to(call.place, token)
                 finished = await self._keyed_otherwise(host, context, calls, call, token)
                 finished = finished or await self._answer_of(host, context, calls, call, token)
+                if await self._begun_anew(host, context, calls, call, finished):
+                    finished = None
             if finished.intent != call.intent:
                 await self._accept_divergence(context, calls, call, token, finished.shown)
             self._keep(host, context, call, finished)
@@ -706,14 +715,33 @@ class StepRunner(Part):
     def _begin(self, context: Context, calls: Calls, call: Call) -> AgentHost:
         context.check_open()
         host = cast("AgentHost", context.host)
-        call.place = effect_token(
-            self._cluster(), host.lineage, context.message_id, call.kind, call.name, call.ordinal, call.key
-        )
+        call.place = self._place(host, context, call)
         calls.tokens[call.place] = None
         calls.asked.add(call.position)
         calls.running += 1
         self._note(context, calls)
         return host
+
+    def _place(self, host: AgentHost, context: Context, call: Call, ahead: int = 0) -> str:
+        """The token of a call's place, in its current round or a later one."""
+        first = effect_token(
+            self._cluster(), host.lineage, context.message_id, call.kind, call.name, call.ordinal, call.key
+        )
+        return round_token(first, round_of(host.journals.get(context.message_id, {}), call.position) + ahead)
+
+    async def _begun_anew(self, host: AgentHost, context: Context, calls: Calls, call: Call, end: FinishedStep) -> bool:
+        """Move a failed call to its next round, if the retry of another message with its key has begun that round."""
+        if not call.key or end.state == State.DONE.value:
+            return False
+        place = self._place(host, context, call, ahead=1)
+        if await self.entry(place) is None or context.closed:
+            return False
+        self._keep(host, context, call, end)
+        journal = host.journals[context.message_id]
+        next_round(journal, journal[call.position])
+        call.place = place
+        calls.tokens[place] = None
+        return True
 
     def _leave(self, context: Context, calls: Calls) -> None:
         calls.running -= 1

@@ -274,6 +274,11 @@ class TurnScheduler(Part):
             self._enqueue(runner)
             self._listener.wake()
 
+    def look_at(self, agent: AgentId) -> None:
+        """Run the turns of an agent that had stopped, and may go on now."""
+        self._enqueue(self._runners[agent])
+        self._listener.wake()
+
     def _burst(self, runner: _Runner, now: int, end: int) -> None:
         """Run some turns of one agent, until the end of the slice."""
         host = runner.host

@@ -1,0 +1,131 @@
+"""A digest of the code of an agent's class. A stopped agent starts again when it changes.
+
+It covers the class and its bases, and what their code names: functions, classes and constants, also in other modules of
+the program. Of an installed library it covers the version. Comments, line numbers and paths do not count.
+
+A change that is seen needlessly costs one more try. One that is missed, such as a setting in a file, needs
+``cleancut agent resume``.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from decimal import Decimal
+from functools import cached_property, lru_cache, partial
+from types import CodeType, FunctionType, MethodType, ModuleType
+from typing import TYPE_CHECKING, Final
+
+from blake3 import blake3
+
+from participant.agents.failure import DeadLetter, Retry, Stop
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+_CONSTANT: Final = (type(None), int, float, complex, str, bytes, Decimal, re.Pattern, Retry, DeadLetter, Stop)
+_OURS: Final = frozenset({"participant", "protocol"})
+_OBJECTS_MAX: Final = 50_000
+"""So many are looked at, the nearest first. That takes about 50 ms."""
+
+
+@lru_cache(1024)
+def code_digest(cls: type) -> str:
+    """The digest. It is computed once in a process."""
+    hasher = blake3()
+    home = cls.__module__.partition(".")[0]
+    found: list[object] = [cls, *getattr(cls, "__cleancut_handlers__", ())]
+    seen: set[int] = set()
+    for each in found:
+        # `isinstance` would ask a proxy object for its class, which runs its code.
+        if issubclass(type(each), _CONSTANT):
+            hasher.update((hex(each) if type(each) is int else ascii(each)).encode() + b"\0")
+        elif id(each) not in seen and len(found) < _OBJECTS_MAX:
+            seen.add(id(each))
+            found.extend(_parts(each, home))
+    return hasher.hexdigest(length=16)
+
+
+def _parts(thing: object, home: str) -> Iterator[object]:
+    if type(thing) is FunctionType:
+        yield vars(thing).get("__wrapped__")
+        version = _library_version(thing.__globals__.get("__name__"), home)
+        yield from _of_function(thing, home) if version is None else (version,)
+    elif issubclass(type(thing), type) and isinstance(thing, type):
+        version = _library_version(thing.__module__, home)
+        yield from _of_class(thing) if version is None else (version,)
+    elif type(thing) is CodeType:
+        yield from (thing.co_code, *thing.co_names, *thing.co_consts)
+    elif type(thing) is tuple:
+        yield from thing
+    elif type(thing) is frozenset:
+        yield from sorted(ascii(each) for each in thing if issubclass(type(each), _CONSTANT))
+    else:
+        yield from _inside(thing)
+
+
+def _inside(thing: object) -> Iterator[object]:
+    """The code behind a wrapper or an instance."""
+    kind = type(thing)
+    if kind in (staticmethod, classmethod, MethodType, property, partial, cached_property, type(code_digest)):
+        yield from (getattr(thing, name, None) for name in ("__func__", "fget", "func", "__wrapped__"))
+    else:
+        yield kind
+
+
+def _of_class(cls: type) -> Iterator[object]:
+    yield from cls.__bases__
+    for name, value in tuple(vars(cls).items()):
+        if not name.startswith("__") or type(value) is FunctionType:
+            yield from (name, _as_constant(name, value))
+
+
+def _of_function(function: FunctionType, home: str) -> Iterator[object]:
+    yield from (function.__code__, function.__defaults__, *(function.__kwdefaults__ or {}).values())
+    for cell in function.__closure__ or ():
+        try:
+            yield cell.cell_contents
+        except ValueError:  # the variable has no value yet
+            yield None
+    names = tuple(dict.fromkeys(_names(function.__code__)))
+    spaces = [function.__globals__]
+    for space in spaces:
+        for name in filter(space.__contains__, names):
+            value = space[name]
+            if type(value) is not ModuleType:
+                yield _as_constant(name, value)
+            elif (version := _library_version(value.__name__, home)) is not None:
+                yield version
+            elif all(vars(value) is not known for known in spaces):
+                spaces.append(vars(value))
+
+
+def _as_constant(name: str, value: object) -> object:
+    """A table counts with its contents only if it is named in capitals. Others are taken for variables."""
+    if name.isupper():
+        if type(value) is dict:
+            return tuple(value.items())
+        if type(value) is list:
+            return tuple(value)
+        if type(value) is set:
+            return frozenset(value)
+    return value
+
+
+def _names(code: CodeType) -> Iterator[str]:
+    yield from code.co_names
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _names(constant)
+
+
+def _library_version(module: object, home: str) -> str | None:
+    """The version of the library that a module belongs to; None: it is a module of the program."""
+    package = str(module).partition(".")[0]
+    if package == home:
+        return None
+    if package in _OURS or package in sys.stdlib_module_names:
+        return ""
+    space = getattr(sys.modules.get(package), "__dict__", {})
+    installed = "-packages" in str(space.get("__file__") or space.get("__path__"))
+    return str(space.get("__version__", "")) if installed else None

@@ -1,0 +1,122 @@
+"""The dead letters of one agent, and how a stopped agent starts again. Pure.
+
+A running participant and a replay of its log call the same functions, so both come to the same state.
+
+No dead letter is ever dropped to make room. An agent that has too many stops, until some are retried or dropped.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from participant.agents.context import encode_envelope
+from protocol.epochs.manifest import StopCause
+from protocol.limits import DEAD_LETTERS_BYTES_MAX, DEAD_LETTERS_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from participant.agents.host import AgentHost
+    from protocol.envelope import Envelope
+    from protocol.epochs.journal import FinishedStep
+    from protocol.epochs.letters import Letter
+
+FULL: Final = StopCause(
+    reason="it has no room for more dead letters; it goes on after `cleancut dead-letters retry` or `drop`", full=True
+)
+
+
+class Letters:
+    """Dead letters by the id of their message, oldest first."""
+
+    __slots__ = ("_bytes", "_frozen", "_kept")
+
+    def __init__(self, letters: Iterable[Letter] = ()) -> None:
+        self._kept = {letter.message.id: letter for letter in letters}
+        self._bytes = sum(map(_size, self._kept.values()))
+        self._frozen: tuple[Letter, ...] | None = None
+
+    def __len__(self) -> int:
+        return len(self._kept)
+
+    @property
+    def full(self) -> bool:
+        """Whether a limit is reached."""
+        return len(self._kept) >= DEAD_LETTERS_MAX or self._bytes >= DEAD_LETTERS_BYTES_MAX
+
+    @property
+    def newest(self) -> Letter:
+        """The last one that was added. There must be one."""
+        return next(reversed(self._kept.values()))
+
+    def all(self) -> tuple[Letter, ...]:
+        """All of them. It is the same object until they change, so an epoch sees that it need not encode them again."""
+        if self._frozen is None:
+            self._frozen = tuple(self._kept.values())
+        return self._frozen
+
+    def get(self, identity: bytes) -> Letter | None:
+        """The one with this id."""
+        return self._kept.get(identity)
+
+    def add(self, letter: Letter) -> None:
+        """Keep one, in place of an earlier one of the same message."""
+        self.pop(letter.message.id)
+        self._kept[letter.message.id] = letter
+        self._bytes += _size(letter)
+        self._frozen = None
+
+    def pop(self, identity: bytes) -> Letter | None:
+        """Take one out."""
+        letter = self._kept.pop(identity, None)
+        if letter is not None:
+            self._bytes -= _size(letter)
+            self._frozen = None
+        return letter
+
+
+def _size(letter: Letter) -> int:
+    return len(letter.message.body) + len(letter.reason) + sum(len(step.result) for step in letter.steps)
+
+
+def put_aside(host: AgentHost, letter: Letter) -> None:
+    """Let an agent keep a dead letter."""
+    host.letters.add(letter)
+    if host.letters.full and not host.dead:
+        stop(host, FULL)
+
+
+def drop(host: AgentHost, identity: bytes) -> Letter | None:
+    """Take a dead letter from an agent. None: it has no such letter."""
+    letter = host.letters.pop(identity)
+    if host.stop_cause is not None and host.stop_cause.full and not host.letters.full:
+        resume(host)
+    return letter
+
+
+def retry(host: AgentHost, identity: bytes) -> tuple[Envelope, bytes] | None:
+    """Make a dead letter a message again, with all its attempts. The caller delivers it. None: there is no such letter."""
+    letter = drop(host, identity)
+    if letter is None:
+        return None
+    set_journal(host, identity, letter.steps)
+    message = msgspec.structs.replace(letter.message, attempts=0)
+    return message, encode_envelope(message)
+
+
+def set_journal(host: AgentHost, identity: bytes, steps: tuple[FinishedStep, ...]) -> None:
+    """Set the finished steps with which the next turn over a message begins."""
+    if steps:
+        host.journals[identity] = {step.position: step for step in steps}
+
+
+def stop(host: AgentHost, cause: StopCause | None) -> None:
+    """Let an agent begin no more turns."""
+    host.dead, host.stop_cause = True, cause
+
+
+def resume(host: AgentHost) -> None:
+    """Let a stopped agent begin turns again."""
+    host.dead, host.stop_cause = False, None

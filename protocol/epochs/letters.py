@@ -1,0 +1,24 @@
+"""A dead letter, as its agent keeps it in memory, in epochs and in the log of turns."""
+
+from __future__ import annotations
+
+import msgspec
+
+from protocol.envelope import Envelope
+from protocol.epochs.journal import FinishedStep
+
+
+class Letter(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A message that was put aside. It is known by the id of the message. Append-only: old readers skip the rest."""
+
+    message: Envelope
+    """Its target is the agent that keeps it, unless it could not be sent: then its source is."""
+    reason: str
+    attempts: int
+    """0: no handler ran."""
+    at: int
+    """Wall clock, nanoseconds."""
+    instant: int = 0
+    """The same moment on the clock of the process that put it aside."""
+    steps: tuple[FinishedStep, ...] = ()
+    """The journal with which a retry begins, so that finished steps are not done again."""
