@@ -55,6 +55,8 @@ another `CONNECT_SECONDS`. Together that is less than the time for which a new l
 and `RECONNECT_NS`."""
 PING_SECONDS: Final = 1.0
 """Time between two pings. A frozen coordinator is noticed after about 1.5 times this."""
+ALERTS_SECONDS: Final = 1.0
+"""A heartbeat is sent about this often, whatever else is sent."""
 ID_TAKEN_SECONDS: Final = (1.5 * LEASE_NS + RECONNECT_NS) / 1e9
 """So long is ``id-taken`` tried again: the id may belong to a process that was killed, until its lease ends. After
 that, another process really uses the id."""
@@ -394,11 +396,14 @@ class ControlClient:
     async def _beat(self, listener: ControlListener, lease_ns: int) -> None:
         interval = min(HEARTBEAT_NS, max(lease_ns, _NANOSECONDS // 100) // 4) / _NANOSECONDS
         loop = asyncio.get_running_loop()
+        due = loop.time()
         while True:
             quiet = loop.time() - self._sent_at
-            if quiet < interval:
+            # Other messages renew the lease, too, but only heartbeats carry alerts.
+            if quiet < interval and loop.time() < due:
                 await asyncio.sleep(interval - quiet)
                 continue
+            due = loop.time() + ALERTS_SECONDS
             beat = listener.heartbeat_message()
             if beat is not None:
                 self._put(beat)
