@@ -160,8 +160,14 @@ PROBE_PAUSE_NS: Final = 50_000_000
 """Pause before the leader asks again whether a participant still listens. A process that dies closes one socket after the other, and its
 control connection may be the first."""
 ROLLBACK_PAUSE_NS: Final = 500_000_000
-"""Before the third rollback of a window; twice as long before each later one: a crash loop must not keep the store busy."""
+"""Between the second and the third rollback to one epoch, then twice as long each time: a crash loop must not keep the store busy."""
 ROLLBACK_PAUSE_NS_MAX: Final = 30_000_000_000
+SERIES_INTERVAL_NS_MIN: Final = 500_000_000
+"""A series of crashes shortens the time between epochs down to this. To find a crash and to restore take about as long."""
+SERIES_QUIET_EPOCHS: Final = 16
+"""That time is at least the time since the last rollback divided by this. So it is the policy's again after so many intervals."""
+EPOCH_FIRST_NS: Final = 5_000_000_000
+"""Participants without agents that come and go wait at most this long for an epoch that they have held up."""
 TOPOLOGY_SETTLE_NS: Final = 50_000_000
 """Joins and leaves within this long go into one topology: a cluster that starts makes few versions, not one each."""
 TOPOLOGY_ACCEPT_NS: Final = 10_000_000_000

@@ -294,6 +294,14 @@ class UnpinRequested:
     name: str
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ForgetRequested:
+    """An operator takes a participant off the lists; answered by `Answer`."""
+
+    request: str
+    participant: str
+
+
 Event: TypeAlias = (
     BecameLeader
     | LostLeadership
@@ -324,6 +332,7 @@ Event: TypeAlias = (
     | RestoreRequested
     | PinRequested
     | UnpinRequested
+    | ForgetRequested
 )
 
 # --- effects --------------------------------------------------------------------------------------------------------

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, assert_never
 
-from coordinator.leader import blame
+from coordinator.leader import blame, series
 from coordinator.leader.ages import Ages
 from coordinator.leader.context import LeaderContext
 from coordinator.leader.epochs import Epochs
@@ -40,6 +40,7 @@ from coordinator.leader.events import (
     Event,
     FenceFailed,
     FenceRaised,
+    ForgetRequested,
     KeepAges,
     LeaderKnown,
     LostLeadership,
@@ -63,6 +64,7 @@ from coordinator.leader.members import Members
 from coordinator.leader.rollbacks import Rollbacks
 from coordinator.ledger import (
     ConfigureCommand,
+    ForgetCommand,
     FoundCommand,
     IdentifyCommand,
     LeadCommand,
@@ -149,6 +151,8 @@ class Leader:
         self._last_started = Instant(0)
         self._requested: str | None = None
         """Reason of an epoch that was asked for and could not start yet."""
+        self._trigger_refused = False
+        """An operator's epoch could not start because a member was not ready. The operator will ask again."""
         self._timer: Instant | None = None
 
     # --- reading ----------------------------------------------------------------------------------------------------
@@ -277,6 +281,8 @@ class Leader:
                 self._policy_changed(event)
             case PinRequested() | UnpinRequested():
                 self._name_requested(event)
+            case ForgetRequested():
+                self._forget_requested(event)
             case FenceRaised():
                 self._rollbacks.restoring.fence_raised(event, now)
             case FenceFailed():
@@ -380,6 +386,8 @@ class Leader:
                 self._members.announced(participant, result)
             case ("mark-lost", session):
                 self._members.lost(int(session))
+                if result.get("dismissed"):
+                    self._dismissed(now, aborted=bool(result["aborted"]))
             case ("leave", session):
                 self._members.left_at_once(int(session))
             case ("topology",):
@@ -406,6 +414,18 @@ class Leader:
                 self._rollbacks.answered("rollback", result, now)
             case _:
                 pass  # seal, commit, abort, forsake, configure, savepoint: the ledger says it all
+
+    def _dismissed(self, now: Instant, *, aborted: bool) -> None:
+        """A participant without agents is gone. If it comes and goes all the time, epochs must still be taken."""
+        ledger = self._ledger
+        if aborted and self._requested is None:
+            self._requested = "in place of one that a participant without agents has aborted"
+        due = self._due_at()
+        wanted = self._requested is not None or self._trigger_refused or (due is not None and now >= due)
+        self._trigger_refused = False
+        runs = ledger.state.incarnation_begun and not ledger.participants.lost_members()
+        if wanted and runs and ledger.participants.live_count and not ledger.epochs.open():
+            self._members.epoch_first(now)
 
     # --- messages ---------------------------------------------------------------------------------------------------
 
@@ -464,6 +484,7 @@ class Leader:
 
     def _triggered(self, event: EpochTriggered, now: Instant) -> None:
         code, text = ("not-leader", "this coordinator does not lead") if not self._active else self._obstacle(now)
+        self._trigger_refused = code == "not-ready"
         if code:
             self._context.refuse(event.request, code, text)
         else:
@@ -517,6 +538,17 @@ class Leader:
                 command = UnpinCommand(name=event.name)
             self._context.propose(("savepoint", event.name), command, request=event.request)
 
+    def _forget_requested(self, event: ForgetRequested) -> None:
+        name = event.participant
+        if not self._active:
+            self._context.refuse(event.request, "not-leader", "this coordinator does not lead")
+        elif name not in self._ledger.state.participants:
+            self._context.refuse(event.request, "no-participant", f"there is no participant {name[:80]!a}")
+        elif self._context.proposals.busy("forget", name):
+            self._context.refuse(event.request, "busy", f"{name} is being forgotten already")
+        else:
+            self._context.propose(("forget", name), ForgetCommand(participant=name), request=event.request)
+
     # --- the level --------------------------------------------------------------------------------------------------
 
     def _keep(self, now: Instant) -> None:
@@ -545,12 +577,16 @@ class Leader:
         """When the policy wants the next epoch."""
         if self._ledger.state.policy is None:
             return None
-        return next_start(
+        due = next_start(
             self._ledger.policy,
             last_started=self._last_started,
             last_ended=self._epochs.last_ended,
             failures=self._ledger.state.failures,
         )
+        if due is None:
+            return None
+        due = series.epoch_due(self._context, last_started=self._last_started, by_policy=due)
+        return max(due, earliest_start(self._ledger.policy, last_ended=self._epochs.last_ended))
 
     def _obstacle(self, now: Instant) -> tuple[str, str]:
         """Code and sentence of what forbids a start now; empty if nothing does."""

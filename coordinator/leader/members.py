@@ -8,6 +8,8 @@ Rules:
     * A participant that registers is told everything again: the topology, open epochs and committed ones. Each message that
       it repeats is answered again (R5).
     * A session that has ended stays ended. A process that still uses it is fenced (D14).
+    * A participant without agents that is gone is dismissed: nobody is rolled back. If it has held up an epoch, that epoch
+      starts before the next one of its sort registers.
 """
 
 from __future__ import annotations
@@ -17,7 +19,15 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from coordinator.leader.probing import Prober
-from coordinator.ledger import AnnounceCommand, LeaveCommand, MarkLostCommand, RegisterCommand, TopologyCommand
+from coordinator.ledger import (
+    AnnounceCommand,
+    DismissCommand,
+    LeaveCommand,
+    MarkLostCommand,
+    RegisterCommand,
+    RegisterStandbyCommand,
+    TopologyCommand,
+)
 from coordinator.ledger.commands import command_bytes, sentence, word
 from coordinator.ledger.records import JOINING
 from protocol.control.messages import (
@@ -37,6 +47,7 @@ from protocol.limits import (
     AGENTS_PER_PARTICIPANT_MAX,
     BOOT_ID_CHARS_MAX,
     COMMAND_BYTES_MAX,
+    EPOCH_FIRST_NS,
     SUSPECT_NS,
     TOPOLOGY_ACCEPT_NS,
 )
@@ -91,6 +102,10 @@ class Members:
         """When the changes that wait go into the next topology; None: none waits. The pause lets changes come together."""
         self._members: dict[str, int] = {}
         """Participant -> session in the newest topology that this leader saw. It shows who is new in the next one."""
+        self._dismissable: set[int] = set()
+        """Sessions without agents whose build sends its input again by itself. An older build needs a rollback for that."""
+        self._epoch_first: tuple[int, Instant] = (0, Instant(0))
+        """Participants without agents wait until this epoch has started, or until this instant."""
 
     def begin(self, now: Instant) -> None:
         """This leader's `LeadCommand` is applied: read from the ledger who is there."""
@@ -107,6 +122,7 @@ class Members:
     def end(self) -> None:
         """Leadership is over."""
         self._waiting.clear()
+        self._dismissable.clear()
         self._proposed.clear()
         self._before.clear()
         self._prober.clear()
@@ -132,7 +148,7 @@ class Members:
 
     def registered(self, participant: str, result: Result, now: Instant) -> Iterator[int]:
         """The ledger has decided on a registration. Yields the session if it can now be told of open epochs and rollbacks."""
-        connection, _ = self._proposed.pop(participant)
+        connection, message = self._proposed.pop(participant)
         before = self._before.pop(participant)
         there = self._context.leases.is_open(connection)
         if not result["ok"]:
@@ -140,6 +156,7 @@ class Members:
                 self._refuse(connection, str(result["code"]), str(result["sentence"]))
             return
         session = int(result["session"])
+        self._note_build(session, message)
         if there:
             yield from self._attach(participant, session, connection, now, before)
         else:
@@ -162,9 +179,13 @@ class Members:
                 and message.incarnation <= context.ledger.state.incarnation
             ):
                 del self._waiting[connection]
+                self._note_build(known.session, message)
                 yield from self._attach(known.id, known.session, connection, now)
                 continue
             if known is not None and self._is_replaced(known, message, now):
+                continue
+            epoch, until = self._epoch_first
+            if not message.agents and context.ledger.state.epoch < epoch and now < until:
                 continue
             if context.proposals.full:
                 return
@@ -172,6 +193,26 @@ class Members:
             self._proposed[message.participant] = (connection, message)
             self._before[message.participant] = "" if known is None else known.boot_id
             self._propose_next_part(message, 0)
+
+    def _note_build(self, session: int, message: Register) -> None:
+        if message.identities and not message.agents:
+            self._dismissable.add(session)
+
+    def epoch_first(self, now: Instant) -> None:
+        """Let the next epoch start before another participant without agents registers."""
+        self._epoch_first = (self._context.ledger.state.epoch + 1, Instant(now + EPOCH_FIRST_NS))
+
+    def _stands_by(self, message: Register) -> bool:
+        """It declares an agent of another member, which is lost or is about to be."""
+        context = self._context
+        participants = context.ledger.participants
+        if context.ledger.policy.recovery == "off" or not message.identities:
+            return False  # beside an older participant there may be older coordinators, which do not know the command
+        hosts = {participants.host_of(agent) for agent in message.agents} - {message.participant}
+        records = context.ledger.state.participants
+        if any(host and context.proposals.busy("mark-lost", str(records[host].session)) for host in hosts):
+            return True
+        return bool(participants.of_lost_members(message.agents, but=message.participant))
 
     def _is_replaced(self, known: ParticipantRecord, message: Register, now: Instant) -> bool:
         """Another process has come in place of one whose connection is closed. Then that one is lost, and this one waits."""
@@ -201,7 +242,7 @@ class Members:
         context = self._context
         agents = tuple(sorted(message.agents))
         rest = agents[offset:]
-        command = _command(message, rest, announced=offset)
+        command = _command(message, rest, announced=offset, standby=self._stands_by(message))
         frame = msgspec.structs.replace(command, agents=())
         fit = _that_fit(rest, COMMAND_BYTES_MAX - _HEAD_BYTES - command_bytes(frame))
         if fit == len(rest):
@@ -356,9 +397,12 @@ class Members:
         if context.proposals.busy("mark-lost", str(lease.session)) or context.proposals.full:
             return  # `look_for_silent` finds it again
         epoch, waiting, count = self._where(lease.participant, now)
+        record = context.ledger.participants.by_session(lease.session)
+        new_build = bool(context.ledger.state.identity) or lease.session in self._dismissable
+        dismissed = new_build and record is not None and record.agentless
         context.propose(
             ("mark-lost", str(lease.session)),
-            MarkLostCommand(
+            (DismissCommand if dismissed else MarkLostCommand)(
                 session=lease.session,
                 cause=sentence(cause),
                 damaged=damaged,
@@ -386,6 +430,7 @@ class Members:
         """The ledger has ended a session in order."""
         self._context.send(session, Left(term=self._context.term, session=session))
         self._context.leases.forget(session)
+        self._dismissable.discard(session)
         self._prober.forget(session)
 
     def left_at_once(self, session: int) -> None:
@@ -398,6 +443,7 @@ class Members:
         """Tell a session that it has ended, and hang up."""
         self._context.send(session, Fenced(term=self._context.term, session=session, reason=sentence(reason)))
         connection = self._context.leases.forget(session)
+        self._dismissable.discard(session)
         self._prober.forget(session)
         if connection is not None:
             self._context.close(connection, "fenced")
@@ -517,8 +563,10 @@ def _resumes(known: ParticipantRecord, message: Register) -> bool:
     )
 
 
-def _command(message: Register, agents: tuple[str, ...], announced: int = 0) -> RegisterCommand:
-    return RegisterCommand(
+def _command(
+    message: Register, agents: tuple[str, ...], announced: int = 0, *, standby: bool = False
+) -> RegisterCommand:
+    return (RegisterStandbyCommand if standby else RegisterCommand)(
         participant=message.participant,
         boot_id=message.boot_id,
         address=message.address,

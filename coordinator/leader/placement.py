@@ -1,11 +1,10 @@
 """Which participant hosts which agent after a rollback. Pure.
 
-* An agent goes to a live participant that declares it or has adopted it. So a cluster can come back on other hosts, which
-  declare its agents.
+* An agent stays with the live participant that hosts it.
 * An agent that was given to another host stays with that host, even if the host was lost and comes back. This ends when
   that host leaves in order.
-* An agent that nobody declares waits for its host. After a while it goes to the participant that has given it away, or to
-  participants that can take its kind, evenly.
+* An agent waits for its lost host. After a while, or at an operator's word, it goes to a participant that declares it, or to
+  participants that can take its kind, evenly. So a cluster can come back on other hosts.
 * An agent without any host holds up the rollback, and the message names it: none is ever dropped in silence (D12).
 
 An agent that the epoch does not hold never holds up a rollback: it begins anew when its host is back. If that host had only
@@ -16,6 +15,8 @@ from __future__ import annotations
 
 from types import MappingProxyType
 from typing import TYPE_CHECKING, NamedTuple
+
+from coordinator.ledger.records import JOINING
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -83,7 +84,10 @@ def place(
 
     for agent in sorted(agents.keys() - hosted):
         before = last.get(agent, agents[agent])
-        target = None if agent in last else declared.get(agent)
+        target = declared.get(agent)
+        # A host that is back without the agent has let it go to the newcomer that declares it.
+        if agent in last and not (before in live and target is not None and live[target].state == JOINING):
+            target = None
         if target is None and (anybody or given_up.get(before, False)):
             target = any_host(agent)
         if target is None:
@@ -114,3 +118,13 @@ def missing_in_words(missing: Mapping[str, tuple[str, ...]]) -> str:
         parts.append(f"{shown}{more} (on {name} before)")
     more = f"; and agents of {len(missing) - SHOWN_MAX} others" if len(missing) > SHOWN_MAX else ""
     return "; ".join(parts) + more
+
+
+def standby_in_words(missing: Mapping[str, tuple[str, ...]], live: Iterable[ParticipantRecord]) -> str:
+    """Who declares an agent that waits for its lost host, and how it gets the agent; "" if nobody does."""
+    agents = {agent for names in missing.values() for agent in names}
+    for record in live:
+        if found := agents.intersection(record.declared):
+            how = "after takeover_after, or at once with `cleancut epoch restore latest`"
+            return f"; {record.id} declares {min(found)}, and gets it {how}"
+    return ""

@@ -19,8 +19,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from coordinator.leader import series
 from coordinator.leader.ages import Spacing, rollback_begun
-from coordinator.leader.placement import missing_in_words, place
+from coordinator.leader.placement import missing_in_words, place, standby_in_words
 from coordinator.leader.restore_points import CAUSE_CHARS, RestorePoints
 from coordinator.leader.restoring import Restoring
 from coordinator.ledger import (
@@ -33,8 +34,6 @@ from protocol.ids import Instant
 from protocol.limits import (
     COMMAND_BYTES_MAX,
     DROPPED_MAX,
-    ROLLBACK_PAUSE_NS,
-    ROLLBACK_PAUSE_NS_MAX,
 )
 from protocol.restore.renames import rename_problem
 
@@ -163,6 +162,7 @@ class Rollbacks:
         cause = self._need()
         if not cause:
             self._need_since = None
+            self._gone_since.clear()  # whoever has continued from its log is waited for anew after its next loss
             self.waiting = ""
             return
         if self._need_since is None:
@@ -216,7 +216,7 @@ class Rollbacks:
         context, ledger = self._context, self._ledger
         if context.proposals.busy("rollback") or any(each.state == SEALED for each in ledger.epochs.open()):
             return
-        if self._request is None and now < self._not_before():
+        if self._request is None and now < series.rollback_not_before(self._context):
             self.waiting = "a pause after the last rollbacks"
             return
         suspected = context.leases.suspected()
@@ -270,6 +270,7 @@ class Rollbacks:
         awaited = self._awaited(now)
         if placement.missing or awaited or not live:
             self._not_placed(missing_in_words(placement.missing) or awaited or "any participant")
+            self.waiting += standby_in_words(placement.missing, live)
             return
         moves = {} if self._request is None else dict(self._request.moves)
         present = frozenset(record.id for record in live)
@@ -422,17 +423,6 @@ class Rollbacks:
                 earlier.append((record.started_at, passed_ns))
         return Spacing(window_ns=self._ledger.policy.rollback_window_ns, earlier=tuple(earlier))
 
-    def _not_before(self) -> Instant:
-        """The end of the pause that slows a crash loop down. It begins with the second rollback of a window, and grows."""
-        records = self._ledger.state.rollbacks
-        if not records or self._need_since is None:
-            return Instant(0)
-        newest = records[max(records)]
-        count = self._ledger.rollbacks.in_a_row(newest.started_at)
-        if count < 2:
-            return Instant(0)
-        return Instant(self._need_since + min(ROLLBACK_PAUSE_NS << min(count - 2, 16), ROLLBACK_PAUSE_NS_MAX))
-
     # --- time ---------------------------------------------------------------------------------------------------------
 
     def next_instant(self) -> Iterator[Instant]:
@@ -441,7 +431,7 @@ class Rollbacks:
         if self._need_since is None:
             return
         yield self.points.retry_at
-        yield self._not_before()
+        yield series.rollback_not_before(self._context)
         takeover_ns = self._ledger.policy.takeover_after_ns
         if takeover_ns:
             for since in self._gone_since.values():

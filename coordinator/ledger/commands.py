@@ -165,6 +165,14 @@ class RegisterCommand(CommandBase, frozen=True, kw_only=True, tag="register"):
     """Where its log of turns ends; None: it has no log that it could continue from."""
 
 
+class RegisterStandbyCommand(RegisterCommand, frozen=True, kw_only=True, tag="register-standby"):
+    """As `RegisterCommand`, but agents of a lost member stay that member's. Only a rollback can bring them here."""
+
+    kind: ClassVar[str] = "register-standby"
+    command_version: ClassVar[int] = LATER_KINDS
+    v: int = LATER_KINDS
+
+
 class WaitingNote(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Where a participant that had not reported was when its epoch was aborted."""
 
@@ -191,6 +199,23 @@ class MarkLostCommand(CommandBase, frozen=True, kw_only=True, tag="mark-lost"):
     waiting: Annotated[tuple[WaitingNote, ...], msgspec.Meta(max_length=WAITING_NOTES_MAX)] = ()
     """Where those were that had not reported, the lost one first."""
     waiting_count: Count = 0
+
+
+class DismissCommand(MarkLostCommand, frozen=True, kw_only=True, tag="dismiss"):
+    """As `MarkLostCommand`, but a participant that has no agents counts as having left: nobody is rolled back for it."""
+
+    kind: ClassVar[str] = "dismiss"
+    command_version: ClassVar[int] = LATER_KINDS
+    v: int = LATER_KINDS
+
+
+class ForgetCommand(CommandBase, frozen=True, kw_only=True, tag="forget"):
+    """Take a participant off the lists. It has ended, and nothing waits for it."""
+
+    kind: ClassVar[str] = "forget"
+    command_version: ClassVar[int] = LATER_KINDS
+    v: int = LATER_KINDS
+    participant: Name
 
 
 class LeaveCommand(CommandBase, frozen=True, kw_only=True, tag="leave"):
@@ -403,7 +428,10 @@ Command: TypeAlias = (
     | IdentifyCommand
     | AnnounceCommand
     | RegisterCommand
+    | RegisterStandbyCommand
     | MarkLostCommand
+    | DismissCommand
+    | ForgetCommand
     | LeaveCommand
     | TopologyCommand
     | StartCommand

@@ -50,6 +50,8 @@ Results are JSON objects: ``{"ok": true, ...}`` or ``{"ok": false, "code": ..., 
 ``not-sealed``          an epoch that is not sealed is to be committed or forsaken
 ``earlier-open``        epochs are sealed and committed in order; ``epoch`` names the one that comes first
 ``chain-moved``         `previous` is not the manifest of the epoch sealed before
+``no-participant``      the participant that is to be forgotten is not listed; ``still-there``: it is live;
+                        ``still-awaited``: it is a lost member
 ``foreign``             the session has no part in this rollback
 ======================  ===============================================================================================
 """
@@ -72,7 +74,9 @@ from coordinator.ledger.commands import (
     Command,
     CommitCommand,
     ConfigureCommand,
+    DismissCommand,
     FenceCommand,
+    ForgetCommand,
     ForsakeCommand,
     FoundCommand,
     IdentifyCommand,
@@ -296,6 +300,10 @@ class Ledger:
                 return self._registration.announce(command)
             case RegisterCommand():
                 return self._register(command)
+            case DismissCommand():
+                return self._dismiss(command)
+            case ForgetCommand():
+                return self.participants.forget(command)
             case MarkLostCommand():
                 return self._mark_lost(command)
             case LeaveCommand():
@@ -405,6 +413,22 @@ class Ledger:
         if result["ok"] and not result["resumed"]:
             self.rollbacks.session_began(command.participant)
         return result
+
+    def _dismiss(self, command: DismissCommand) -> Result:
+        record = self.participants.live_session(command.session)
+        if isinstance(record, dict):
+            return record
+        begun = self.state.incarnation_begun
+        had_agents = any(member.id == record.id and member.agents for member in self.state.topology.members)
+        if had_agents or not record.agentless or not self.rollbacks.go_on_without(record.id, command.at):
+            return self._mark_lost(command)
+        self.participants.dismiss(record, command.cause, command.at)
+        return yes(
+            participant=record.id,
+            aborted=self.epochs.abort_for_loss(record, command),
+            dismissed=True,
+            rollback_done=self.state.incarnation_begun and not begun,
+        )
 
     def _mark_lost(self, command: MarkLostCommand) -> Result:
         record = self.participants.live_session(command.session)

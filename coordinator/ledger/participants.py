@@ -15,7 +15,7 @@ from protocol.channels.resumption import line_of
 from protocol.limits import PARTICIPANTS_ENDED_MAX
 
 if TYPE_CHECKING:
-    from coordinator.ledger.commands import AdoptCommand, LeaveCommand, TopologyCommand
+    from coordinator.ledger.commands import AdoptCommand, ForgetCommand, LeaveCommand, TopologyCommand
     from coordinator.ledger.records import LedgerState, ParticipantRecord
     from protocol.members import Member
 
@@ -46,6 +46,10 @@ class Participants:
     def all(self) -> tuple[ParticipantRecord, ...]:
         """All that are remembered, by id."""
         return tuple(record for _, record in sorted(self._state.participants.items()))
+
+    def listed(self) -> tuple[ParticipantRecord, ...]:
+        """Those that operators see, by id."""
+        return tuple(record for record in self.all() if not record.forgotten)
 
     def __call__(self) -> tuple[ParticipantRecord, ...]:
         """As `all`: `coordinator.Ledger` was released with a method in place of this part."""
@@ -89,15 +93,25 @@ class Participants:
         if not self._gone_count:
             return ()
         found = []
+        dismissed = frozenset(self._state.topology.dismissed)
         for member in self._state.topology.members:
             record = self._state.participants.get(member.id)
-            if (
+            if member.id not in dismissed and (
                 record is None
                 or not record.live
                 or (record.session != member.session and (record.line or record.session) != line_of(member))
             ):
                 found.append(member)
         return tuple(found)
+
+    def of_lost_members(self, agents: tuple[str, ...], *, but: str) -> set[str]:
+        """Those of these agents that a lost member had, which is not back; the member `but` does not count."""
+        wanted, found = frozenset(agents), set[str]()
+        for member in self.lost_members():
+            record = self._state.participants.get(member.id)
+            if member.id != but and (record is None or not record.live):
+                found |= wanted.intersection(member.agents)
+        return found
 
     # --- commands -----------------------------------------------------------------------------------------------------
 
@@ -118,6 +132,19 @@ class Participants:
             record.state = LEAVING
             self.membership_changed()
         return yes(participant=record.id, state=record.state)
+
+    def forget(self, command: ForgetCommand) -> Result:
+        """Take a participant off the lists."""
+        name = command.participant
+        record = self._state.participants.get(name)
+        if record is None or record.forgotten:
+            return no("no-participant", f"there is no participant {name}")
+        if record.live:
+            return no("still-there", f"{name} is there, as session {record.session}")
+        if any(member.id == name for member in self.lost_members()):
+            return no("still-awaited", f"{name} is lost, and the cluster still waits for it")
+        record.forgotten = True
+        return yes(participant=name)
 
     def change_topology(self, command: TopologyCommand) -> Result:
         """Make the wanted members the current ones. No epoch may be open."""
@@ -193,6 +220,13 @@ class Participants:
         for session, name in ended[: max(0, len(ended) - PARTICIPANTS_ENDED_MAX)]:
             del self._state.participants[name]
             del self._by_session[session]
+
+    def dismiss(self, record: ParticipantRecord, cause: str, at: int) -> None:
+        """End the session of a participant without agents, as if it had left."""
+        topology = self._state.topology
+        if record.state != JOINING:
+            topology.dismissed = (*topology.dismissed, record.id)
+        self.end_session(record, LEFT, cause, at)
 
     def all_become_members(self) -> tuple[Member, ...]:
         """A rollback makes the next topology of all who are live; their channels begin anew."""

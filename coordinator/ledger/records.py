@@ -91,6 +91,13 @@ class ParticipantRecord(msgspec.Struct, kw_only=True):
     """Session whose log of turns this one continues from; 0: none."""
     damaged: bool = False
     """Its log of turns has lost something. No session continues from it."""
+    forgotten: bool = False
+    """An operator has taken it off the lists. The record stays, so that its agents get new ids if it ever comes back."""
+
+    @property
+    def agentless(self) -> bool:
+        """Its program declares no agent, and it has adopted none."""
+        return not self.declared and not self.agents
 
     @property
     def live(self) -> bool:
@@ -142,6 +149,8 @@ class TopologyRecord(msgspec.Struct, kw_only=True):
     """0: there has been none."""
     members: tuple[Member, ...] = ()
     """Sorted by id."""
+    dismissed: tuple[str, ...] = ()
+    """Members without agents that are gone. The next topology needs no rollback for them."""
 
 
 class MemberRecord(msgspec.Struct, kw_only=True):
@@ -371,7 +380,7 @@ class LedgerState(msgspec.Struct, kw_only=True):
     @property
     def format_needed(self) -> int:
         """The lowest that holds all of this."""
-        if self.identity:
+        if self.identity or self.topology.dismissed:
             return IDENTITY_FORMAT
         return SAVEPOINTS_FORMAT if self.savepoints else LEDGER_FORMAT
 

@@ -4,6 +4,7 @@
 * A list of agents that is too long for one entry is announced in parts, before the registration.
 * A lost participant that comes back with its log of turns continues from it, and the others notice nothing. Without a log it
   waits for a rollback, or begins anew.
+* Its agents stay its own meanwhile. Another participant that declares them gets a session without them.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from coordinator.ledger.commands import RegisterStandbyCommand
 from coordinator.ledger.records import JOINING, LOST, MEMBER, AnnouncedRecord, ParticipantRecord
 from coordinator.ledger.results import Result, no, yes
 from protocol.channels.resumption import line_of
@@ -64,6 +66,8 @@ class Registration:
         given_up = self._taken_by_others(command)
         if isinstance(given_up, dict):
             return given_up
+        if isinstance(command, RegisterStandbyCommand):
+            given_up |= self._participants.of_lost_members(command.agents, but=command.participant)
         resumed = known is not None and known.live
         if resumed:
             assert known is not None

@@ -62,11 +62,14 @@ class Rollbacks:
         self._lineage = lineage
 
     def in_a_row(self, at: int) -> int:
-        """Automatic rollbacks in the policy's window around this time of an entry, ns."""
+        """How many `series` has."""
+        return len(self.series(at))
+
+    def series(self, at: int) -> list[RollbackRecord]:
+        """Automatic rollbacks in the policy's window around this time of an entry, ns; oldest first."""
         window = self._state.policy_in_force.rollback_window_ns
-        return sum(
-            record.automatic and abs(at - record.started_at) <= window for record in self._state.rollbacks.values()
-        )
+        records = sorted(self._state.rollbacks.items())
+        return [record for _, record in records if record.automatic and abs(at - record.started_at) <= window]
 
     # --- the beginning ------------------------------------------------------------------------------------------------
 
@@ -198,11 +201,20 @@ class Rollbacks:
         if record is None or record.incarnation != command.incarnation:
             return self._other_incarnation()
         outcomes = [_restored_one(record, note) for note in command.restored]
-        if record.state == RESTORING and record.restored_count == record.members_count:
-            record.state = DONE
-            record.ended_at = command.at
-            record.took_ns = command.took_ns or max(0, command.at - record.started_at)
+        _end_if_restored(record, command.at, command.took_ns)
         return yes(outcomes=outcomes, state=record.state)
+
+    def go_on_without(self, participant: str, at: int) -> bool:
+        """Let a running rollback not wait for a member without agents. False: it has no other member."""
+        record = self._state.rollback
+        if record is None or not record.running or participant not in record.members:
+            return True
+        if record.members_count == 1:
+            return False
+        record.restored_count -= record.members.pop(participant).restored
+        record.members_count -= 1
+        _end_if_restored(record, at, 0)
+        return True
 
     def failed(self, command: RollbackFailedCommand) -> Result:
         """A participant cannot restore its part of the epoch."""
@@ -236,6 +248,13 @@ class Rollbacks:
             and record.participant == participant
         ):
             self._state.stopped = ""
+
+
+def _end_if_restored(record: RollbackRecord, at: int, took_ns: int) -> None:
+    if record.state == RESTORING and record.restored_count == record.members_count:
+        record.state = DONE
+        record.ended_at = at
+        record.took_ns = took_ns or max(0, at - record.started_at)
 
 
 def _restored_one(record: RollbackRecord, note: RestoredNote) -> str:

@@ -35,6 +35,7 @@ from coordinator.leader.events import (
     EpochUnreadable,
     FenceFailed,
     FenceRaised,
+    ForgetRequested,
     ForsakeManifest,
     KeepAges,
     LeaderKnown,
@@ -584,6 +585,10 @@ class Driver:
         return await self.ask(
             lambda request: PinRequested(request=request, epoch=epoch, name=name), REQUEST_SECONDS_MAX
         )
+
+    async def forget_participant(self, name: str) -> Result:
+        """Take a participant off the lists."""
+        return await self.ask(lambda request: ForgetRequested(request=request, participant=name), REQUEST_SECONDS_MAX)
 
     async def unpin_epoch(self, name: str) -> Result:
         """Take a savepoint's name back; the result names its epoch."""

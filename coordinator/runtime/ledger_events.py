@@ -20,6 +20,7 @@ from coordinator.ledger import (
     CommitCommand,
     ConfigureCommand,
     FenceCommand,
+    ForgetCommand,
     ForsakeCommand,
     FoundCommand,
     IdentifyCommand,
@@ -106,9 +107,13 @@ class LedgerEvents:
             case MarkLostCommand():
                 participant = result.get("participant")
                 details = {"participant": participant, "session": command.session, "cause": command.cause}
-                yield "participant-lost", details
+                yield "participant-left" if result.get("dismissed") else "participant-lost", details
+                if result.get("rollback_done") and (done := self._ledger.state.rollback) is not None:
+                    yield "rollback-done", {"incarnation": done.incarnation, "took_ms": done.took_ns // 1_000_000}
                 for epoch in result.get("aborted", []):
                     yield "epoch-aborted", self._aborted(epoch)
+            case ForgetCommand():
+                yield "participant-forgotten", {"participant": command.participant}
             case LeaveCommand():
                 yield "participant-leaving", {"participant": result.get("participant"), "session": command.session}
             case TopologyCommand():

@@ -41,6 +41,7 @@ _STATUS_OF: Final = {
     "stale-term": 503,
     "malformed": 400,
     "corrupt": 422,
+    "no-participant": 404,
 }
 _HINT_OF: Final = {
     "epoch-open": "wait for it, or abort it: `cleancut epoch abort N`",
@@ -57,6 +58,9 @@ _HINT_OF: Final = {
     "corrupt": "name an older epoch; `cleancut epoch verify N` says what is damaged",
     "sealed": "a sealed epoch commits; it can be aborted only while something keeps it from that",
     "store": "see what the store has: `cleancut doctor`; the epoch goes on by itself when it works again",
+    "no-participant": "`cleancut participants` lists them",
+    "still-there": "stop it first",
+    "still-awaited": "start it again, or give it up first: `cleancut epoch restore latest`",
     "name-taken": "take another name, or take this one back first: `cleancut epoch unpin NAME`",
     "full": "take names back that nobody needs: `cleancut epoch unpin NAME`",
 }
@@ -184,6 +188,22 @@ class Operations:
         _demand(result)
         rest = self._service.ledger.savepoints.names_of(result["epoch"])
         return json_answer({"name": name, "epoch": result["epoch"], "names": list(rest)})
+
+    async def forget(self, request: web.Request) -> web.Response:
+        """Take a participant off the lists that has left or was given up. It is listed again if it comes back.
+
+        Returns:
+            ``participant``: its name.
+
+        Refusals:
+            no-participant: No participant of this name is listed.
+            still-there: It is running.
+            still-awaited: It is lost, and the cluster has not gone on without it yet.
+        """
+        if not self._service.leads:
+            return await self._service.forward.pass_on(request)
+        result = _demand(await self._service.driver.forget_participant(request.match_info["participant"]))
+        return json_answer({"participant": result["participant"]})
 
     async def restore(self, request: web.Request) -> web.Response:
         """Take the whole cluster back to an epoch.
@@ -342,4 +362,5 @@ def add_write_routes(app: web.Application, service: RunningCoordinator, api: Api
     app.router.add_post("/v1/epochs/{epoch}/abort", writes.abort)
     app.router.add_post("/v1/epochs/{epoch}/pin", writes.pin)
     app.router.add_delete("/v1/savepoints/{name}", writes.unpin)
+    app.router.add_delete("/v1/participants/{participant}", writes.forget)
     app.router.add_put("/v1/policy", writes.set_policy)

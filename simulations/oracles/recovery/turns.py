@@ -380,7 +380,7 @@ class Turns:
         ledger = coordinator.ledger
         if command["kind"] == "adopt":
             self._adopting.update(dict.fromkeys(command["agents"]))
-        elif command["kind"] == "register":
+        elif command["kind"] in ("register", "register-standby"):
             record = ledger.state.participants[command["participant"]]
             before = self._registered.get(record.id)
             line = record.line or record.session

@@ -1,0 +1,198 @@
+"""Participants without agents, newcomers that declare a lost member's agents, series of crashes; and planted bugs for each."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+
+import pytest
+
+from coordinator.leader import series
+from coordinator.leader.events import ForgetRequested
+from coordinator.leader.members import Members
+from coordinator.ledger.participants import Participants
+from coordinator.ledger.records import ParticipantRecord
+from coordinator.ledger.rollbacks import Rollbacks
+from protocol.ids import IDENTITY_CHARS
+from tests.coordinator_world import MS, RECOVERING, SECOND, cluster, replace_struct
+
+
+def with_epoch(*names, **attributes):
+    world = cluster(*names, policy=RECOVERING, **attributes)
+    world.trigger()
+    world.run(until=lambda: world.state_of(1) == "committed")
+    return world
+
+
+def visit(world, **attributes):
+    """Start a new process of a participant without agents."""
+    world.add("guest", boot=f"boot-{next(world.serial)}", **attributes).agents = ()
+
+
+def lose(world, name):
+    world.kill_participant(name)
+    world.run(until=lambda: not world.ledger.state.participants[name].live)
+
+
+def crash(world, name):
+    """Kill and restart a participant; returns the rollback."""
+    incarnation = world.ledger.state.incarnation + 1
+    world.kill_participant(name)
+    world.revive(name)
+    world.run(until=lambda: world.running(incarnation))
+    return world.ledger.state.rollback
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_one_without_agents_that_comes_and_goes_stops_no_epochs(seed):
+    policy = replace_struct(RECOVERING, kind="periodic", interval_ns=SECOND)
+    world = cluster("a", "b", policy=policy, seed=seed, jitter_ns=5 * MS, identity="5" * IDENTITY_CHARS)
+    manner = [{"accepts": False}, {"reports": False}, {}][seed % 3]
+    world.fate_odds = 0.05
+    for _ in range(3):
+        before = world.ledger.state.committed
+        for _ in range(12):
+            visit(world, **manner)
+            world.run(world.random.choice([0.3, 2, 2]))
+            world.kill_participant("guest")
+        assert world.ledger.state.incarnation == 1
+        assert world.ledger.state.committed >= before + 2
+        if seed >= 6:
+            old = world.leader
+            world.kill(old)
+            world.restart(old)
+            world.elect(world.random.choice(world.coordinators))
+    assert world.replicas_agree()
+
+
+def test_an_operator_gets_an_epoch_beside_one_that_never_accepts_a_topology():
+    world = with_epoch("a")
+    for _ in range(3):
+        visit(world, accepts=False)
+        world.run(2)
+        world.trigger()
+        world.kill_participant("guest")
+    assert world.ledger.state.committed > 1
+
+
+def test_rollback_goes_on_without_one_that_has_no_agents():
+    world = with_epoch("a", "b")
+    visit(world, restores=False)
+    world.run(1)
+    world.kill_participant("b")
+    world.revive("b")
+    world.run(1)
+    assert world.ledger.state.rollback.state == "restoring"
+    lose(world, "guest")
+    world.run(until=world.ready)
+    assert world.running(2)
+
+
+def test_one_that_declares_nothing_and_has_adopted_agents_is_rolled_back_for():
+    world = with_epoch("a", "b")
+    visit(world, kinds=("worker",))
+    lose(world, "b")
+    world.run(until=lambda: world.running(2))
+    lose(world, "guest")
+    assert [member.id for member in world.ledger.participants.lost_members()] == ["guest"]
+
+
+@pytest.mark.parametrize(("identities", "incarnation"), [(True, 1), (False, 2)])
+def test_an_older_build_without_agents_still_gets_the_rollback_that_its_input_needs(identities, incarnation):
+    world = with_epoch("a")
+    visit(world, identities=identities)
+    world.run(1)
+    lose(world, "guest")
+    world.run(until=world.ready)
+    assert world.ledger.state.incarnation == incarnation
+
+
+@pytest.mark.parametrize("epoch", [True, False])
+@pytest.mark.parametrize("then", ["back", "back without it", "time", "word"])
+def test_agents_of_a_lost_participant_stay_its_own(then, epoch):
+    world = with_epoch("a", "b") if epoch else cluster("a", "b", policy=RECOVERING)
+    lose(world, "b")
+    world.add("x", agents=("worker/b",))
+    world.run(2)
+    assert world.ledger.state.incarnation == 1
+    assert "x declares worker/b" in world.leader.machine.live(world.now).recovery()[1]
+    if then == "back":
+        world.revive("b")
+    elif then == "back without it":
+        world.revive("b", agents=("worker/other",))
+    elif then == "word":
+        world.restore(None)
+    world.run(until=lambda: world.running(2), limit=6 if then == "time" else 0.5)
+    assert world.ledger.participants.host_of("worker/b") == ("b" if then == "back" else "x")
+    assert world.replicas_agree()
+
+
+def test_each_crash_of_a_series_undoes_less():
+    world = cluster("a", "b", policy=replace_struct(RECOVERING, kind="periodic", interval_ns=10 * SECOND))
+
+    def gap():
+        for _ in range(2):
+            before, began = world.ledger.state.committed, world.now
+            world.run(until=lambda before=before: world.ledger.state.committed > before)
+        return (world.now - began) / SECOND
+
+    undone = []
+    for _ in range(6):
+        world.run(gap() * 0.9)
+        rollback = crash(world, "b")
+        assert rollback.waited_ns < 100 * MS
+        undone.append(rollback.elapsed_ns)
+    assert all(after < before * 0.7 for before, after in pairwise(undone[1:]))
+    world.run(170)
+    assert gap() > 9.9, "afterwards the policy's interval holds again"
+
+
+def test_rollbacks_that_do_not_help_become_rarer_and_a_crash_long_after_them_waits_for_nothing():
+    world = with_epoch("a", "b")
+    waited = [crash(world, "b").waited_ns for _ in range(7)]
+    assert all(after > before * 1.5 for before, after in pairwise(waited[1:]))
+    world.run(31)
+    assert crash(world, "b").waited_ns < 100 * MS
+
+
+def test_only_who_was_given_up_is_forgotten_and_is_listed_again_when_it_is_back():
+    world = with_epoch("a", "b")
+
+    def forget(name):
+        request = world.ask(ForgetRequested(request="", participant=name))
+        world.run(until=lambda: request in world.answers)
+        return world.answers[request].get("code"), [each.id for each in world.ledger.participants.listed()]
+
+    assert forget("b") == ("still-there", ["a", "b"])
+    lose(world, "b")
+    assert forget("b") == ("still-awaited", ["a", "b"])
+    world.restore(None, allow_unclaimed=True)
+    world.run(until=lambda: world.running(2))
+    assert forget("b") == (None, ["a"])
+    assert forget("b") == forget("No Name") == ("no-participant", ["a"])
+    world.revive("b")
+    world.run(1)
+    assert forget("b") == ("still-there", ["a", "b"])
+
+
+def comes_and_goes():
+    test_one_without_agents_that_comes_and_goes_stops_no_epochs(0)
+
+
+def stays_its_own():
+    test_agents_of_a_lost_participant_stay_its_own("back", epoch=True)
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "bug", "oracle"),
+    [
+        (ParticipantRecord, "agentless", False, comes_and_goes),
+        (Members, "epoch_first", lambda *_: None, comes_and_goes),
+        (Rollbacks, "go_on_without", lambda *_: True, test_rollback_goes_on_without_one_that_has_no_agents),
+        (Participants, "of_lost_members", lambda *_, but: set(), stays_its_own),
+        (series, "epoch_due", lambda _, last_started, by_policy: by_policy, test_each_crash_of_a_series_undoes_less),
+    ],
+)
+def test_a_planted_bug_is_caught(monkeypatch, owner, name, bug, oracle):
+    monkeypatch.setattr(owner, name, bug)
+    with pytest.raises(AssertionError):
+        oracle()
