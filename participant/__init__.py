@@ -12,6 +12,7 @@ from protocol.lazy import lazy_exports
 
 if TYPE_CHECKING:
     from participant.agents.agent import Agent, handler
+    from participant.agents.blocking import BlockingContext
     from participant.agents.context import Context
     from participant.agents.failure import Backoff, DeadLetter, DeadLettered, Retry, Stop, Stopped
     from participant.agents.messages import message
@@ -54,6 +55,7 @@ __all__ = [
     "Agent",
     "AnswerResult",
     "Backoff",
+    "BlockingContext",
     "Context",
     "DeadLetter",
     "DeadLettered",
@@ -104,6 +106,7 @@ if not TYPE_CHECKING:  # a type checker that saw __getattr__ would let every mis
             "agents.agent": ("Agent", "handler"),
             "agents.messages": ("message",),
             "config": ("ParticipantConfig",),
+            "agents.blocking": ("BlockingContext",),
             "agents.context": ("Context",),
             "effects.entries": ("State",),
             "events": (

@@ -10,6 +10,8 @@ from protocol.ids import AgentId
 
 OUTSIDE: Final = AgentId("outside/ingest")
 """Source of outside input."""
+MIGRATION_TYPE: Final = "cleancut.migration"
+"""Type of the message that holds an agent's old state until it is migrated. It crosses no channel, so it may have any size."""
 
 
 class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -33,7 +33,7 @@ import types
 import typing
 from collections.abc import Callable, Mapping
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar, get_args, get_origin
+from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar, get_args, get_origin, overload
 
 from participant.agents.context import Context
 from participant.agents.failure import PATIENT, DeadLetter, Retry, Stop
@@ -55,12 +55,33 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound="Callable[..., Any]")
 
 _MARK: Final = "__cleancut_handler__"
+_BLOCKING: Final = "__cleancut_blocking__"
 
 
-def handler(function: F) -> F:
-    """Mark a method ``(self, ctx, message: Type)`` as the handler of a message type, or of a union of types."""
-    setattr(function, _MARK, True)
-    return function
+@overload
+def handler(function: F, *, blocking: bool = False) -> F: ...
+@overload
+def handler(*, blocking: bool = False) -> Callable[[F], F]: ...
+def handler(function: F | None = None, *, blocking: bool = False) -> F | Callable[[F], F]:
+    """Mark a method ``(self, ctx, message: Type)`` as the handler of a message type, or of a union of types.
+
+    Args:
+        function: The method.
+        blocking: Run it in a thread, so that other agents and epochs go on while it blocks. It is a plain ``def``, and
+            its ``ctx`` is a `BlockingContext`.
+
+    Raises:
+        TypeError: `blocking` is set for an ``async def``.
+    """
+
+    def mark(function: F) -> F:
+        if blocking and inspect.iscoroutinefunction(inspect.unwrap(function)):
+            raise TypeError(f"{function.__qualname__}: a handler with blocking=True is a plain def, not an async def")
+        setattr(function, _MARK, True)
+        setattr(function, _BLOCKING, blocking)
+        return function
+
+    return mark if function is None else mark(function)
 
 
 class Handler:
@@ -70,13 +91,15 @@ class Handler:
         function: Called with agent, context and message.
         never_awaits: It is a coroutine function without any await. It runs to its end at once, and needs no task.
         may_await: It is a coroutine function that may wait, so its turn may last.
+        blocking: It must run in a thread.
     """
 
-    __slots__ = ("function", "may_await", "name", "never_awaits")
+    __slots__ = ("blocking", "function", "may_await", "name", "never_awaits")
 
     def __init__(self, name: str, function: Callable[..., Any]) -> None:
         self.name = name
         self.function = function
+        self.blocking: bool = getattr(function, _BLOCKING, False)
         self.never_awaits = handler_never_awaits(function)
         self.may_await = inspect.iscoroutinefunction(function) and not self.never_awaits
 
@@ -133,7 +156,7 @@ class Agent:
     __cleancut_fields__: ClassVar[Mapping[str, Field[Any]]] = {}
     __cleancut_handlers__: ClassVar[Mapping[type, Handler]] = {}
     __cleancut_captures__: ClassVar[bool] = False
-    __cleancut_migrations__: ClassVar[Mapping[int, Callable[[dict[str, Any]], Any]]] = {}
+    __cleancut_migrations__: ClassVar[Mapping[int, Callable[..., Any]]] = {}
     __cleancut_kinds__: ClassVar[tuple[str, ...]] = ()
     """The class's own kind, and those that it had before."""
 
@@ -196,7 +219,7 @@ class Agent:
         return f"<agent {getattr(self, 'id', self.kind)}>"
 
     async def on_start(self, ctx: Context) -> None:
-        """Called once, as a turn, before the first message of a fresh agent; not after a restore."""
+        """Called once, as a turn, before the first message of a fresh agent. If it raises, it is tried until it succeeds."""
 
     async def on_restored(self, ctx: Context, what: Restoration) -> None:
         """Called after each restore, as a turn, before any message. Reopen files and connections here, and fill caches.

@@ -115,6 +115,7 @@ class ContextHost(Protocol):
     id: AgentId
     id_bytes: bytes
     registry: MessageRegistry
+    hasher: blake3
     targets: dict[str, AgentId]
     steps: Steps | None
     """None: the participant has no effect ledger."""
@@ -497,7 +498,7 @@ class Context:
         ordinal = self._ordinal
         if ordinal >= SENDS_MAX:
             raise LimitExceeded(f"agent {host.id}: more than {SENDS_MAX} messages in one turn")
-        identity = child_id_with(host.registry.hasher, self.message_id, host.id_bytes, ordinal)
+        identity = child_id_with(host.hasher, self.message_id, host.id_bytes, ordinal)
         envelope = Envelope(identity, host.id, target, name, version, body, self.taken_in)
         data = encode_envelope(envelope)
         if len(data) > MESSAGE_BYTES_MAX:

@@ -88,6 +88,14 @@ ASK_AGAIN: Final = Backoff(maximum=60.0)
 """Pauses before a turn runs again whose resolver raised."""
 
 
+def until_it_succeeds(policy: FailurePolicy, attempt: int) -> Retry:
+    """The policy for ``on_start``, ``on_restored`` and migrations. An agent that went on without them would be empty."""
+    return policy if isinstance(policy, Retry) and attempt < policy.attempts else _ENDLESS
+
+
+_ENDLESS: Final = Retry(attempts=ATTEMPTS_MAX, backoff=PATIENT.backoff, then=Stop())
+
+
 class RetryAfter(Plain, frozen=True, kw_only=True):
     """The message stays at the head of the mailbox. It is handled again from `at` on."""
 

@@ -23,6 +23,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass
 from heapq import heapify, heappop, heappush
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
@@ -40,17 +41,20 @@ from participant.agents.failure import (
     Retrying,
     Stopped,
     decide,
+    until_it_succeeds,
 )
 from participant.agents.letters import Letters
 from participant.agents.loading import load_fields
 from participant.agents.message_types import nearest
 from participant.agents.messages import RESERVED_PREFIX
+from participant.agents.migration_turn import decode_old_state, migration_handler, migration_message
+from participant.agents.migrations import SavedField, needs_turn
 from participant.agents.restoration import RESTORED_TYPE, Restoration, restored_message
 from participant.agents.retries import Retries
 from participant.agents.steps import Parking
 from participant.effects.parked import Parked
 from participant.effects.reach import added
-from protocol.envelope import Envelope
+from protocol.envelope import MIGRATION_TYPE, Envelope
 from protocol.epochs.journal import OpenQuestion
 from protocol.errors import LocalProtocolError, UndecodableMessage, describe
 from protocol.ids import MESSAGE_ID_BYTES, AgentId
@@ -71,6 +75,8 @@ if TYPE_CHECKING:
     from protocol.epochs.manifest import StopCause
     from protocol.ids import ClusterIdentity
     from protocol.outputs.output import Output
+
+    InThread = Callable[["AgentHost", Context, Callable[[Any], object]], Coroutine[Any, Any, None]]
 
 _CAUSES_MAX: Final = 16
 START_TYPE: Final = "cleancut.start"
@@ -127,17 +133,6 @@ class WaitingQuestion:
     """The type that an answer must have; None: the turn has not asked again since a restore."""
     at: int
     """Instant at which it was asked."""
-
-
-class SavedField(NamedTuple):
-    """One field as it comes out of a store."""
-
-    shape: str
-    serializer: str
-    segments: list[bytes]
-    """The data of each segment, whose chunks are joined and verified."""
-    removed: bytes = b""
-    """The same for `FieldRef.removed`."""
 
 
 class Turn:
@@ -267,8 +262,11 @@ class Turn:
         if parking is not None:
             host.end_calls(self.context, done=False)
             return self._park(parking, now)
+        policy = host.agent.failure
+        if self.envelope.type.startswith(RESERVED_PREFIX):
+            policy = until_it_succeeds(policy, self.context.attempt)
         outcome = decide(
-            host.agent.failure,
+            policy,
             agent=host.id,
             message=self.envelope,
             data=self.data,
@@ -352,8 +350,10 @@ class AgentHost:
         "dead",
         "emits_refused",
         "failure",
+        "hasher",
         "id",
         "id_bytes",
+        "in_thread",
         "journals",
         "letters",
         "lineage",
@@ -404,6 +404,10 @@ class AgentHost:
         self.turns = 0
         """Committed turns."""
         self.registry = registry
+        self.hasher = registry.hasher
+        """Makes the ids of messages. An agent with blocking handlers has its own, since threads cannot share one."""
+        self.in_thread: InThread | None = None
+        """Runs blocking handlers; the participant sets it."""
         self.lineage: str = self.id
         """The id from which positions and tokens are derived: its own, or the one that it had before a restore renamed
         it."""
@@ -441,6 +445,8 @@ class AgentHost:
             self._handle(registry.type_of(cls), entry)
 
     def _handle(self, registered: MessageType, entry: Handler) -> None:
+        if entry.blocking:
+            entry, self.hasher = _thread_handler(self, entry), blake3()
         for name in (registered.name, *registered.old_names):
             self._dispatch[name, registered.version] = (registered.schema.decode, entry)
 
@@ -479,7 +485,9 @@ class AgentHost:
         self.mailbox = deque(delivery for delivery in self.mailbox if delivery[0].type != RESTORED_TYPE)
         self.mailbox.extend(flying)
         if self._wants_restored:
-            self.mailbox.appendleft(restored_message(self.id, cluster, what))
+            # It needs the agent's state, so a migration or an `on_start` that has not succeeded yet comes before it.
+            before = sum(envelope.type in {MIGRATION_TYPE, START_TYPE} for envelope, _ in islice(self.mailbox, 2))
+            self.mailbox.insert(before, restored_message(self.id, cluster, what))
 
     def descend(self, lineage: str) -> None:
         """Derive positions and tokens from this agent id from now on."""
@@ -648,8 +656,13 @@ class AgentHost:
             RecoveryError: A field does not fit this agent's class. Nothing of that field was taken over.
         """
         assert self.turn is None, "restored between turns"
-        load_fields(self.agent, fields, state_version, allowed)
         self.mailbox = deque((decode_envelope(data), data) for data in mailbox)
+        if not self.migrating and state_version is not None and needs_turn(self.agent, state_version):
+            self.mailbox.appendleft(migration_message(self.id, self.lineage, state_version, fields))
+        if self.migrating:
+            self._dispatch[MIGRATION_TYPE, 1] = (decode_old_state, migration_handler(allowed))
+            fields, state_version = {}, None
+        load_fields(self.agent, fields, state_version, allowed)
         self.timers = []
         for left, data in timers:
             self.set_timer(now + left, decode_envelope(data), data)
@@ -661,6 +674,11 @@ class AgentHost:
         self.letters = Letters(letters)
         self.wait_until = 0
         self.retries = Retries()
+
+    @property
+    def migrating(self) -> bool:
+        """Whether its state still waits for a migration, in the first message of its mailbox."""
+        return bool(self.mailbox) and self.mailbox[0][0].type == MIGRATION_TYPE
 
     def _load_journal(self, journal: Iterable[FinishedStep], questions: Iterable[OpenQuestion], now: int) -> None:
         self.journals = {}
@@ -729,6 +747,16 @@ def _took_too_long(error: BaseException | None) -> bool:
 
 def _no_message(_body: bytes) -> None:
     return None
+
+
+def _thread_handler(host: AgentHost, entry: Handler) -> Handler:
+    """A blocking handler in the shape of one that awaits."""
+
+    async def run(agent: Agent, ctx: Context, message: object) -> None:
+        assert host.in_thread is not None, "blocking handlers need a scheduler"
+        await host.in_thread(host, ctx, lambda blocking: entry.function(agent, blocking, message))
+
+    return Handler(entry.name, run)
 
 
 def _start_handler(on_start: Callable[..., Any]) -> Handler:

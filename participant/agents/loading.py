@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from participant.agents.migrations import upgraded
+from participant.agents.migrations import needs_turn, upgraded
 from participant.state.cells import WholeCell
 from participant.state.history import CutClock
 from protocol.errors import RecoveryError, describe
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from participant.agents.agent import Agent
-    from participant.agents.host import SavedField
+    from participant.agents.migrations import SavedField
     from participant.state.serializers import PickleAllowed
 
 
@@ -72,9 +72,18 @@ def check_fields(
 ) -> None:
     """Check whether `load_fields` works for an agent of this class. Of the class's own code, only migrations run.
 
+    If one of them awaits, none runs: it may take steps.
+
     Raises:
         RecoveryError: As `load_fields`.
     """
+    agent = stand_in(cls, agent_id)
+    if not needs_turn(agent, state_version):
+        load_fields(agent, fields, state_version, allowed)
+
+
+def stand_in(cls: type[Agent], agent_id: str) -> Agent:
+    """An agent that only holds fields. Neither its ``__init__`` nor its ``restore`` is called."""
     agent = cls.__new__(cls)
     agent.id = AgentId(agent_id)
     state = agent._cc_state  # noqa: SLF001 - the agent's state is ours
@@ -83,4 +92,4 @@ def check_fields(
     for cell in state.cells.values():
         if isinstance(cell, WholeCell):
             cell.gives = False
-    load_fields(agent, fields, state_version, allowed)
+    return agent

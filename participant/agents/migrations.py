@@ -24,6 +24,8 @@ Rules:
       and values; a keyed field is a dict, and a field that was never set is missing. The migration may change it: it is
       a copy.
     * A migration runs before the agent has its state. It may run several times, and in a check that changes nothing.
+    * An ``async def`` migration may take ``ctx`` as its second argument. With one of these, the whole chain runs as the
+      agent's first turn (`participant.agents.migration_turn`).
     * There must be a migration for each version, from the epoch's to the class's. The result is checked against the
       declared types.
     * State of a later version than the class's is refused: there is no way back to older code.
@@ -35,7 +37,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from participant.state.schema import encode
 from participant.state.serializers import pickle_bytes, unpickle
@@ -48,14 +50,25 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from participant.agents.agent import Agent
-    from participant.agents.host import SavedField
+    from participant.agents.context import Context
     from participant.state.serializers import PickleAllowed
 
-    Step: TypeAlias = Callable[[dict[str, Any]], Any]
+    Step: TypeAlias = Callable[..., Any]
 
 F = TypeVar("F", bound="Callable[..., Any]")
 
 _MARK: Final = "__cleancut_migration__"
+
+
+class SavedField(NamedTuple):
+    """One field as it comes out of a store."""
+
+    shape: str
+    serializer: str
+    segments: list[bytes]
+    """The data of each segment, whose chunks are joined and verified."""
+    removed: bytes = b""
+    """The same for `FieldRef.removed`."""
 
 
 def migration(from_version: int) -> Callable[[F], F]:
@@ -88,8 +101,10 @@ def migrations_of(cls: type) -> dict[int, Step]:
             where = f"{cls.__qualname__}.{name}"
             if type(version) is not int or version < 1:
                 raise TypeError(f"{where}: versions start at 1, not {version!r}")
-            if inspect.iscoroutinefunction(function) or len(inspect.signature(function).parameters) != 1:
-                raise TypeError(f"{where}: a migration is a plain function of one argument, the state")
+            if not 1 <= len(inspect.signature(function).parameters) <= 1 + inspect.iscoroutinefunction(function):
+                raise TypeError(
+                    f"{where}: a migration is a plain function of one argument, the state, or `async def` of the state and ctx"
+                )
             other = found.get(version)
             if other is not None and other[0] != name:
                 raise TypeError(f"{cls.__qualname__}: {other[0]} and {name} both lead on from version {version}")
@@ -142,13 +157,28 @@ def migrate(agent: str, steps: Mapping[int, Step], state: dict[str, Any], *, sav
             raise RecoveryError(
                 f"agent {agent}: the migration from version {version} to {version + 1} failed: {describe(error)}"
             ) from error
-        if not isinstance(given, dict) or not all(isinstance(name, str) for name in given):
-            raise RecoveryError(
-                f"agent {agent}: the migration from version {version} to {version + 1} gave {type(given).__name__}, not a dict of "
-                f"fields"
-            )
-        state = given
+        state = _checked(agent, version, given)
     return state
+
+
+def _checked(agent: str, version: int, given: object) -> dict[str, Any]:
+    if not isinstance(given, dict) or not all(isinstance(name, str) for name in given):
+        raise RecoveryError(
+            f"agent {agent}: the migration from version {version} to {version + 1} gave {type(given).__name__}, not a dict of "
+            f"fields"
+        )
+    return given
+
+
+def needs_turn(agent: Agent, saved: int) -> bool:
+    """Whether a migration between a saved version and that of the agent's class awaits.
+
+    Raises:
+        RecoveryError: A migration is missing.
+    """
+    steps, code = agent.__cleancut_migrations__, agent.state_version
+    check_version(agent.id, saved, code, steps)
+    return any(inspect.iscoroutinefunction(steps[version]) for version in range(saved, code))
 
 
 def upgraded(
@@ -169,8 +199,29 @@ def upgraded(
     if saved == code:
         return fields
     check_version(agent.id, saved, code, type(agent).__cleancut_migrations__)
-    state = {name: plain_field(agent.id, name, field, allowed) for name, field in fields.items() if _is_set(field)}
-    state = migrate(agent.id, type(agent).__cleancut_migrations__, state, saved=saved, code=code)
+    state = _plain_state(agent, fields, allowed)
+    return _saved_fields(agent, migrate(agent.id, type(agent).__cleancut_migrations__, state, saved=saved, code=code))
+
+
+async def upgraded_in_turn(
+    agent: Agent, fields: Mapping[str, SavedField], saved: int, allowed: PickleAllowed | None, ctx: Context
+) -> Mapping[str, SavedField]:
+    """As `upgraded`, with migrations that await. What they raise is raised as it is, as from a handler."""
+    steps = agent.__cleancut_migrations__
+    check_version(agent.id, saved, agent.state_version, steps)
+    state = _plain_state(agent, fields, allowed)
+    for version in range(saved, agent.state_version):
+        step = steps[version]
+        given = step(state, ctx) if len(inspect.signature(step).parameters) > 1 else step(state)
+        state = _checked(agent.id, version, await given if inspect.iscoroutinefunction(step) else given)
+    return _saved_fields(agent, state)
+
+
+def _plain_state(agent: Agent, fields: Mapping[str, SavedField], allowed: PickleAllowed | None) -> dict[str, Any]:
+    return {name: plain_field(agent.id, name, field, allowed) for name, field in fields.items() if _is_set(field)}
+
+
+def _saved_fields(agent: Agent, state: dict[str, Any]) -> dict[str, SavedField]:
     cells = agent._cc_state.cells  # noqa: SLF001 - the agent's state is ours
     unclaimed = sorted(name for name in state if name not in cells)
     if unclaimed:
@@ -226,8 +277,6 @@ def _as_declared(cell: Any, data: bytes) -> bytes:  # noqa: ANN401 - a cell
 
 
 def _saved_field(agent: str, cell: Any, value: Any) -> SavedField:  # noqa: ANN401 - a cell, any value
-    from participant.agents.host import SavedField
-
     pickled = cell.serializer == "cloudpickle"
     if cell.shape == "keyed" and not isinstance(value, dict):
         raise RecoveryError(

@@ -91,8 +91,8 @@ def retry_alerts(hosts: Sequence[AgentHost]) -> Iterator[Alert]:
         message, reason = failed[0]
         how = f"failed at attempt {message.attempts}: {reason}"
         if message.type.startswith(RESERVED_PREFIX):
-            hook = message.type.removeprefix(RESERVED_PREFIX)
-            yield Alert(kind=FAILED_START, agent=host.id, detail=f"on_{hook} {how}")
+            hook = "its migration" if host.migrating else f"on_{message.type.removeprefix(RESERVED_PREFIX)}"
+            yield Alert(kind=FAILED_START, agent=host.id, detail=f"{hook} {how}")
         else:
             detail = f"{message.type} from {message.source} {how}"
             yield Alert(kind=RETRYING, agent=host.id, count=len(failed), detail=detail)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from participant.agents.host import SavedField
+from participant.agents.migrations import SavedField
 from protocol.epochs.contents import decode_journal, decode_letters, decode_outputs, decode_questions
 from protocol.errors import ObjectCorrupt
 

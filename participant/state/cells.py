@@ -144,13 +144,19 @@ class ObjectCell(Cell):
         if self.live is MISSING:
             if self.stored is MISSING:
                 return MISSING
-            self.live = self.form.load(self.stored)
+            self._renew()
         elif self.mutable and not self.touched and not self.form.is_form_of(self.stored, self.live):
             # Somebody outside of any turn has a reference to the working copy, and changed it.
-            self.live = self.form.load(self.stored)
+            self._renew()
         if self.mutable and not self.touched:
             self.touch()
         return self.live
+
+    def _renew(self) -> None:
+        loaded = self.form.load(self.stored)
+        # The program may read on the event loop while a blocking handler runs. It must not replace that handler's copy.
+        if not self.touched:
+            self.live = loaded
 
     def set(self, value: Any) -> None:  # noqa: ANN401 - of the declared type
         """Write inside a turn."""
@@ -160,9 +166,9 @@ class ObjectCell(Cell):
         if value is self.live and self.touched and self.mutable:
             return  # `self.items += [x]` reads, grows in place and sets the same object: turn commit checks it
         self.written = self.form.save(value, state.agent_id, self.name)
-        self.live = value
         if not self.touched:
             self.touch()
+        self.live = value
 
     def prepare(self) -> None:
         """See `Cell`."""
@@ -289,7 +295,8 @@ class KeyedState(Cell, MutableMapping[K, V]):
                 self.live.clear()
             value = self.live[key] = self.form.load(stored)
         if self.mutable:
-            writes[key if type(key) is self.key_schema.plain else self._own(key)] = value
+            # A blocking handler may have written it meanwhile, as in `ObjectCell._renew`.
+            value = writes.setdefault(key if type(key) is self.key_schema.plain else self._own(key), value)
             if not self.touched:
                 self.touch()
         return cast("V", value)
@@ -343,14 +350,14 @@ class KeyedState(Cell, MutableMapping[K, V]):
     def __iter__(self) -> Iterator[K]:
         if not self.writes:
             return iter(self.data)
-        writes, data = self.writes, self.data
+        writes, data = self.writes.copy(), self.data  # a blocking handler may add to it while the program looks
         kept = [key for key in data if writes.get(key) is not DELETED]
         kept.extend(key for key, value in writes.items() if value is not DELETED and key not in data)
         return iter(kept)
 
     def __len__(self) -> int:
         size = len(self.data)
-        for key, value in self.writes.items():
+        for key, value in self.writes.copy().items():
             if value is DELETED:
                 size -= key in self.data
             elif key not in self.data:
@@ -463,7 +470,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
 
     def drop(self) -> None:
         """See `Cell`."""
-        for key in self.writes:
+        for key in list(self.writes):  # a blocking handler may still be adding to it
             self.live.pop(key, None)
         self._reset()
 
@@ -504,7 +511,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
     def load(self, segments: list[bytes], removed: bytes, allowed: PickleAllowed | None) -> None:
         """Take saved bytes as the committed state; see `load_cell`."""
         spec = cast("Keyed[K, V]", self.spec)
-        self.clear()
+        self._empty()
         data = self.data
         for segment in segments:
             if self.form is None:
@@ -530,14 +537,13 @@ class KeyedState(Cell, MutableMapping[K, V]):
                 raw = msgspec.msgpack.decode(item, type=bytes)
             self.data[key] = self.form.restore(raw, allowed, self.state.agent_id, step_into(self.name, key))
 
-    # The names `keys`, `items`, `values`, `get`, `pop`, ... come from MutableMapping; `clear` is both the mapping's
-    # (inside a turn) and the loader's (between turns).
+    # The names `keys`, `items`, `values`, `get`, `pop`, ... come from MutableMapping.
     def clear(self) -> None:
-        """Remove every key: inside a turn as part of it, before a load at once."""
-        if self.state.in_turn():
-            for key in list(self):
-                del self[key]
-            return
+        """Remove every key, as part of the turn."""
+        for key in list(self):
+            del self[key]
+
+    def _empty(self) -> None:
         for key in self.data:
             self.note(key, RELEASED)
         self.data = {}
@@ -613,9 +619,9 @@ class WholeCell(Cell):
     def give_to_agent(self) -> None:
         """After a replay: let the agent have what it came to."""
         if self.stored is not MISSING and not isinstance(self.stored, Unsavable):
-            self._give()
+            self.give(self.stored)
 
-    def _give(self, *, own: bool = False) -> None:
+    def give(self, stored: Any, *, own: bool = False) -> None:  # noqa: ANN401 - a committed form
         """Let the agent take its state; `own`: this very object gave it, before a turn that failed.
 
         Raises:
@@ -623,10 +629,10 @@ class WholeCell(Cell):
                 keeps a count of its failures, say, must not stop at the first.
         """
         before = self._plain_state()
-        state = self.form.load(self.stored)
+        state = self.form.load(stored)
         self.agent.restore(state)
         after = self._plain_state()
-        state = self.form.load(self.stored)  # `restore` may have kept and changed the other one
+        state = self.form.load(stored)  # `restore` may have kept and changed the other one
         lost, other = _left(before, state, after)
         hint = "that its capture() gave; set it there, or leave it out of capture()"
         if lost and not own:
@@ -653,7 +659,7 @@ class WholeCell(Cell):
         self.touched = False
         if isinstance(self.stored, Unsavable):
             raise self.stored
-        self._give(own=True)
+        self.give(self.stored, own=True)
 
     def stored_at(self, generation: int) -> Any:  # noqa: ANN401 - a committed form
         """The committed form at a cut; raises `Unsavable`."""
@@ -669,7 +675,7 @@ class WholeCell(Cell):
         """Give saved bytes to the agent's `restore`; see `load_cell`."""
         self.stored = self.form.restore(_only(segments), allowed, self.state.agent_id, self.name)
         if self.gives:
-            self._give()
+            self.give(self.stored)
         self.note(None, RELEASED)
 
 

@@ -128,13 +128,24 @@ class AgentState:
 
     def abandon(self) -> None:
         """Drop the turn's changes without asking the agent's own `restore`."""
-        for cell in self.touched:
+        for cell in tuple(self.touched):  # a blocking handler may still be adding to it
             if isinstance(cell, WholeCell):
                 cell.touched = False
             else:
                 cell.drop()
         self.touched.clear()
         self.open = False
+
+    def reset(self) -> None:
+        """Return to the committed state, whatever the thread of an abandoned turn has done since. Between turns only."""
+        for cell in self.cells.values():
+            if isinstance(cell, WholeCell):
+                cell.give_to_agent()
+                continue
+            cell.drop()
+            if isinstance(cell, KeyedState):
+                cell.live.clear()
+        self.touched.clear()
 
     def refuse_write(self, name: str) -> NoReturn:
         """Raise the error of a write outside of a turn."""

@@ -132,8 +132,9 @@ class Cell:
 
     def touch(self) -> None:
         """Have turn commit look at this field."""
-        self.touched = True
-        self.state.touched.append(self)
+        if not self.touched:  # another thread may have done it since the caller looked
+            self.touched = True
+            self.state.touched.append(self)
 
     def interval(self) -> dict[Any, Any]:
         """The interval that a change made now belongs to."""

@@ -14,7 +14,7 @@ import msgspec
 
 from protocol import moments
 from protocol.channels.items import KIND_MESSAGE, item_kind, message_payload, split_items
-from protocol.envelope import Envelope
+from protocol.envelope import MIGRATION_TYPE, Envelope
 from protocol.epochs.journal import FinishedStep, OpenQuestion
 from protocol.epochs.letters import Letter
 from protocol.errors import IllegalName, MalformedFrame, ObjectCorrupt, printable
@@ -63,7 +63,7 @@ def decode_envelope(data: bytes | msgspec.Raw, name: str) -> Envelope:
 def _checked(envelope: Envelope, name: str) -> Envelope:
     if len(envelope.id) != MESSAGE_ID_BYTES:
         raise ObjectCorrupt("get", name, f"a message id of {len(envelope.id)} bytes, not {MESSAGE_ID_BYTES}")
-    if len(envelope.body) > MESSAGE_BYTES_MAX:
+    if len(envelope.body) > MESSAGE_BYTES_MAX and envelope.type != MIGRATION_TYPE:
         raise ObjectCorrupt("get", name, f"a message of {len(envelope.body)} bytes; at most {MESSAGE_BYTES_MAX}")
     try:
         agent_id(envelope.source)

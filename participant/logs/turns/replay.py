@@ -192,6 +192,10 @@ class Replay:
             RecoveryError: A value does not fit its declared type.
         """
         for agent in self._hosts.values():
+            if agent.host.turns and agent.host.migrating:
+                raise RecoveryError(
+                    f"agent {agent.host.id}: its migration has changed since its turns were logged. {_WAY_OUT}"
+                )
             if self._delivered and agent.host.outputs:
                 held = agent.host.outputs.items()
                 agent.host.outputs = {number: each for number, each in held if each.id not in self._delivered}

@@ -31,6 +31,7 @@ from participant.agents.failure import DeadLettered, RetryAfter, Stopped
 from participant.effects.parked import Parked
 from participant.logs.turns.writer import Committed
 from participant.runtime.base.part import Part
+from participant.runtime.turns.blocking import BlockingTurns
 from participant.state.fields import TURN_CONTEXT
 from protocol.limits import TURN_SLICE_NS
 
@@ -114,6 +115,7 @@ class TurnScheduler(Part):
     ) -> None:
         self._steps = steps
         self._running = False
+        self._threads = BlockingTurns(tasks, self._thread_ended)
         self.set_hosts(hosts)
         self._clock = clock
         self._stopwatch = clock.stopwatch
@@ -142,13 +144,13 @@ class TurnScheduler(Part):
     @property
     def busy(self) -> bool:
         """Whether a turn is running or can begin."""
-        return bool(self._ready or self._busy)
+        return bool(self._ready or self._busy or self._threads.left_over)
 
     @property
     def active(self) -> bool:
         """As `busy`, but without turns that only wait, for an answer or for time to pass."""
         waiting = 0 if self._steps is None else self._steps.turns_waiting
-        return bool(self._ready) or len(self._busy) > waiting
+        return bool(self._ready or self._threads.left_over) or len(self._busy) > waiting
 
     @property
     def waiting(self) -> int:
@@ -250,6 +252,7 @@ class TurnScheduler(Part):
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
+        self._threads.halt()
         busy, self._busy = self._busy, {}
         for worker in busy:
             worker.discard()
@@ -265,6 +268,19 @@ class TurnScheduler(Part):
         self._runners: dict[str, _Runner] = {host.id: _Runner(host) for host in hosts}
         for runner in self._runners.values():
             runner.host.steps = self._steps
+            runner.host.in_thread = self._threads.run
+            # An agent that counts as queued is not put into the queue, so none of its turns begins.
+            runner.queued = runner.host in self._threads.left_over
+
+    def _thread_ended(self, host: AgentHost) -> None:
+        """The thread of an abandoned turn has ended, so its agent may go on."""
+        runner = self._runners.get(host.id)
+        if runner is not None:
+            runner.queued = False
+            if self._running:
+                self._note_wake(runner)
+                self._enqueue(runner)
+        self._listener.wake()
 
     def resume(self, agent: AgentId) -> None:
         """Run a parked turn again, from its start."""

@@ -1,0 +1,54 @@
+"""`BlockingContext`: what a handler with ``blocking=True`` gets as ``ctx``."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar, overload
+
+from participant.agents.context import Context
+from participant.agents.steps import DoubtfulStep
+
+T = TypeVar("T")
+
+
+class BlockingContext:
+    """A `Context` for a handler that runs in a thread. `step`, `ask` and `in_doubt` return their results, without ``await``.
+
+    Args:
+        context: The turn's context.
+        wait: Makes a call on the event loop, and blocks until its result is there.
+    """
+
+    def __init__(self, context: Context, wait: Callable[[Callable[[], Awaitable[Any]]], Any]) -> None:
+        self._context = context
+        self._wait = wait
+        self.self_id = context.self_id
+        self.message_id = context.message_id
+        self.source = context.source
+        self.attempt = context.attempt
+        # These only add to lists of the turn, which nobody reads before its end.
+        self.send = context.send
+        self.after = context.after
+        self.emit = context.emit
+        self.request_epoch = context.request_epoch
+
+    @property
+    def closed(self) -> bool:
+        """Whether the turn is over, as after a rollback. A long computation can look here, and return early."""
+        return self._context.closed
+
+    @overload
+    def step(self, function: Callable[..., Awaitable[T]], /, *arguments: Any, **settings: Any) -> T: ...  # noqa: ANN401 - as the function's
+    @overload
+    def step(self, function: Callable[..., T], /, *arguments: Any, **settings: Any) -> T: ...  # noqa: ANN401 - as the function's
+    def step(self, function: Callable[..., Any], /, *arguments: Any, **settings: Any) -> Any:
+        """As `Context.step`."""
+        return self._wait(lambda: self._context.step(function, *arguments, **settings))
+
+    def ask(self, question: object, **settings: Any) -> Any:  # noqa: ANN401 - of the type that `answer` names
+        """As `Context.ask`."""
+        return self._wait(lambda: self._context.ask(question, **settings))
+
+    def in_doubt(self) -> tuple[DoubtfulStep, ...]:
+        """As `Context.in_doubt`."""
+        return tuple(self._wait(self._context.in_doubt))

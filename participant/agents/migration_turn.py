@@ -1,0 +1,69 @@
+"""Migrations that await. They run as the agent's first turn, so they may take steps, and epochs commit meanwhile. Pure.
+
+The old state travels in the message of that turn, and the agent's fields keep their defaults until it commits. So
+epochs and logs keep the old state like any message that waits, and corrected code finds it after a restart.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from blake3 import blake3
+
+from participant.agents.agent import Handler
+from participant.agents.context import encode_envelope
+from participant.agents.loading import load_fields, stand_in
+from participant.agents.migrations import SavedField, upgraded_in_turn
+from participant.state.cells import KeyedState, WholeCell
+from protocol.envelope import MIGRATION_TYPE, Envelope
+from protocol.ids import MESSAGE_ID_BYTES
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from participant.agents.agent import Agent
+    from participant.agents.context import Context
+    from participant.state.serializers import PickleAllowed
+    from protocol.ids import AgentId
+
+
+class OldState(msgspec.Struct, frozen=True):
+    """The body of the message."""
+
+    version: int
+    fields: dict[str, SavedField]
+
+
+decode_old_state: Final = msgspec.msgpack.Decoder(OldState).decode
+
+
+def migration_message(
+    agent: AgentId, lineage: str, version: int, fields: Mapping[str, SavedField]
+) -> tuple[Envelope, bytes]:
+    """The message for which an agent migrates this state. The same state gives the same id, so steps are done once."""
+    body = msgspec.msgpack.encode(OldState(version, dict(fields)))
+    identity = blake3(f"{MIGRATION_TYPE}\0{lineage}\0".encode()).update(body).digest(length=MESSAGE_ID_BYTES)
+    envelope = Envelope(identity, agent, agent, MIGRATION_TYPE, 1, body)
+    return envelope, encode_envelope(envelope)
+
+
+def migration_handler(allowed: PickleAllowed | None) -> Handler:
+    """The handler of that message. `allowed` is the right to unpickle the old state."""
+
+    async def migrate(agent: Agent, ctx: Context, old: OldState) -> None:
+        fields = await upgraded_in_turn(agent, old.fields, old.version, allowed, ctx)
+        ctx.check_open()
+        # A stand-in checks and decodes the result. The agent gets it by ordinary writes, which commit or roll back.
+        loaded = stand_in(type(agent), agent.id)
+        load_fields(loaded, fields, None, allowed)
+        for name in fields:
+            cell = loaded._cc_cells[name]  # noqa: SLF001 - the agent's state is ours
+            if isinstance(cell, WholeCell):
+                agent._cc_cells[name].give(cell.stored)  # noqa: SLF001 - as above
+            elif isinstance(cell, KeyedState):
+                getattr(agent, name).update(cell)
+            else:
+                setattr(agent, name, cell.current)
+
+    return Handler("migration", migrate)
