@@ -11,8 +11,8 @@
         assert epoch.total(lambda agent, state: state["total"]) == 500
 
 Each agent gets a participant of its own, unless you put several into a list. Participants are real: their turns, cuts
-and formats are those of production, and they exchange encoded, signed and acknowledged frames. The coordinator is a
-substitute that checks each cut with the same rules.
+and formats are those of production, and they exchange encoded, signed and acknowledged frames. So is the coordinator,
+which keeps its ledger in memory, and begins epochs and rollbacks only on request.
 
 The cluster's clock moves with `advance`. Otherwise it moves only a little, while messages travel or the cluster waits for
 something real (a thread that writes, a handler that awaits). What your handlers await themselves takes real time.
@@ -33,11 +33,12 @@ from participant.agents.host import START_TYPE
 from participant.agents.messages import MessageRegistry
 from participant.effects.backend import MemoryEffects
 from participant.events import ParticipantEvent
+from participant.runtime.local_control import LocalControl
 from participant.runtime.participant import Participant
 from participant.runtime.steps.settlement import AnswerResult, Question, Settlement
 from participant.runtime.transports.memory import Faults, MemoryHub, MemoryTransport
 from participant.sinks.base import Sink
-from participant.testing.coordinator import InMemoryCoordinator, LocalControl
+from participant.testing.coordinator import coordinator_in_memory
 from protocol.epochs.contents import decode_value
 from protocol.epochs.journal import FinishedStep
 from protocol.epochs.manifest import Manifest
@@ -242,9 +243,7 @@ class Cluster:
         self.clock = ManualClock()
         self.hub = MemoryHub(faults=faults)
         self.store: ObjectStore = MemoryStore(self._name) if store is None else store
-        self.coordinator = InMemoryCoordinator(
-            cluster=self._name, store=self.store, keys=ClusterKeys.from_secret(SECRET)
-        )
+        self.coordinator = coordinator_in_memory(self._name, self.store, ClusterKeys.from_secret(SECRET))
         self.effects = MemoryEffects()
         """The effect ledger. All participants share it, and it survives their crashes."""
         self.participants: dict[str, Participant] = {}
@@ -268,6 +267,7 @@ class Cluster:
         except BaseException:
             for participant in started:
                 await participant.__aexit__(None, None, None)
+            await self.coordinator.close()
             raise
         return self
 
@@ -313,6 +313,7 @@ class Cluster:
                 await participant.__aexit__(kind, error, trace)
             except Exception as problem:  # noqa: BLE001 - the others must end, too; raised below
                 failed = failed or problem
+        await self.coordinator.close()
         if failed is not None and error is None:
             raise failed
 
@@ -454,13 +455,12 @@ class Cluster:
             await self._start(name, self._crashed.pop(name))
         await self.coordinator.wait_registered(*self.participants)
         placed = None if placement is None else {name: tuple(agents) for name, agents in placement.items()}
-        outcome = self.coordinator.begin_rollback(
+        await self.coordinator.roll_back(
             0 if epoch is None else epoch.number,
             placement=placed,
             elapsed_ns=round(elapsed * _NS_PER_SECOND),
             renames=tuple(sorted((renames or {}).items())),
         )
-        await outcome
         await self.coordinator.wait_members(*self.participants)
         for participant in self.participants.values():
             for agent in participant.agents:

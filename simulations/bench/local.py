@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Self
 
+from coordinator.runtime.embedded.in_memory import InMemoryCoordinator
 from participant import Participant
+from participant.runtime.local_control import LocalControl
 from participant.runtime.transports.memory import MemoryHub, MemoryTransport
-from participant.testing.coordinator import InMemoryCoordinator, LocalControl
 from protocol.ids import ClusterName
 from protocol.keys import ClusterKeys
 from protocol.storage import ensure_format
@@ -80,3 +81,4 @@ class LocalParticipants:
         """End all participants."""
         for participant in self._started:
             await participant.__aexit__(kind, error, trace)
+        await self.coordinator.close()

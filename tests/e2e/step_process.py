@@ -12,13 +12,13 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from coordinator.runtime.embedded.in_memory import InMemoryCoordinator
 from participant import Agent, Context, DidNotHappen, value
 from participant.runtime.disk.folder import LocalFolder
 from participant.runtime.steps.local_ledger import LocalEffects
 from participant.runtime.steps.redis_ledger import RedisEffects
 from participant.testing import Cluster
 from participant.testing.cluster import SECRET
-from participant.testing.coordinator import InMemoryCoordinator
 from protocol.errors import SnapshotError
 from protocol.ids import cluster_name
 from protocol.keys import ClusterKeys

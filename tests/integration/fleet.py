@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Self
 
 import msgspec
 
+from coordinator.runtime.embedded.in_memory import InMemoryCoordinator
 from participant import Agent, Context, Participant, handler, value
+from participant.runtime.local_control import LocalControl
 from participant.runtime.transports.memory import MemoryHub, MemoryTransport
-from participant.testing.coordinator import InMemoryCoordinator, LocalControl
 from protocol.ids import cluster_name
 from protocol.keys import ClusterKeys
 from protocol.offline.reader import EpochReader
@@ -84,6 +85,7 @@ class Fleet:
         try:
             await self._stack.aclose()
         finally:
+            await self.coordinator.close()
             if self.broker is not None:
                 self.broker.kill()
 
@@ -124,7 +126,7 @@ class Fleet:
         return agent
 
     def reader(self, epoch: int) -> EpochReader:
-        return EpochReader(self.store, self.coordinator.manifests[epoch])
+        return EpochReader(self.store, self.coordinator.manifest(epoch))
 
     def money(self, epoch: int) -> tuple[int, int]:
         """(in states, in mailboxes and on channels) of an epoch."""

@@ -12,6 +12,7 @@ from participant import Agent, Context, handler, value
 from participant.effects.backend import MemoryEffects
 from participant.effects.entries import Entry, Kind, State, effect_token
 from participant.logs.inputs import process_message_id
+from participant.runtime.coordinator_link import CoordinatorLink
 from participant.sinks import MemorySink
 from protocol import DryRun
 from protocol.epochs.documents import canonical_json
@@ -86,6 +87,15 @@ def fork_store(**changes) -> MemoryStore:
     fork = msgspec.structs.replace(fork, signature=KEYS.sign_manifest(_signed_bytes(fork)))
     store.put(FORK_KEY, canonical_json(fork))
     return store
+
+
+@pytest.fixture(autouse=True)
+def coordinator_that_knows_of_no_fork(monkeypatch: pytest.MonkeyPatch) -> None:
+    """These forks have no epoch to begin from, so only the participants know what they are."""
+    register = CoordinatorLink.register_message
+    monkeypatch.setattr(
+        CoordinatorLink, "register_message", lambda self: msgspec.structs.replace(register(self), dry_run=False)
+    )
 
 
 async def test_steps_are_refused_and_outputs_are_noted_down_once(tmp_path: Path) -> None:

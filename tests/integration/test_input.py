@@ -97,7 +97,7 @@ async def test_who_is_away_while_all_go_back_to_an_epoch_without_it_brings_its_i
             await made.send("till/b", Pay(1), token="t1")
             if incarnation < 3:
                 await made.crash("p2")
-                await made.coordinator.begin_rollback(epoch.number)
+                await made.coordinator.roll_back(epoch.number)
                 await made.idle()
                 assert made["till/a"].seen == []
         await made.idle()
@@ -128,7 +128,7 @@ async def test_who_has_no_agents_is_not_waited_for_and_its_input_comes_again_whe
                 if number == 1:
                     epoch = await made.epoch()
             await made.crash("p2")
-            await made.coordinator.begin_rollback(epoch.number)
+            await made.coordinator.roll_back(epoch.number)
             await made.idle()
             assert made["till/a"].seen == expected[:-1]
             await made._start("p2", [])

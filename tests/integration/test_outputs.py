@@ -346,9 +346,7 @@ async def test_participants_of_a_real_fleet_write_each_order_once_and_a_leaving_
         assert [n for n in taken if n % 2] == list(range(1, 40, 2))
         # One more, and an orderly leave: it asks for the epoch that lets it go.
         await fleet.participants["p1"].ingest("buyer/b1", Order(99))
-        leaving = asyncio.ensure_future(fleet.participants["p1"].leave())
-        await until(lambda: fleet.coordinator.requested)
-        assert "1 outputs are to be released" in fleet.coordinator.requested[-1]
-        await fleet.coordinator.wait_epoch(fleet.coordinator.start_epoch("requested"))
-        await leaving
+        await fleet.participants["p1"].leave()
+        reasons = [each.reason for each in fleet.coordinator.ledger.state.epochs.values()]
+        assert any("1 outputs are to be released" in reason for reason in reasons)
         assert path.read_bytes().endswith(b'{"n":99}\n')

@@ -25,9 +25,9 @@ from participant import (
     handler,
     value,
 )
+from participant.runtime.local_control import LocalControl
 from participant.runtime.transports.memory import MemoryHub, MemoryTransport
 from participant.runtime.transports.websocket import WebSocketTransport
-from participant.testing.coordinator import LocalControl
 from protocol.channels.frames import FrameCodec
 from protocol.channels.items import encode_message_item
 from protocol.errors import ConfigError, FencedError, Refused, StoreError
@@ -288,7 +288,7 @@ async def test_a_lost_control_connection_is_resumed_and_the_report_said_again(me
     memory.controls["a"].reconnect()
     await memory.coordinator.wait_epoch(number)
     assert await first == Lost(reason="cut by the test")
-    assert await anext(events) == EpochCommitted(epoch=number, manifest=memory.coordinator._previous)
+    assert await anext(events) == EpochCommitted(epoch=number, manifest=memory.coordinator.ledger.state.sealed_manifest)
     assert memory.participants["a"].session == 1
     await events.aclose()
 
@@ -308,7 +308,7 @@ async def test_a_fenced_participant_stops_at_once_with_a_clear_error(memory: Fle
             await participant.wait_member()
             assert participant._driver.coordinators.heartbeat_message() is not None
             number = memory.coordinator.start_epoch()
-            memory.coordinator.fence("c", "its lease ran out")
+            memory.coordinator.lose("c", "its lease ran out")
             with pytest.raises(FencedError):
                 await anext(participant.events())
             # From here on it has no effect: no input, no turn, no upload, no claim to be alive.
@@ -316,13 +316,13 @@ async def test_a_fenced_participant_stops_at_once_with_a_clear_error(memory: Fle
             assert participant.statistics()["capture_parts_open"] == 0
             with pytest.raises(Refused):
                 await participant.ingest("holder/a", Token(1, 0))
-            with pytest.raises(Refused, match="was lost"):
+            with pytest.raises(Refused, match=r"c: lost: .*its lease ran out"):
                 await memory.coordinator.wait_epoch(number)
 
 
 async def test_a_twin_is_refused_and_the_first_one_goes_on(memory: Fleet) -> None:
     await memory.mesh("ab")
-    with pytest.raises(Refused, match="registered by another process"):
+    with pytest.raises(Refused, match="another process holds a"):
         async with Participant(
             Holder("x"),
             id="a",
@@ -343,7 +343,7 @@ async def test_an_aborted_epoch_is_an_event_with_its_reason(memory: Fleet) -> No
     await asyncio.sleep(0)
     number = memory.coordinator.start_epoch()
     memory.coordinator.abort(number, "an operator said so")
-    assert await first == EpochAborted(epoch=number, reason="an operator said so")
+    assert await first == EpochAborted(epoch=number, reason="operator: an operator said so")
     await memory.coordinator.epoch()
     await events.aclose()
 
@@ -353,14 +353,14 @@ async def test_a_joiner_takes_part_in_the_next_epoch_and_a_leaver_in_no_more(mem
     number = memory.coordinator.start_epoch()
     await memory.join("c", Holder("c", "a"))
     await memory.coordinator.wait_epoch(number)
-    assert [member.participant for member in memory.coordinator.manifests[number].members] == ["a", "b"]
+    assert [member.participant for member in memory.coordinator.manifest(number).members] == ["a", "b"]
     await memory.coordinator.wait_members("a", "b", "c")
     number = await memory.coordinator.epoch()
-    assert [member.participant for member in memory.coordinator.manifests[number].members] == ["a", "b", "c"]
+    assert [member.participant for member in memory.coordinator.manifest(number).members] == ["a", "b", "c"]
     await memory.participants["c"].leave()
     await memory.coordinator.wait_members("a", "b")
     number = await memory.coordinator.epoch()
-    assert [member.participant for member in memory.coordinator.manifests[number].members] == ["a", "b"]
+    assert [member.participant for member in memory.coordinator.manifest(number).members] == ["a", "b"]
     with pytest.raises(Refused, match="leaving"):
         await memory.participants["c"].ingest("holder/a", Token(1, 0))
 
@@ -371,7 +371,7 @@ async def test_a_leaver_does_not_go_in_the_middle_of_an_epoch(memory: Fleet) -> 
     leaving = asyncio.ensure_future(memory.participants["b"].leave())
     await memory.coordinator.wait_epoch(number)
     await leaving
-    assert [member.participant for member in memory.coordinator.manifests[number].members] == ["a", "b"]
+    assert [member.participant for member in memory.coordinator.manifest(number).members] == ["a", "b"]
 
 
 async def test_membership_is_told_as_an_event(memory: Fleet) -> None:
@@ -404,7 +404,7 @@ async def test_a_full_disk_aborts_with_errno_while_agents_go_on_and_heals_by_its
             raise StoreError("put", key, "No space left on device", errno_name=errno.errorcode[errno.ENOSPC])
 
     store.before_operation = full
-    memory.coordinator._deadline_ns = 400_000_000
+    memory.coordinator.configure(deadline_ns=400_000_000)
     told = {name: memory.participants[name].events() for name in "ab"}
     first = [asyncio.ensure_future(anext(events)) for events in told.values()]
     await asyncio.sleep(0)

@@ -248,8 +248,8 @@ async def test_restore_of_a_restore_is_the_same() -> None:
     async with Cluster(Account("a"), Account("b"), messages=[Got]) as cluster:
         await cluster.send("account/a", Pay("account/b", 30))
         epoch = await cluster.epoch()
-        first = await cluster.coordinator.begin_rollback(epoch.number)
-        second = await cluster.coordinator.begin_rollback(epoch.number)
+        first = await cluster.coordinator.roll_back(epoch.number)
+        second = await cluster.coordinator.roll_back(epoch.number)
         assert first == second
         await cluster.coordinator.wait_members("p1", "p2")
         await cluster.idle()
@@ -261,9 +261,9 @@ async def test_newer_rollback_takes_the_place_of_one_that_runs() -> None:
         await cluster.send("account/a", Pay("account/b", 30))
         await cluster.idle()
         epoch = await cluster.epoch()
-        cluster.coordinator.begin_rollback(epoch.number)
+        await cluster.coordinator.restore(epoch.number, "the first one")
         await asyncio.sleep(0)
-        await cluster.coordinator.begin_rollback(0)
+        await cluster.coordinator.roll_back(0)
         await cluster.coordinator.wait_members("p1", "p2")
         await cluster.idle()
         assert (cluster["account/a"].balance, cluster["account/b"].balance) == (100, 100)

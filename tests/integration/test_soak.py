@@ -25,8 +25,8 @@ from protocol.storage import open_store
 from tests.integration.fleet import CLUSTER, Fleet, Holder, Token, until
 
 if TYPE_CHECKING:
+    from coordinator.runtime.embedded.in_memory import InMemoryCoordinator
     from participant import Participant
-    from participant.testing.coordinator import InMemoryCoordinator
     from protocol.ports import ObjectStore
 
 EPOCHS = int(os.environ.get("CLEANCUT_SOAK_EPOCHS", "1000"))
@@ -51,6 +51,12 @@ HELD = (
     "timers_noted",
 )
 """Statistics that say what is held now; with nothing on its way all are what they were."""
+
+
+@pytest.fixture(autouse=True)
+def short_history(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The ledger's history is full after the warm-up."""
+    monkeypatch.setattr("coordinator.ledger.epochs.EPOCH_HISTORY_MAX", 15)
 
 
 class Churn(msgspec.Struct, frozen=True):
@@ -114,9 +120,9 @@ class Look:
 
 
 def forget(coordinator: InMemoryCoordinator, store: ObjectStore) -> None:
-    """What a coordinator's retention does, and what the conductor, being for tests, keeps for them."""
-    newest = max(coordinator.manifests)
-    kept = coordinator.manifests[newest]
+    """What a coordinator's retention does."""
+    newest = coordinator.ledger.state.committed
+    kept = coordinator.manifest(newest)
     named = {
         manifest_key(newest),
         *(snapshot_key(member.snapshot) for member in kept.members),
@@ -126,11 +132,6 @@ def forget(coordinator: InMemoryCoordinator, store: ObjectStore) -> None:
         for key in list(store.list(prefix)):
             if key not in named:
                 store.delete(key)
-    coordinator.manifests = {newest: kept}
-    coordinator.reports = {newest: coordinator.reports[newest]}
-    coordinator.aborted.clear()
-    coordinator.progress.clear()
-    coordinator.requested.clear()
 
 
 async def soak(fleet: Fleet, epochs: int) -> None:
@@ -187,7 +188,7 @@ async def test_a_thousand_epochs_leave_nothing_behind(tmp_path: Path) -> None:
         before = Look(participants)
         await soak(fleet, EPOCHS)
         Look(participants).assert_nothing_was_added(before)
-        reader = fleet.reader(max(fleet.coordinator.manifests))
+        reader = fleet.reader(fleet.coordinator.ledger.state.committed)
         cents = sum(reader.state(agent).fields.get("cents", 0) for agent in reader.agents())
         tokens = sum(one.statistics()["messages_ingested"] for one in participants) // 2
         assert cents == 3 * 1000 + tokens
@@ -223,8 +224,6 @@ async def test_epochs_that_all_abort_leave_nothing_behind(tmp_path: Path) -> Non
                 with pytest.raises(Refused):
                     await fleet.coordinator.wait_epoch(epoch)
             await quiet(fleet)
-            fleet.coordinator.aborted.clear()
-            fleet.coordinator.progress.clear()
 
         await aborts(200)
         before = Look(participants)

@@ -299,7 +299,7 @@ async def test_what_an_agent_wants_reaches_the_coordinator() -> None:
     async with Cluster(Diary("main")) as cluster:
         await cluster.send("diary/main", Note("epoch"))
         await cluster.idle()
-        assert cluster.coordinator.requested == ["a note says so"]
+        assert cluster.coordinator.ledger.epochs.get(1).reason == "requested: p1: a note says so"
 
 
 async def test_a_store_that_fails_for_a_moment_is_tried_again() -> None:
@@ -372,7 +372,9 @@ async def test_unchanged_state_is_not_written_again() -> None:
         await cluster.send("shelf/main", Note("one more"))
         await cluster.idle()
         third = await cluster.epoch()
-        sizes = {number: reports["p1"].new_bytes for number, reports in cluster.coordinator.reports.items()}
+        sizes = {
+            number: each.members["p1"].new_bytes for number, each in cluster.coordinator.ledger.state.epochs.items()
+        }
         assert sizes[second.number] < sizes[first.number] / 20
         assert sizes[third.number] < sizes[first.number] / 3
         assert second.state("shelf/main") == first.state("shelf/main")

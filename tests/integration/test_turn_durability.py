@@ -11,12 +11,13 @@ from typing import TYPE_CHECKING, Self
 import msgspec
 import pytest
 
+from coordinator.runtime.embedded.in_memory import InMemoryCoordinator
 from participant import Agent, Context, Participant, ReleasedBeyond, Restoration, Resumed, handler, value
 from participant.runtime.disk.folder import Life, LocalFolder
+from participant.runtime.local_control import LocalControl
 from participant.runtime.transports.memory import MemoryHub, MemoryTransport
 from participant.runtime.turns.log import TurnLog
 from participant.sinks.memory import MemorySink
-from participant.testing.coordinator import InMemoryCoordinator, LocalControl
 from protocol.errors import ConfigError, FencedError
 from tests.integration.fleet import CLUSTER, KEYS, SECRET, until
 
@@ -269,17 +270,17 @@ async def test_log_that_grows_asks_for_an_epoch_once_until_one_commits(turned) -
     async with turned("a", "b") as world:
         keeper = world.participants["a"]._driver.turn_log
         keeper._wants_epoch_bytes = 4_000
+        requested: list[str] = []
+        keeper._listener.epoch_wanted = requested.append  # the coordinator would take the epoch at once
         await pay(world, "a", 40, hops=6)
         await world.quiet()
-        assert [
-            reason for reason in world.coordinator.requested if "log of turns" in reason
-        ] == world.coordinator.requested[:1]
-        assert len(world.coordinator.requested) == 1
+        assert len(requested) == 1
+        assert "log of turns" in requested[0]
         await world.coordinator.epoch()
         await until(lambda: keeper._base.snapshot)
         await pay(world, "a", 1, hops=6, first=41)
         await world.quiet()
-        assert len(world.coordinator.requested) in (1, 2)
+        assert len(requested) in (1, 2)
 
 
 async def test_life_that_died_before_it_wrote_anything_is_in_nobodys_way(turned) -> None:
@@ -290,7 +291,7 @@ async def test_life_that_died_before_it_wrote_anything_is_in_nobodys_way(turned)
         await world.crash("a")
         # It had a session and the folder, and not a word in the log.
         LocalFolder(world.local("a"), "a").take_over(Life(1, session + 5))
-        world.coordinator._sessions += 5
+        world.coordinator.ledger.state.session += 5
         await world.back("a")
         await pay(world, "b", 10, hops=3)
         await world.quiet()
@@ -330,9 +331,9 @@ async def test_log_that_is_gone_is_no_log_that_is_empty(turned, epoch: bool) -> 
         await world.crash("a")
         shutil.rmtree(world.local("a") / "a" / "turns")
         await world.start("a")
-        await until(lambda: "a" in world.coordinator._seats)
-        assert world.coordinator._lost
-        await world.coordinator.begin_rollback(1 if epoch else 0)
+        await until(lambda: world.coordinator.ledger.state.participants["a"].live)
+        assert world.coordinator.lost
+        await world.coordinator.roll_back(1 if epoch else 0)
         await world.quiet()
         assert {each.incarnation for each in world.participants.values()} == {2}
         assert sum(world.purse(name).cents for name in world.names) == 2000 + 10
@@ -360,7 +361,7 @@ async def test_base_says_from_where_in_the_input_its_agents_began_and_names_only
         held = world.participants["a"]._driver.input.log.position
         await pay(world, "a", 5, hops=1, first=11)
         await world.quiet()
-        await world.coordinator.begin_rollback(1)
+        await world.coordinator.roll_back(1)
         await until(lambda: world.participants["a"].incarnation == 2)
         await world.quiet()
         assert keeper._base.input_from == held > 0
@@ -383,9 +384,9 @@ async def test_damaged_log_falls_back_to_a_rollback(turned) -> None:
             data[len(data) // 3] ^= 1
             segment.write_bytes(bytes(data))
         await world.start("a")
-        await until(lambda: "a" in world.coordinator._seats)
-        assert world.coordinator._lost
-        await world.coordinator.begin_rollback(1)
+        await until(lambda: world.coordinator.ledger.state.participants["a"].live)
+        assert world.coordinator.lost
+        await world.coordinator.roll_back(1)
         await world.quiet()
         # What the sink has of the work that was undone is told; the input log has it done again.
         assert sum(world.purse(name).cents for name in world.names) == 2000 + 20

@@ -68,7 +68,7 @@ async def test_outputs_and_sends_leave_when_the_turn_is_on_the_disk_and_no_epoch
         disk.lets.set()
         await world.quiet()
         assert (out(world, "a"), out(world, "b")) == (5, 5 + 3)
-        assert world.coordinator.manifests == {}
+        assert world.coordinator.ledger.state.committed == 0
         world.judge(total=2000 + 5 + 3)
 
 

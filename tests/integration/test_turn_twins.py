@@ -11,23 +11,26 @@ from typing import TYPE_CHECKING, Any, Self
 import msgspec
 import pytest
 
+from coordinator.ledger.lineage import Lineage
+from coordinator.runtime.embedded.in_memory import InMemoryCoordinator
 from participant import Agent, Context, Participant, handler, value
 from participant.runtime.disk.folder import Life, LocalFolder
+from participant.runtime.local_control import LocalControl
 from participant.runtime.outside.input_log import InputLog
 from participant.runtime.restorer import Restorer
 from participant.runtime.transports.memory import MemoryHub, MemoryTransport
 from participant.runtime.turns.log import TurnLog
 from participant.runtime.turns.log_base import BASE_NAME, TurnBase, read_base
-from participant.testing.coordinator import InMemoryCoordinator, LocalControl
 from protocol.errors import FencedError, RecoveryError, SnapshotError
 from protocol.restore.ancestry import Ancestry, Named
-from protocol.snapshot.topology import Topology
 from protocol.storage.memory import MemoryStore
 from tests.integration.fleet import CLUSTER, KEYS, SECRET, until
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
     from pathlib import Path
+
+    from coordinator.ledger import ParticipantRecord
 
 
 class Add(msgspec.Struct, frozen=True):
@@ -55,35 +58,29 @@ class Book(Agent, kind="book"):
 
 
 class Fresh(InMemoryCoordinator):
-    """A coordinator in memory that sets `Member.fresh`."""
+    """Sets `Member.fresh` of those who join, as a long history would."""
 
     fresh = 0
     fresh_of = 0
     """The number of each single agent, for `Member.fresh_of`; 0: all have `fresh`."""
 
-    def _make_topology(self) -> None:
-        super()._make_topology()
-        members = tuple(
-            msgspec.structs.replace(
-                member,
-                fresh=self.fresh,
-                fresh_of=tuple((agent, self.fresh_of) for agent in member.agents if self.fresh_of),
-            )
-            for member in self.topology.members
-        )
-        self.topology = Topology(self.topology.version, members)
+    def command_applied(self, *args: Any, **more: Any) -> None:
+        for record in self.ledger.participants.all():
+            if record.state == "joining":
+                self.joins(record)
+        super().command_applied(*args, **more)
+
+    def joins(self, record: ParticipantRecord) -> None:
+        if self.fresh:
+            record.fresh = self.fresh
+            record.name_fresh(record.agents, self.fresh_of or self.fresh)
 
 
 class Generous(Fresh):
     """Gives a further agent to each participant that joins."""
 
-    def _make_topology(self) -> None:
-        super()._make_topology()
-        given = tuple(
-            msgspec.structs.replace(member, agents=(*member.agents, f"book/more-{member.id}"))
-            for member in self.topology.members
-        )
-        self.topology = Topology(self.topology.version, given)
+    def joins(self, record: ParticipantRecord) -> None:
+        self.ledger.participants.place(record, (*record.declared, f"book/more-{record.id}"))
 
 
 class Waiting(LocalControl):
@@ -175,6 +172,7 @@ class World:
         """Treat a participant as dead and cut it off, while its process lives on."""
         participant = self.here.pop(name)
         await participant._driver.wire.close()
+        await participant._driver.control.close()
         self.coordinator.lose(name)
         return participant
 
@@ -259,8 +257,8 @@ async def test_input_that_a_twin_acknowledged_before_a_rollback_took_the_folder_
 
         monkeypatch.setattr(Restorer, "recover", late)
         world.here["a"] = await world.make("a").__aenter__()
-        await until(lambda: "a" in world.coordinator._seats)
-        await world.coordinator.begin_rollback(1)
+        await until(lambda: world.coordinator.ledger.state.participants["a"].live)
+        await world.coordinator.roll_back(1)
         await world.has("a", 1, 2)
 
 
@@ -334,7 +332,7 @@ async def test_agents_that_began_do_not_begin_again_when_their_log_is_replayed(
         await world.add("a", 1)
         await world.has("a", 1)
         if restored:
-            await world.coordinator.begin_rollback(1 if epoch else 0)
+            await world.coordinator.roll_back(1 if epoch else 0)
             # A death before its life is written down is one without a log: another rollback would follow.
             await until(lambda: world.here["a"].incarnation == 2 and world.has_begun("a"))
         for number in (2, 3):
@@ -349,10 +347,13 @@ async def test_agents_that_began_do_not_begin_again_when_their_log_is_replayed(
         assert {each.incarnation for each in world.here.values()} == {1 + restored}
 
 
-async def test_who_goes_on_from_its_log_does_so_under_the_first_name_under_which_it_joined(tmp_path: Path) -> None:
+async def test_who_goes_on_from_its_log_does_so_under_the_first_name_under_which_it_joined(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Its base has neither an epoch nor an order that would tell."""
     async with World(tmp_path) as world:
-        world.coordinator._ancestries[1] = Ancestry(incarnation=1, named=(Named(1, 0, (("book/old", "book/a"),)),))
+        renamed = Ancestry(incarnation=1, named=(Named(1, 0, (("book/old", "book/a"),)),))
+        monkeypatch.setattr(Lineage, "ancestry", renamed)
         for _ in range(2):
             await world.start("a")
             await world.add("a", 1)
@@ -372,7 +373,7 @@ async def test_input_of_a_member_that_died_before_it_had_noted_its_membership_is
         await world.add("a", 1, 2, 3)
         await world.has("a", 1, 2, 3)
         await world.leave("a")
-        await until(lambda: len(world.coordinator.topology.members) == 1)
+        await until(lambda: len(world.coordinator.ledger.state.topology.members) == 1)
         await world.coordinator.epoch()
         begin = InputLog._begin
 
@@ -396,7 +397,7 @@ async def test_input_of_a_member_that_died_before_it_had_noted_its_membership_is
         await world.start("a")
         await world.has("a", 4, 5)
         assert world.here["a"].incarnation == 1
-        await world.coordinator.begin_rollback(1)
+        await world.coordinator.roll_back(1)
         await until(lambda: world.here["a"].incarnation == 2)
         await world.has("a", 4, 5)
         await world.add("a", 6)
@@ -419,7 +420,7 @@ async def test_rollback_that_comes_while_a_life_begins_to_log_lets_it_put_that_d
         late_one = world.here["a"] = await world.make("a").__aenter__()
         await late_one.wait_member()
         await world.coordinator.wait_members("a", "b")
-        outcome = world.coordinator.begin_rollback(0)
+        outcome = asyncio.create_task(world.coordinator.roll_back(0))
         await until(lambda: late_one._driver.machine.restoring)
         folder = LocalFolder(world.local["a"], "a")
         # Long enough for whoever does not wait.
@@ -451,7 +452,7 @@ async def given(world: World) -> None:
     await world.has("a", 1)
     await world.has("b", 10)
     await world.coordinator.epoch()
-    await world.coordinator.begin_rollback(1, placement={"a": (), "b": ("book/a", "book/b")})
+    await world.coordinator.restore(1, "a move", (("book/a", "b"),))
     await until(lambda: all(world.here[name].incarnation == 2 and world.has_begun(name) for name in "ab"))
     await world.here["b"].ingest("book/a", Add(2), token="a-2")
     await world.here["b"].ingest("book/b", Add(11), token="b-11")
@@ -488,7 +489,7 @@ async def test_who_may_not_go_on_with_what_it_was_given_is_as_its_program_began(
     async with World(tmp_path) as world:
         await given(world)
         await world.kill("b")
-        world.coordinator._lost["b"].agents = ("book/b",)
+        world.coordinator.ledger.state.participants["b"].damaged = True
         participant = world.here["b"] = await world.make("b").__aenter__()
         await until(lambda: bool(participant.session) and participant._driver.membership.turns_recovered == 0)
         assert books(world, "b") == {"book/b": []}
@@ -496,8 +497,8 @@ async def test_who_may_not_go_on_with_what_it_was_given_is_as_its_program_began(
             "book/a": [],
             "book/b": [],
         }
-        await world.coordinator.begin_rollback(1)
-        await until(lambda: books(world, "b") == {"book/b": [10, 11]})
+        await world.coordinator.roll_back(1)
+        await until(lambda: books(world, "b") == {"book/a": [1, 2], "book/b": [10, 11]})
 
 
 @pytest.mark.parametrize("takes", [[], {"book": lambda name: Book(f"{name}-other")}, {"book": Book.nowhere}])

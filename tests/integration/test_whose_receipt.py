@@ -17,11 +17,11 @@ import pytest
 from participant import Agent, DidNotHappen, Participant, handler, keyed
 from participant.effects.entries import Entry, Kind
 from participant.runtime.disk.folder import LocalFolder
+from participant.runtime.local_control import LocalControl
 from participant.runtime.steps.local_ledger import LocalEffects
 from participant.runtime.transports.memory import MemoryTransport
 from participant.sinks import FileSink, MemorySink, SqlSink
 from participant.testing import Cluster
-from participant.testing.coordinator import LocalControl
 from protocol.outputs.output import FencingToken
 from tests.integration.fleet import CLUSTER, SECRET, Fleet
 
@@ -255,7 +255,7 @@ async def test_what_was_done_since_a_folder_was_copied_is_not_done_again(tmp_pat
             await one.__aenter__()
             await fleet.coordinator.wait_registered("p1")
             if number > 1:
-                await fleet.coordinator.begin_rollback(1)
+                await fleet.coordinator.roll_back(1)
             await one.wait_member()
             return one
 

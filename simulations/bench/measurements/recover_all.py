@@ -82,7 +82,7 @@ async def _filled(folder: Path, count: int) -> _World:
         participant = cluster.participants[0]
         await participant.wait_idle()
         epoch = Epoch(await cluster.coordinator.epoch())
-        (member,) = cluster.coordinator.manifests[epoch].members
+        (member,) = cluster.coordinator.manifest(epoch).members
     manifest = store.get(manifest_key(epoch), size_max=MANIFEST_BYTES_MAX)
     key = snapshot_key(member.snapshot)
     data = store.get(key, size_max=SNAPSHOT_OBJECT_BYTES_MAX)

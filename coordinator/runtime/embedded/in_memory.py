@@ -1,0 +1,290 @@
+"""The embedded coordinator in memory, with the calls that tests need. It decides nothing: ledger and leader do.
+
+Epochs and rollbacks begin only on request. Work on the store runs on the event loop, so no thread decides an order.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import dataclasses
+import itertools
+import math
+from typing import TYPE_CHECKING, Final, ParamSpec, TypeVar
+
+import msgspec
+
+from coordinator.leader.ages import Ages, epoch_started
+from coordinator.leader.events import AbortRequested, EpochTriggered, PolicyChanged, TimerFired
+from coordinator.ledger import Ledger, RegisterCommand, RollbackCommand, TopologyCommand, encode_command, parse_result
+from coordinator.ledger.records import COMMITTED, DONE
+from coordinator.policy import PolicySettings
+from coordinator.runtime.embedded.coordinator import EmbeddedCoordinator
+from protocol.control.messages import Register
+from protocol.errors import Refused
+from protocol.ids import ClusterIdentity
+from protocol.limits import CONCURRENT_EPOCHS_MAX
+from protocol.offline.reader import EpochReader
+from protocol.storage import mint_identity
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from coordinator.leader.events import Event, Propose
+    from coordinator.ledger import Result
+    from protocol.control.messages import ToCoordinator
+    from protocol.epochs.manifest import Manifest
+    from protocol.ids import ClusterName, Instant
+    from protocol.keys import ClusterKeys
+    from protocol.ports import ObjectStore
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_POLICY: Final = PolicySettings(kind="manual", pause_ns=0, max_concurrent=CONCURRENT_EPOCHS_MAX, recovery="manual")
+
+
+class InMemoryCoordinator(EmbeddedCoordinator):
+    """Coordinates a test's cluster. It begins to lead when the first participant registers, with that one's durability.
+
+    Attributes:
+        identity: The cluster's identity; by default a new one, so that no other cluster's steps are taken for its own.
+    """
+
+    def __init__(self, *, cluster: ClusterName, store: ObjectStore, keys: ClusterKeys, identity: str = "") -> None:
+        self.identity = ClusterIdentity(identity or mint_identity())
+        self._given_ages = _GivenAges()
+        self._numbers = itertools.count(1)
+        self._held: list[Propose] | None = None
+        """Topologies that wait while agents are placed for a rollback; None: none has to wait."""
+        self._placed: Mapping[str, tuple[str, ...]] = {}
+        """What participants declare from that rollback on."""
+        super().__init__(
+            Ledger(cluster),
+            store,
+            keys,
+            policy=_POLICY,
+            identity=self.identity,
+            ages=self._given_ages,
+            fences={},
+            threads=lambda *_: _Inline(),
+        )
+
+    def message_arrived(self, connection: int, message: ToCoordinator) -> None:
+        """From the hub."""
+        if isinstance(message, Register) and not self.leader.leading:
+            self.lead()
+            self.configure(durability=message.durability)
+        super().message_arrived(connection, message)
+
+    def configure(self, **settings: object) -> None:
+        """Change settings of the policy."""
+        policy = msgspec.structs.replace(self.ledger.policy, **settings)
+        self._request(lambda request: PolicyChanged(request=request, policy=policy))
+
+    # --- participants -------------------------------------------------------------------------------------------------
+
+    @property
+    def lost(self) -> tuple[str, ...]:
+        """Members that have died and have not continued from their log, sorted."""
+        return tuple(member.id for member in self.ledger.participants.lost_members())
+
+    async def wait_registered(self, *names: str) -> None:
+        """Wait until exactly these participants have a session."""
+        await self._wait(lambda: {each.id for each in self.ledger.participants.all() if each.live} == {*names})
+
+    async def wait_members(self, *names: str) -> None:
+        """Wait until exactly these participants are members and have accepted the topology."""
+        await self._wait(
+            lambda: (
+                not self.ledger.participants.topology_is_stale
+                and self.ledger.state.incarnation_begun
+                and not self.leader.statistics()["members_not_ready"]
+                and {member.id for member in self.ledger.state.topology.members} == {*names}
+            )
+        )
+
+    # --- epochs -------------------------------------------------------------------------------------------------------
+
+    async def epoch(self, reason: str = "manual") -> int:
+        """Take an epoch as soon as one can start, and return its number when it is committed. Raises as `wait_epoch`."""
+        await self._wait(lambda: not self.leader.waits_for(self.clock.now()))
+        number = self.start_epoch(reason)
+        await self.wait_epoch(number)
+        return number
+
+    def start_epoch(self, reason: str = "manual") -> int:
+        """Start an epoch, and return its number at once.
+
+        Raises:
+            Refused: None can start now.
+        """
+        return int(self._request(lambda request: EpochTriggered(request=request, reason=reason))["epoch"])
+
+    def abort(self, number: int, reason: str) -> None:
+        """End an epoch without a manifest."""
+        self._request(lambda request: AbortRequested(request=request, epoch=number, reason=reason))
+
+    async def wait_epoch(self, number: int) -> Manifest:
+        """Wait until this epoch has ended.
+
+        Raises:
+            Refused: The epoch was aborted.
+        """
+        record = self.ledger.epochs.get(number)
+        if record is None:
+            raise Refused("epoch-aborted", f"epoch {number} is not known")
+        await self._wait(lambda: not record.open)
+        if record.state != COMMITTED:
+            assert record.abort is not None
+            why = ": ".join(filter(None, (record.abort.participant, record.abort.phase, record.abort.cause)))
+            raise Refused("epoch-aborted", f"epoch {number} was aborted: {why}")
+        return self.manifest(number)
+
+    def manifest(self, number: int) -> Manifest:
+        """The manifest of a committed epoch."""
+        return EpochReader.open(self._store, number).manifest
+
+    # --- rollbacks ----------------------------------------------------------------------------------------------------
+
+    async def roll_back(
+        self,
+        epoch: int,
+        *,
+        placement: Mapping[str, tuple[str, ...]] | None = None,
+        elapsed_ns: int = 0,
+        renames: tuple[tuple[str, str], ...] = (),
+    ) -> dict[str, str]:
+        """Take all registered participants back to an epoch, and wait until they have loaded it.
+
+        Args:
+            epoch: A committed epoch; 0: the start of the cluster.
+            placement: Participant -> the agents that its program declares from now on.
+            elapsed_ns: Time since the epoch. Timers that were due meanwhile are overdue.
+            renames: Pairs of an agent of the epoch and its new name. `placement` has the new names.
+
+        Returns:
+            Participant -> digest of the state that it has loaded.
+
+        Raises:
+            Refused: The leader refuses, or a participant cannot load its part.
+        """
+        self._given_ages.given = {epoch_started(epoch): elapsed_ns}
+        participants = self.ledger.participants
+        before = {each.id: each.declared for each in participants.all() if each.live and each.id in (placement or ())}
+        placed = {name: agents for name, agents in (placement or {}).items() if name in before}
+        # Programs that declare other agents are restarted, and a rollback comes before their first topology. These
+        # participants run on, so their next topology has to wait for the rollback.
+        held = self._held = []
+        self._placed = placed
+        names = dict(renames) if epoch else self._renames_at_the_start(dict(renames), placed)
+        # The leader renames no agent whose old name is declared. A test may want a new agent under that name.
+        freed = names.keys() - names.values()
+        placed = {name: tuple(agent for agent in agents if agent not in freed) for name, agents in placed.items()}
+        renames = tuple(names.items())
+        try:
+            self._declare(placed)
+            moves = tuple(
+                (agent, name) for name in placed for agent in placed[name] if participants.host_of(agent) != name
+            )
+            begun = _accepted(await self.restore(epoch, "a test asked for it", moves, renames=renames), "restore-")
+        except BaseException:
+            self._declare(before)
+            raise
+        finally:
+            self._held, self._placed = None, {}
+            self._proposed.extend(held)
+            self.feed(TimerFired())
+        record = self.ledger.state.rollbacks[begun["incarnation"]]
+        await self._wait(lambda: not record.running)
+        if record.state != DONE:
+            why = f"{record.participant}: {record.failure}" if record.why else "another rollback has begun"
+            raise Refused(f"restore-{record.why or record.state}", why)
+        return {name: member.state for name, member in record.members.items()}
+
+    def _renames_at_the_start(self, renames: dict[str, str], placed: Mapping[str, tuple[str, ...]]) -> dict[str, str]:
+        """A test names agents as they were at the start, and the leader as they are now."""
+        now = self.ledger.lineage.names_since(0, ())
+        back = {first: first for agents in placed.values() for first in agents if first in now}
+        return {now.get(first, first): new for first, new in (back | renames).items() if now.get(first, first) != new}
+
+    def _declare(self, placement: Mapping[str, tuple[str, ...]]) -> None:
+        """Register participants again with other agents. All give theirs up first, because no agent has two hosts."""
+        for name, agents in (*((name, ()) for name in placement), *placement.items()):
+            record = self.ledger.state.participants[name]
+            command = RegisterCommand(
+                id=("test", next(self._numbers)),
+                term=self.ledger.state.term,
+                participant=name,
+                boot_id=record.boot_id,
+                address=record.address,
+                agents=agents,
+                agent_versions=record.agent_versions,
+                targets=record.targets,
+                build=record.build,
+                kinds=record.kinds,
+                durability=self.ledger.policy.durability,
+            )
+            _accepted(parse_result(self.ledger.apply(encode_command(command, at=self.clock.wall()))), "restore-")
+
+    # --- inside -------------------------------------------------------------------------------------------------------
+
+    def _submit(self, order: Propose) -> None:
+        if self._held is not None and isinstance(order.command, TopologyCommand):
+            self._held.append(order)
+        else:
+            super()._submit(order)
+
+    def _entry(self, order: Propose) -> str:
+        if self._placed and isinstance(order.command, RollbackCommand):
+            self._declare(self._placed)
+            command = msgspec.structs.replace(order.command, membership=self.ledger.state.membership)
+            order = dataclasses.replace(order, command=command)
+        return super()._entry(order)
+
+    async def _write_ages(self) -> None:
+        self._ages = None  # no later process reads them
+
+    def _request(self, make: Callable[[str], Event]) -> Result:
+        """Feed a request that needs only the ledger, and so has its answer at once."""
+        answer = self._requests["test"] = asyncio.get_running_loop().create_future()
+        self.feed(make("test"))
+        del self._requests["test"]
+        if self.failure is not None:
+            raise self.failure
+        return _accepted(answer.result())
+
+    async def _wait(self, condition: Callable[[], bool]) -> None:
+        await self.changes.wait_until(lambda: self.failure is not None or condition(), math.inf)
+        if self.failure is not None:
+            raise self.failure
+        await asyncio.sleep(0)  # orders that are on their way arrive first
+
+
+def _accepted(result: Result, prefix: str = "") -> Result:
+    if not result["ok"]:
+        raise Refused(prefix + result["code"], result["sentence"])
+    return result
+
+
+class _GivenAges(Ages):
+    """Lets a test say how long ago an epoch was."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.given: dict[str, int] = {}
+
+    def of(self, what: str, now: Instant) -> int | None:
+        return self.given.get(what, super().of(what, now))
+
+
+class _Inline(concurrent.futures.Executor):
+    """Does work at once, in the caller's thread."""
+
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> concurrent.futures.Future[T]:
+        future: concurrent.futures.Future[T] = concurrent.futures.Future()
+        try:
+            future.set_result(fn(*args, **kwargs))
+        except Exception as error:  # noqa: BLE001 - the caller gets it
+            future.set_exception(error)
+        return future
