@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from coordinator.cli.alerts import alerts_line, print_alerts
 from coordinator.cli.output import field, items, listed, plural, print_json, print_pairs, print_table, say, span
 from coordinator.cli.settings import looks_at_cluster
 
@@ -23,7 +24,7 @@ _fresh_option = click.option(
 @_fresh_option
 @looks_at_cluster
 def status(session: Session, *, fresh: bool, incarnations: bool) -> None:
-    """The cluster at a glance: coordinators, participants, epochs, policy."""
+    """The cluster at a glance: coordinators, participants, alerts, epochs, policy."""
     if incarnations:
         _tell_incarnations(session, fresh=fresh)
         return
@@ -42,6 +43,7 @@ def status(session: Session, *, fresh: bool, incarnations: bool) -> None:
         ("recovery", _recovery_line(field(document, "recovery"))),
         ("topology", field(document, "topology")),
         ("participants", _participants_line(field(document, "participants"))),
+        ("alerts", alerts_line(field(document, "alerts"))),
         ("waiting", _waiting_line(field(document, "waiting"))),
         ("newest epoch", epochs.get("newest") or "none yet"),
         ("epochs committed", epochs.get("committed")),
@@ -53,6 +55,7 @@ def status(session: Session, *, fresh: bool, incarnations: bool) -> None:
     ])  # fmt: skip
     if field(document, "struggling"):
         say(f"WARNING: {plural(int(epochs.get('failures_in_a_row') or 0), 'epoch')} in a row aborted")
+    print_alerts(field(document, "alerts"))
     coordinators = items(document, "coordinators")
     if coordinators:
         say()

@@ -8,6 +8,7 @@ for that, if there is one. The header `Cleancut-Leader` of each answer says whet
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import shutil
 import time
@@ -19,6 +20,7 @@ from coordinator.leader.blame import why
 from coordinator.ledger.records import LOST
 from coordinator.runtime.api import views
 from coordinator.runtime.api.agent_messages import add_ingest_routes
+from coordinator.runtime.api.alerts import ClusterAlerts, add_alert_metrics, alert_checks
 from coordinator.runtime.api.metrics import Exposition
 from coordinator.runtime.api.operations import add_write_routes, no_savepoint
 from coordinator.runtime.api.operator_requests import add_consult_routes
@@ -62,6 +64,7 @@ class Api:
 
     def __init__(self, service: RunningCoordinator) -> None:
         self._service = service
+        self._alerts = ClusterAlerts(service)
         self._barrier = SharedBarrier(lambda: service.group.barrier(FRESH_SECONDS_MAX))
 
     # --- helpers ---
@@ -101,15 +104,6 @@ class Api:
         except ApiError:
             return None
         return answer if answer.status < 500 else None
-
-    def _waiting(self) -> dict[str, Any] | None:
-        """Agents that wait for a decision. Only the leader knows them."""
-        service = self._service
-        if not service.leads:
-            return None
-        return service.driver.hub.waiting.document(
-            record for record in service.ledger.participants.all() if record.live
-        )
 
     def record(self, request: web.Request) -> EpochRecord:
         """The epoch that the path names: a number, ``latest`` for the newest committed one, or a savepoint's name."""
@@ -151,7 +145,7 @@ class Api:
         """The cluster at a glance.
 
         Returns:
-            `views.status`, and ``waiting``: `coordinator.runtime.participants.waiting_agents.WaitingAgents.document`, null if nobody leads.
+            `views.status`, and ``waiting``: `coordinator.runtime.participants.waiting_agents.WaitingAgents.document`, and ``alerts``: `coordinator.runtime.participants.alerts.alerts`. Both are null if no leader answers.
         """
         if (answer := await self.of_leader(request)) is not None:
             return answer
@@ -165,7 +159,7 @@ class Api:
             version=__version__,
             sealed_for=service.sealed_for,
         )
-        return json_answer({**document, "waiting": self._waiting()})
+        return json_answer({**document, **self._alerts.here()})
 
     async def incarnations(self, request: web.Request) -> web.Response:
         """Rollbacks, newest first.
@@ -278,7 +272,11 @@ class Api:
             A stream. Each event has ``seq``, ``kind``, ``at_ms`` and what belongs to its kind.
         """
         self.demand_ready()
-        return await self._service.events.serve(request)
+        following = asyncio.create_task(self._alerts.follow(request), name="alerts of the leader")
+        try:
+            return await self._service.events.serve(request)
+        finally:
+            following.cancel()
 
     async def health(self, _: web.Request) -> web.Response:
         """Whether this coordinator can do its part: 200, or 503.
@@ -295,16 +293,17 @@ class Api:
         Returns:
             ``ok``, and ``checks``: a list of ``name``, ``ok``, ``detail`` and ``hint``.
         """
-        checks = [*self._group_checks(), *self._cluster_checks(), *await self._disk_checks()]
+        checks = [*self._group_checks(), *await self._cluster_checks(request), *await self._disk_checks()]
         return json_answer({"checks": checks, "ok": all(check["ok"] for check in checks)})
 
-    async def metrics(self, _: web.Request) -> web.Response:
+    async def metrics(self, request: web.Request) -> web.Response:
         """Metrics for Prometheus.
 
         Returns:
             Text. Each metric has a line that explains it.
         """
-        return web.Response(body=self._exposition().text().encode(), headers={"Content-Type": Exposition.CONTENT_TYPE})
+        out = self._exposition(await self._alerts.anywhere(request))
+        return web.Response(body=out.text().encode(), headers={"Content-Type": Exposition.CONTENT_TYPE})
 
     # --- checks ---
 
@@ -331,16 +330,18 @@ class Api:
         )
         return found
 
-    def _cluster_checks(self) -> list[dict[str, Any]]:
+    async def _cluster_checks(self, request: web.Request) -> list[dict[str, Any]]:
         ledger = self._service.ledger
         if not self._service.caught_up:
             hint = "see that a quorum of coordinators runs"
             return [_check("replica", ok=False, detail="has not caught up since this coordinator's start", hint=hint)]
+        heard = await self._alerts.anywhere(request)
         return [
             self._participants_check(),
             _recovery_check(ledger, self._service.live),
             _epochs_check(ledger, self._service.live, self._service.sealed_for),
-            *_waiting_checks(self._waiting()),
+            *_waiting_checks(heard["waiting"]),
+            *alert_checks(heard["alerts"]),
         ]
 
     def _participants_check(self) -> dict[str, Any]:
@@ -382,7 +383,7 @@ class Api:
         )
         return found
 
-    def _exposition(self) -> Exposition:
+    def _exposition(self, heard: dict[str, Any]) -> Exposition:
         service = self._service
         ledger, driver = service.ledger, service.driver
         state = ledger.state
@@ -413,8 +414,9 @@ class Api:
         for record in ledger.participants.all():
             by_state[record.state] = by_state.get(record.state, 0) + 1
         out.gauges("participants", "Participants by state.", "state", by_state)
-        waiting = self._waiting()
-        if waiting is not None:
+        add_alert_metrics(out, heard["alerts"])
+        waiting = heard["waiting"]
+        if waiting is not None and service.leads:
             out.gauge("agents_waiting", "Agents that wait until somebody settles a step.", waiting["count"])
             out.gauge("questions_open", "Questions that nobody has answered.", waiting["questions"])
         out.gauge("control_connections", "Open control connections.", driver.hub.open_count)

@@ -55,7 +55,12 @@ class LeaderClient:
         """Requests passed on since the start."""
 
     async def pass_on(
-        self, request: web.Request, body: dict[str, Any] | None = None, *, seconds_max: float | None = None
+        self,
+        request: web.Request,
+        body: dict[str, Any] | None = None,
+        *,
+        seconds_max: float | None = None,
+        path: str = "",
     ) -> web.Response:
         """Send the request to the leader and answer what it answers.
 
@@ -63,6 +68,7 @@ class LeaderClient:
             request: As it came.
             body: What to send in place of its own body.
             seconds_max: For this exchange, if it must be shorter than others.
+            path: What to ask for in place of its own path and query.
 
         Raises:
             ApiError: No leader known, passed on already, or the leader does not answer (503 with code
@@ -80,7 +86,7 @@ class LeaderClient:
         try:
             async with self._client().request(
                 request.method,
-                f"{url}{request.rel_url.raw_path_qs}",
+                f"{url}{path or request.rel_url.raw_path_qs}",
                 data=data,
                 headers=headers,
                 allow_redirects=False,

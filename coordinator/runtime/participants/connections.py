@@ -21,6 +21,7 @@ from aiohttp import WSMessage, WSMsgType, web
 
 from coordinator.runtime.http.access import PARTICIPANT_KEY
 from coordinator.runtime.http.errors import ApiError
+from coordinator.runtime.participants.alerts import bounded
 from coordinator.runtime.participants.inputs import Inputs
 from coordinator.runtime.participants.orders import OrderEncoder
 from coordinator.runtime.participants.requests import ParticipantRequests
@@ -43,6 +44,7 @@ from protocol.limits import CONTROL_BYTES_MAX, MIB, PARTICIPANTS_MAX
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from protocol.control.alerts import Alerts
     from protocol.control.messages import Consult, Ingest, Inspect, ToCoordinator, ToParticipant
 
 log = logging.getLogger("cleancut.connections")
@@ -81,7 +83,7 @@ class Connection:
     """One WebSocket of one participant."""
 
     __slots__ = (
-        "_allowance", "_closing", "_last", "_news", "_waiting", "bound_to", "id", "participant", "session",
+        "_allowance", "_closing", "_last", "_news", "_waiting", "alerts", "bound_to", "id", "participant", "session",
         "understands_asks", "waiting_bytes",
     )  # fmt: skip
 
@@ -94,6 +96,8 @@ class Connection:
         """As it registered; "" before."""
         self.session = 0
         """Bound by `Registered`; 0 before."""
+        self.alerts: Alerts | str = "no heartbeat yet"
+        """Those of its newest heartbeat, or why they are not known."""
         self.understands_asks = False
         """It understands `Ingest`, `Inspect` and `Consult`."""
         self.waiting_bytes = 0
@@ -194,6 +198,8 @@ class ParticipantHub:
         """Outside input on its way to participants."""
         self.waiting = WaitingAgents()
         """Agents that wait for somebody's decision."""
+        self.alerts_changed: Callable[[str, Alerts], None] = lambda _participant, _alerts: None
+        """Learns of a participant's alerts when they differ from those before."""
         self._numbers = 0
         self._ending = False
         self.counts: dict[str, int] = {
@@ -266,6 +272,11 @@ class ParticipantHub:
         """Take no more connections and close those that are there."""
         self._ending = True
         self.close_all(CLOSE_ENDING, "the coordinator ends")
+
+    def alerts_of(self, session: int) -> Alerts | str:
+        """The alerts of a session, or why they are not known."""
+        found = self._by_session.get(session)
+        return "no connection" if found is None else found.alerts
 
     def connected(self, session: int) -> bool:
         """Whether a session has a connection."""
@@ -406,8 +417,16 @@ class ParticipantHub:
             return True
         if isinstance(message, Heartbeat):
             self.waiting.heard(connection.participant, message)
+            self._take_alerts(connection, message.alerts)
         self._listener.message_arrived(connection.id, message)
         return connection.closing is None
+
+    def _take_alerts(self, connection: Connection, alerts: Alerts | None) -> None:
+        if alerts is None:
+            connection.alerts = "older build"
+        elif alerts != connection.alerts:
+            connection.alerts = bounded(alerts)
+            self.alerts_changed(connection.participant, connection.alerts)
 
     def _take_register(self, connection: Connection, message: Register) -> bool:
         if connection.participant:

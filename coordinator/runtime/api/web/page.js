@@ -3,6 +3,7 @@
 // reader cannot see (controls, direction marks) spelled out.
 
 const EPOCHS_SHOWN = 25;
+const ALERTS_SHOWN = 10; // of each kind
 const POLL_MS = 5000; // while no stream of events says that there is something new
 const SETTLE_MS = 150; // one commit is several events: one refresh for all of them
 const TOKEN = "cleancut-token";
@@ -134,18 +135,46 @@ function showSummary(status) {
     ["leader", status.leader ? `${status.leader}, term ${status.term}` : "none"],
     ["epochs", `${epochs.committed} committed, ${epochs.aborted} aborted, ${epochs.open.length} open; ${every}, deadline ${span(policy.deadline_ms)}`],
     ["participants", `${participants.up} of ${participants.count} up, ${participants.members} in topology ${status.topology}`],
+    ["alerts", status.alerts ? status.alerts.summary || "none" : "not known"],
     ["incarnation", status.incarnation],
     ["version", status.version],
   ]);
   const wrong = [];
   if (!status.leader) wrong.push("No coordinator leads: an election is going on, or there is no quorum. What is shown may be old.");
   if (status.struggling) wrong.push(`${epochs.failures_in_a_row} epochs in a row were aborted.`);
+  if (status.recovery && !["running", "restoring"].includes(status.recovery.state)) {
+    wrong.push(`Recovery is ${status.recovery.state}${status.recovery.why ? `: ${status.recovery.why}` : ""}.`);
+  }
+  if (status.alerts && status.alerts.summary) wrong.push(`Alerts: ${status.alerts.summary}.`);
+  if (status.waiting && status.waiting.count) wrong.push(`Agents that wait for a decision: ${status.waiting.count}.`);
   problem(wrong.join(" "));
   rows("coordinators", status.coordinators.map((each) => {
     const up = each.up === null ? "" : each.up ? "up" : "down";
     return row(cell(each.id), cell(each.leader ? "leader" : "follower"), cell(up || "not known here", { mark: up }),
       cell(each.address), cell(each.applied, { number: true }));
   }), 5, "none");
+}
+
+// Commands stand between backticks.
+function advice(hint) {
+  const found = document.createDocumentFragment();
+  found.append(...hint.split("`").map((part, index) => made(index % 2 ? "code" : "span", part)));
+  return found;
+}
+
+function showAlerts({ alerts, waiting }) {
+  const found = Object.entries(alerts ? alerts.totals : {}).flatMap(([kind, total]) => {
+    const shown = alerts.listed.filter((each) => each.kind === kind).slice(0, ALERTS_SHOWN);
+    const more = total - shown.reduce((sum, each) => sum + each.count, 0);
+    return more > 0 ? [...shown, { kind, agent: "(others)", count: more, hint: "" }] : shown;
+  });
+  for (const each of waiting ? waiting.agents.slice(0, ALERTS_SHOWN) : []) {
+    found.push({ ...each, kind: each.cause, count: 1, detail: `step ${each.step}`, hint: "`cleancut effects list --in-doubt`" });
+  }
+  element("attention").hidden = found.length === 0;
+  rows("alerts", found.map((each) => row(cell(each.kind, { mark: each.kind === "retrying" ? "busy" : "bad" }), cell(each.agent),
+    cell(each.participant), cell(each.count, { number: true }), cell(each.detail, { words: true }),
+    cell(advice(each.hint), { words: true }))), 6, "None.");
 }
 
 function showEpochs(found) {
@@ -242,6 +271,7 @@ async function refresh() {
     element("access").hidden = true;
     element("main").hidden = element("forget").hidden = false;
     showSummary(status);
+    showAlerts(status);
     showEpochs(epochs);
     showParticipants(participants);
     await showDetail(run);

@@ -1,0 +1,118 @@
+"""Shows alerts in the status, the doctor's checks, the metrics and the events of any coordinator.
+
+Only the leader hears heartbeats, so a follower asks the leader. What nobody could be asked about is never called well.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+from coordinator.runtime.http.errors import ApiError
+from coordinator.runtime.participants.alerts import AlertEvents, alerts, counted, not_known
+
+if TYPE_CHECKING:
+    from aiohttp import web
+
+    from coordinator.runtime.api.metrics import Exposition
+    from coordinator.runtime.api.running import RunningCoordinator
+    from protocol.control.alerts import Alerts
+
+ASK_SECONDS_MAX: Final = 2.0
+"""If the leader does not answer in this time, the alerts are not known."""
+FOLLOW_SECONDS: Final = 1.0
+"""A follower asks the leader this often while somebody reads its events."""
+SILENT_MS_MAX: Final = 3_000
+"""After six heartbeats that did not come, the last one says nothing about the present."""
+NAMED_MAX: Final = 3
+"""Alerts that one check of the doctor names."""
+
+
+class ClusterAlerts:
+    """The cluster's alerts, as one coordinator can learn them."""
+
+    def __init__(self, service: RunningCoordinator) -> None:
+        self._service = service
+        self._events = AlertEvents(self._record)
+        self._following = asyncio.Lock()
+        service.driver.hub.alerts_changed = self._changed
+
+    def _record(self, kind: str, details: dict[str, Any]) -> None:
+        self._service.events.record(kind, time.time_ns() // 1_000_000, **details)
+
+    def _changed(self, participant: str, reported: Alerts) -> None:
+        self._events.reported(participant, alerts({participant: reported}, {}))
+
+    def here(self) -> dict[str, Any]:
+        """``alerts`` and ``waiting`` of the status. Both are None unless this coordinator leads."""
+        service = self._service
+        live, hub, participants = service.live, service.driver.hub, service.ledger.participants
+        if live is None:
+            return {"waiting": None, "alerts": None}
+        records = [record for record in participants.all() if record.live]
+        known: dict[str, Alerts] = {}
+        unknown = {member.id: "lost" for member in participants.lost_members()}
+        for record in records:
+            unknown.pop(record.id, None)
+            reported = hub.alerts_of(record.session)
+            if isinstance(reported, str):
+                unknown[record.id] = reported
+                continue
+            known[record.id] = reported
+            if (live.heartbeat_age_ms(record.session) or 0) > SILENT_MS_MAX:
+                unknown[record.id] = "silent"
+        return {"waiting": hub.waiting.document(records), "alerts": alerts(known, unknown)}
+
+    async def anywhere(self, request: web.Request) -> dict[str, Any]:
+        """As `here`, but a follower asks the leader, with the token of this request."""
+        if self._service.leads:
+            return self.here()
+        try:
+            answer = await self._service.forward.pass_on(request, seconds_max=ASK_SECONDS_MAX, path="/v1/status")
+            status = json.loads(answer.text or "") if answer.status == 200 else {}
+        except (ApiError, ValueError):
+            status = {}
+        return {"waiting": status.get("waiting"), "alerts": status.get("alerts")}
+
+    async def follow(self, request: web.Request) -> None:
+        """Make events of the leader's alerts, until cancelled. Of all readers of events, one does so at a time."""
+        async with self._following:
+            while True:
+                document = None if self._service.leads else (await self.anywhere(request))["alerts"]
+                if document is not None:
+                    self._events.reported("", document)
+                await asyncio.sleep(FOLLOW_SECONDS)
+
+
+def alert_checks(document: dict[str, Any] | None) -> list[dict[str, Any]]:
+    """The doctor's checks: one that fails for each kind of alert, and one for what is not known."""
+    if document is None:
+        detail = "not known: no leader answers, or it has an older build"
+        return [_failed("alerts", detail, "see that a quorum of coordinators runs, and finish their upgrade")]
+    checks = []
+    for kind, total in document["totals"].items():
+        if not total:
+            continue
+        named = [each for each in document["listed"] if each["kind"] == kind][:NAMED_MAX]
+        parts = [f"{each['agent'] or each['participant']} ({each['detail']})" for each in named]
+        more = total - sum(each["count"] for each in named)
+        detail = f"{counted(kind, total)}: {', '.join(parts)}" + (f" and {more} more" if more > 0 else "")
+        checks.append(_failed(kind, detail, named[0]["hint"] if named else ""))
+    if document["unknown"]:
+        detail = not_known(document["unknown"], document["unknown_count"])
+        checks.append(_failed("alerts", detail, "see that they run and have this build; their logs say what fails"))
+    return checks or [{"name": "alerts", "ok": True, "detail": "none", "hint": ""}]
+
+
+def _failed(name: str, detail: str, hint: str) -> dict[str, Any]:
+    return {"name": name, "ok": False, "detail": detail, "hint": hint}
+
+
+def add_alert_metrics(out: Exposition, document: dict[str, Any] | None) -> None:
+    """Add the totals. Without a document they are left out, since 0 would say that all is well."""
+    complete = document is not None and not document["unknown"]
+    out.gauge("alerts_known", "1 if the alerts of all participants are known.", int(complete))
+    if document is not None:
+        out.gauges("alerts", "Messages or agents that are held up, in the whole cluster.", "kind", document["totals"])

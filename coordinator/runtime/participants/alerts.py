@@ -1,0 +1,175 @@
+"""Alerts of participants (`protocol.control.alerts`) as JSON and as events, each with what to do about it."""
+
+from __future__ import annotations
+
+import shlex
+from collections import Counter
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from protocol.control.alerts import (
+    BLOCKED_LOOP,
+    DEAD_LETTERS,
+    FAILED_START,
+    KINDS,
+    MISSING_AGENT,
+    RETRYING,
+    STOPPED,
+    Alert,
+    Alerts,
+    one_line,
+)
+from protocol.limits import ALERTS_LISTED_MAX, PARTICIPANTS_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+LISTED_MAX: Final = 100
+"""Alerts of one kind that the cluster's status names. It names as many participants whose alerts are not known."""
+KINDS_MAX: Final = 16
+"""Kinds that are taken from one heartbeat. There is room for those of newer builds."""
+
+
+class Words(NamedTuple):
+    """What people are told about a kind of alert."""
+
+    one: str
+    many: str
+    hint: str
+
+
+_WORDS: Final = {
+    BLOCKED_LOOP: Words(
+        "blocked event loop",
+        "blocked event loops",
+        "no other agent of {participant} runs meanwhile; await the slow call, or use `@handler(blocking=True)`",
+    ),
+    FAILED_START: Words(
+        "agent cannot start",
+        "agents cannot start",
+        "it is tried until it succeeds; mend what it calls, or restart {participant} with corrected code",
+    ),
+    STOPPED: Words("stopped agent", "stopped agents", "mend the cause, then `cleancut agent resume {agent}`"),
+    DEAD_LETTERS: Words(
+        "dead letter",
+        "dead letters",
+        "`cleancut dead-letters list --agent {agent}`, then `cleancut dead-letters retry ID` or `cleancut dead-letters drop ID`",
+    ),
+    MISSING_AGENT: Words(
+        "message waits for an agent that nobody hosts",
+        "messages wait for agents that nobody hosts",
+        "start a participant that hosts {agent}; if the name is wrong, correct the sender, too",
+    ),
+    RETRYING: Words(
+        "message waits for a retry",
+        "messages wait for a retry",
+        "it is tried again by itself; the log of {participant} has the traceback",
+    ),
+}
+
+
+def words_of(kind: str) -> Words:
+    """The words for a kind, also for one that only a newer build knows."""
+    return _WORDS.get(kind) or Words(kind, kind, "see the log of {participant}")
+
+
+def counted(kind: str, count: int) -> str:
+    """``3 dead letters``."""
+    words = words_of(kind)
+    return f"{count} {words.one if count == 1 else words.many}"
+
+
+def bounded(alerts: Alerts) -> Alerts:
+    """What a participant has sent, cut to the limits that it should have kept."""
+    totals = {kind: count for kind, count in alerts.totals.items() if count > 0 and kind == one_line(kind, 40)}
+    totals = dict(list(totals.items())[:KINDS_MAX])
+    listed = Alerts().plus(
+        Alert(kind=one.kind, agent=one_line(one.agent), count=one.count, detail=one.detail, sender=one_line(one.sender))
+        for one in alerts.listed[: KINDS_MAX * ALERTS_LISTED_MAX]
+        if one.kind in totals
+    )
+    return Alerts(listed=listed.listed, totals=totals)
+
+
+def alert(participant: str, found: Alert) -> dict[str, Any]:
+    """Something that holds work up, and what to do about it."""
+    hint = words_of(found.kind).hint.format(participant=participant, agent=shlex.quote(found.agent))
+    return {
+        "kind": found.kind,  # blocked-loop, failed-start, stopped, dead-letters, missing-agent or retrying
+        "participant": participant,  # that reports it
+        "agent": found.agent or None,  # that it concerns; null: none
+        "count": found.count,  # messages, or 1
+        "sender": found.sender or None,  # of the first message to a missing agent
+        "detail": found.detail,  # the facts, in words
+        "hint": hint,  # what to do
+    }
+
+
+def alerts(known: Mapping[str, Alerts], unknown: Mapping[str, str]) -> dict[str, Any]:
+    """The alerts of the whole cluster.
+
+    Args:
+        known: Participant -> its alerts.
+        unknown: Participant -> why its alerts are not known.
+    """
+    totals = dict.fromkeys(KINDS, 0)
+    by_kind: dict[str, list[tuple[str, Alert]]] = {kind: [] for kind in KINDS}
+    for participant, reported in known.items():
+        for kind, count in reported.totals.items():
+            totals[kind] = totals.get(kind, 0) + count
+        for each in reported.listed:
+            by_kind.setdefault(each.kind, []).append((participant, each))
+    parts = [counted(kind, count) for kind, count in totals.items() if count]
+    if unknown:
+        parts.append(not_known(unknown, len(unknown)))
+    return {
+        "summary": "; ".join(parts),  # in words; empty if all is known and there is no alert
+        "totals": totals,  # kind -> sum of the counts of its alerts, listed or not
+        # the most urgent kind first; at most 100 of each kind, and 20 of these from one participant
+        "listed": [alert(*each) for found in by_kind.values() for each in found[:LISTED_MAX]],
+        "unknown": dict(list(unknown.items())[:LISTED_MAX]),  # participant -> why its alerts are not known
+        "unknown_count": len(unknown),  # how many such participants there are
+    }
+
+
+def not_known(unknown: Mapping[str, str], count: int) -> str:
+    """Names the first participants whose alerts are not known."""
+    named = [f"{participant} ({why})" for participant, why in list(unknown.items())[:5]]
+    return f"not known of {', '.join(named)}" + (f" and {count - len(named)} more" if count > len(named) else "")
+
+
+class AlertEvents:
+    """Makes the events ``alert-raised`` and ``alert-cleared`` by comparing each report with the one before.
+
+    Args:
+        tell: Takes events: kind, and details by name.
+    """
+
+    def __init__(self, tell: Callable[[str, dict[str, Any]], None]) -> None:
+        self._tell = tell
+        self._raised: dict[str, dict[tuple[str, str, str | None], int]] = {}
+        """Source -> (kind, participant, agent) -> count."""
+
+    def reported(self, source: str, document: Mapping[str, Any]) -> None:
+        """Take a document of `alerts`. Its source is a participant, or "" for the whole cluster."""
+        before = self._raised.pop(source, {})
+        now: dict[tuple[str, str, str | None], int] = {}
+        unlisted = Counter(document["totals"])
+        for each in document["listed"]:
+            kind = each["kind"]
+            key = kind, each["participant"], each["agent"]
+            now[key] = each["count"]
+            unlisted[kind] -= each["count"]
+            if key not in before or (kind == DEAD_LETTERS and each["count"] > before[key]):
+                self._tell("alert-raised", {"alert": kind, **{name: each[name] for name in each if name != "kind"}})
+        for key, count in before.items():
+            kind, participant, agent = key
+            if key in now:
+                continue
+            if unlisted[kind] <= 0 and participant not in document["unknown"]:
+                self._tell("alert-cleared", {"alert": kind, "participant": participant, "agent": agent})
+            elif len(now) < KINDS_MAX * LISTED_MAX:
+                now[key] = count  # it may go on, out of sight
+        if now:
+            self._raised[source] = now
+        if len(self._raised) > PARTICIPANTS_MAX:
+            del self._raised[next(iter(self._raised))]
