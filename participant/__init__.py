@@ -31,6 +31,9 @@ if TYPE_CHECKING:
     from participant.config import ParticipantConfig
     from participant.effects.entries import State
     from participant.events import (
+        AgentResumed,
+        DeadLettersDropped,
+        DeadLettersRetried,
         EpochAborted,
         EpochCommitted,
         EpochPartFailed,
@@ -53,12 +56,15 @@ if TYPE_CHECKING:
 
 __all__ = [
     "Agent",
+    "AgentResumed",
     "AnswerResult",
     "Backoff",
     "BlockingContext",
     "Context",
     "DeadLetter",
     "DeadLettered",
+    "DeadLettersDropped",
+    "DeadLettersRetried",
     "DidNotHappen",
     "DoubtfulStep",
     "EpochAborted",
@@ -122,6 +128,9 @@ if not TYPE_CHECKING:  # a type checker that saw __getattr__ would let every mis
                 "ReleasedBeyond",
                 "Restored",
                 "Resumed",
+                "AgentResumed",
+                "DeadLettersDropped",
+                "DeadLettersRetried",
                 "SinkFailing",
                 "StepInDoubt",
                 "TurnDiverged",

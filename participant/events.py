@@ -130,6 +130,27 @@ class ReleasedBeyond(Plain, frozen=True, kw_only=True):
     notes: tuple[str, ...] = ()
 
 
+class DeadLettersRetried(Plain, frozen=True, kw_only=True):
+    """Somebody has given these dead letters to their agent again."""
+
+    agent: str
+    ids: tuple[str, ...]
+
+
+class DeadLettersDropped(Plain, frozen=True, kw_only=True):
+    """Somebody has deleted these dead letters."""
+
+    agent: str
+    ids: tuple[str, ...]
+
+
+class AgentResumed(Plain, frozen=True, kw_only=True):
+    """A stopped agent starts again."""
+
+    agent: str
+    reason: str
+
+
 ParticipantEvent: TypeAlias = (
     Member
     | Lost
@@ -138,7 +159,10 @@ ParticipantEvent: TypeAlias = (
     | EpochPartFailed
     | Restored
     | DeadLettered
+    | DeadLettersRetried
+    | DeadLettersDropped
     | Stopped
+    | AgentResumed
     | StepInDoubt
     | TurnDiverged
     | QuestionAsked

@@ -60,10 +60,18 @@ UNROUTED_MESSAGES_MAX: Final = 10_000
 """Messages to agents that nobody hosts yet. From then on, turns and input that add more are refused."""
 UNROUTED_BYTES_MAX: Final = 64 * MIB
 """The same in bytes: ten thousand messages of the largest size would be ten gigabytes."""
-DEAD_LETTERS_MAX: Final = 1_000
-"""Dead letters that one participant keeps to be looked at. More are only counted."""
-DEAD_LETTERS_BYTES_MAX: Final = 16 * MIB
-"""The same in bytes of messages: a thousand of the largest size would be two gigabytes. The newest is always kept."""
+DEAD_LETTERS_MAX: Final = 100_000
+"""Dead letters of one agent, some 50 MB of memory. None is dropped for room: with so many, the agent stops."""
+DEAD_LETTERS_BYTES_MAX: Final = 64 * MIB
+"""The same in bytes of messages, reasons and results of steps."""
+REASON_CHARS_MAX: Final = 2_000
+"""Length of the reason that is saved with a dead letter or a stopped agent."""
+DECISION_SECONDS: Final = 6.0
+"""So long a retry, drop or resume waits to be durable. The coordinators wait longer for its answer."""
+STEP_SECONDS: Final = 900
+"""Time limit of a step that sets none. Clients of language models give up after ten minutes, so theirs comes first."""
+STEP_THREADS_MAX: Final = 256
+"""Threads of one process for steps that are plain functions. A call that hangs keeps its thread."""
 
 CONCURRENT_EPOCHS_MAX: Final = 8
 EPOCH_HISTORY_MAX: Final = 1_000

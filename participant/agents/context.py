@@ -15,8 +15,8 @@ from participant.agents.failure import Retry
 from participant.agents.messages import is_message_type
 from participant.agents.steps import (
     BY_PLACE,
+    DEFAULT_LIMIT,
     EVERYTHING,
-    NO_LIMIT,
     Calls,
     DoubtfulStep,
     OnDiverged,
@@ -292,7 +292,7 @@ class Context:
         idempotent: bool = False,
         intent: object = EVERYTHING,
         diverged: OnDiverged = "refuse",
-        timeout: object = NO_LIMIT,
+        timeout: object = DEFAULT_LIMIT,
         **keywords: Any,  # noqa: ANN401 - as the function's
     ) -> Awaitable[T]: ...
     @overload
@@ -308,7 +308,7 @@ class Context:
         idempotent: bool = False,
         intent: object = EVERYTHING,
         diverged: OnDiverged = "refuse",
-        timeout: object = NO_LIMIT,
+        timeout: object = DEFAULT_LIMIT,
         **keywords: Any,  # noqa: ANN401 - as the function's
     ) -> Awaitable[T]: ...
     def step(
@@ -323,7 +323,7 @@ class Context:
         idempotent: bool = False,
         intent: object = EVERYTHING,
         diverged: OnDiverged = "refuse",
-        timeout: object = NO_LIMIT,
+        timeout: object = DEFAULT_LIMIT,
         **keywords: Any,
     ) -> Awaitable[Any]:
         """Do something to the world outside once, whatever crashes or is rolled back. Await the result.
@@ -356,7 +356,7 @@ class Context:
                 any other one refuses.
             timeout: Seconds after which a call of the function or of `resolve` is given up with `TimeoutError`. Nobody
                 knows then whether the step happened. It is resolved, repeated, or in doubt, as if the function had
-                raised.
+                raised. Default: 15 minutes; None: no limit.
             keywords: More arguments of the function. An argument with the name of a setting above needs
                 `functools.partial`; only ``key`` and ``timeout`` are passed on to a function that has such an argument
                 itself.

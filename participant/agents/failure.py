@@ -7,20 +7,14 @@ and the number of the attempt, not on a clock or on chance. The number of attemp
 
 from __future__ import annotations
 
-from collections import deque
-from typing import TYPE_CHECKING, Final, Literal, TypeAlias, assert_never
+from typing import Final, Literal, TypeAlias, assert_never
 
 import msgspec
 
 from protocol.envelope import Envelope
 from protocol.epochs.journal import FinishedStep
 from protocol.errors import describe
-from protocol.limits import DEAD_LETTERS_BYTES_MAX, DEAD_LETTERS_MAX
 from protocol.plain import Plain
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
 
 NS_PER_SECOND: Final = 1_000_000_000
 ATTEMPTS_MAX: Final = 1_000_000
@@ -121,6 +115,7 @@ class DeadLettered(Plain, frozen=True, kw_only=True):
     """The message was put aside."""
 
     agent: str
+    """The agent that keeps it: its target, or its sender if it could not be sent."""
     message: Envelope
     data: bytes
     """The encoded envelope."""
@@ -178,31 +173,3 @@ def decide(
             return Stopped(agent=agent, message=message, reason=reason, attempts=attempt, at=now)
         case _:
             assert_never(policy)
-
-
-class DeadLetters:
-    """A participant's newest dead letters, and the number of all."""
-
-    __slots__ = ("_bytes", "_bytes_max", "_kept", "_limit", "count")
-
-    def __init__(self, limit: int = DEAD_LETTERS_MAX, bytes_max: int = DEAD_LETTERS_BYTES_MAX) -> None:
-        self._kept: deque[DeadLettered] = deque()
-        self._limit = limit
-        self._bytes = 0
-        self._bytes_max = bytes_max
-        self.count = 0
-        """How many there were since the start, with those that are not kept any more."""
-
-    def add(self, letter: DeadLettered) -> None:
-        """Keep a dead letter. The oldest ones go when there are too many."""
-        self._kept.append(letter)
-        self._bytes += len(letter.data)
-        while len(self._kept) > self._limit or (self._bytes > self._bytes_max and len(self._kept) > 1):
-            self._bytes -= len(self._kept.popleft().data)
-        self.count += 1
-
-    def __iter__(self) -> Iterator[DeadLettered]:
-        return iter(self._kept)
-
-    def __len__(self) -> int:
-        return len(self._kept)

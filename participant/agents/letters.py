@@ -10,9 +10,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 import msgspec
+from blake3 import blake3
 
 from participant.agents.context import encode_envelope
 from protocol.epochs.manifest import StopCause
+from protocol.ids import MESSAGE_ID_BYTES
 from protocol.limits import DEAD_LETTERS_BYTES_MAX, DEAD_LETTERS_MAX
 
 if TYPE_CHECKING:
@@ -81,8 +83,20 @@ def _size(letter: Letter) -> int:
     return len(letter.message.body) + len(letter.reason) + sum(len(step.result) for step in letter.steps)
 
 
+def with_own_id(message: Envelope) -> Envelope:
+    """An input whose token another input has, with an id of its own. Its first byte says that it has no token."""
+    digest = blake3(message.id + message.type.encode() + message.body).digest(length=MESSAGE_ID_BYTES - 1)
+    return msgspec.structs.replace(message, id=b"\0" + digest)
+
+
 def put_aside(host: AgentHost, letter: Letter) -> None:
     """Let an agent keep a dead letter."""
+    earlier = host.letters.get(letter.message.id)
+    if earlier is not None and earlier.message.body != letter.message.body:
+        # Its token was forgotten, and then used for another input.
+        message = with_own_id(earlier.message)
+        steps = tuple(msgspec.structs.replace(step, message_id=message.id) for step in earlier.steps)
+        host.letters.add(msgspec.structs.replace(earlier, message=message, steps=steps))
     host.letters.add(letter)
     if host.letters.full and not host.dead:
         stop(host, FULL)

@@ -51,6 +51,7 @@ from protocol.errors import LimitExceeded, LocalProtocolError, SnapshotError, Un
 from protocol.limits import (
     EFFECT_RESULT_BYTES_MAX,
     QUESTION_BYTES_MAX,
+    STEP_SECONDS,
     STEPS_PER_TURN_MAX,
 )
 
@@ -88,14 +89,14 @@ class _ByPlace:
 BY_PLACE: Final = _ByPlace()
 
 
-class _NoLimit:
-    """Default of ``timeout``: there is no limit."""
+class _DefaultLimit:
+    """Default of ``timeout``: `STEP_SECONDS`."""
 
     def __repr__(self) -> str:
-        return "NO_LIMIT"
+        return "DEFAULT_LIMIT"
 
 
-NO_LIMIT: Final = _NoLimit()
+DEFAULT_LIMIT: Final = _DefaultLimit()
 
 
 @dataclass(frozen=True, slots=True)
@@ -293,6 +294,8 @@ class StepCall(Call):
     resolve: Callable[[str], Any] | None
     idempotent: bool
     timeout_ns: int | None
+    default_seconds: float | None
+    """The time limit if the author has set none for the step."""
     """Time limit of one call of the function."""
 
 
@@ -356,7 +359,7 @@ def step_call(
     intent: object,
     diverged: OnDiverged,
     key: object = BY_PLACE,
-    timeout: object = NO_LIMIT,
+    timeout: object = DEFAULT_LIMIT,
 ) -> StepCall:
     """Check a step before anything of it takes effect, and give it its place.
 
@@ -387,9 +390,14 @@ def step_call(
     signature = _signature(function)
     if key is not BY_PLACE and len(arguments) <= signature.key_after:
         keywords, key = {**keywords, "key": key}, BY_PLACE
-    if timeout is not NO_LIMIT and len(arguments) <= signature.timeout_after:
-        keywords, timeout = {**keywords, "timeout": timeout}, NO_LIMIT
-    limit = None if timeout is NO_LIMIT or timeout is None else _nanoseconds(timeout, f"step {shown_name}")
+    default_seconds: float | None = STEP_SECONDS if timeout is DEFAULT_LIMIT else None
+    if timeout is not DEFAULT_LIMIT and len(arguments) <= signature.timeout_after:
+        # The function's own limit comes first. The default ends a call that does not keep it.
+        default_seconds = (
+            STEP_SECONDS + timeout if isinstance(timeout, int | float) and 0 < timeout < _TIMEOUT_SECONDS_MAX else None
+        )
+        keywords, timeout = {**keywords, "timeout": timeout}, DEFAULT_LIMIT
+    limit = None if timeout is DEFAULT_LIMIT or timeout is None else _nanoseconds(timeout, f"step {shown_name}")
     known_by = b"" if key is BY_PLACE else encoded_key(agent, f"step {shown_name}", key)
     counts: Any = (arguments, keywords) if intent is EVERYTHING else intent
     declared = encoded_intent(agent, shown_name, counts)
@@ -406,6 +414,7 @@ def step_call(
         resolve=resolve,
         idempotent=idempotent,
         timeout_ns=limit,
+        default_seconds=default_seconds,
         intent=intent_digest(declared),
         compared=all_arguments(function, arguments, keywords, declared=intent is not EVERYTHING),
         tells=bool(arguments or keywords) if intent is EVERYTHING else tells(declared),

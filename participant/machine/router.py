@@ -158,14 +158,14 @@ class Router:
         if len(data) > MESSAGE_BYTES_MAX:
             reason = f"a message of {len(data)} bytes; at most {MESSAGE_BYTES_MAX} are carried"
         else:
+            reason = str(self._no_channel(envelope.target) or "")
+        # Its sender keeps the dead letter. If that is not here, the message waits, so that epochs have it.
+        if reason and self.routes.get(envelope.source, _NOWHERE) is None:
+            self._dead_letter(delivery, reason, out)
+        else:
             # The message was accepted, so it waits however many do. The limit refuses later turns and input.
-            refusal = self._no_channel(envelope.target)
-            if refusal is None:
-                self.unrouted.append(delivery)
-                self._count_waiting(delivery)
-                return
-            reason = str(refusal)
-        self._dead_letter(delivery, reason, out)
+            self.unrouted.append(delivery)
+            self._count_waiting(delivery)
 
     def _dead_letter(self, delivery: Delivery, reason: str, out: list[Effect]) -> None:
         self._counts["dead_letters"] += 1

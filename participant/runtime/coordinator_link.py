@@ -10,7 +10,7 @@ import msgspec
 from participant.events import EpochPartFailed, Lost
 from participant.machine.events import ControlArrived
 from protocol.control.messages import Consult, EpochCommitted, EpochFailed, Ingest, Inspect, LocalReport, Register
-from protocol.control.operator_requests import AnswerQuestion, SettleEffect
+from protocol.control.operator_requests import AnswerQuestion, DecideLetters, ResumeAgent, SettleEffect
 from protocol.errors import RecoveryError
 from protocol.failpoints import fp
 from protocol.limits import WAITING_LISTED_MAX
@@ -76,6 +76,7 @@ class CoordinatorLink:
             incarnation=machine.entered,
             kinds=tuple(sorted(program.factories)),
             takes_input=True,
+            keeps_letters=True,
             dry_run=driver.dry_run,
             durability=config.durability,
             resumes=machine.resumption if not machine.session else None,
@@ -140,9 +141,10 @@ class CoordinatorLink:
         self._control.send(answer)
 
     async def _consult(self, asked: Consult) -> None:
-        self._control.send(await self._driver.operator_answers.answer(asked))
-        if isinstance(asked.what, SettleEffect | AnswerQuestion):
+        answer = await self._driver.operator_answers.answer(asked)
+        if isinstance(asked.what, SettleEffect | AnswerQuestion | DecideLetters | ResumeAgent):
             self.say_who_waits()
+        self._control.send(answer)
 
     def control_disconnected(self, reason: str) -> None:
         """The connection is lost. It comes back by itself."""

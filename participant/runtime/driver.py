@@ -15,7 +15,6 @@ import logging
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from participant.agents.failure import DeadLettered
 from participant.effects.reach import NONE, covered_by_none
 from participant.events import EpochAborted, EpochCommitted
 from participant.logs.inputs import digests_with
@@ -58,6 +57,7 @@ from participant.runtime.listeners import (
 from participant.runtime.membership import Membership
 from participant.runtime.observer import observed
 from participant.runtime.operators.answers import OperatorAnswers
+from participant.runtime.operators.failures import Failures
 from participant.runtime.operators.state_check import check_states
 from participant.runtime.outside.input_gate import InputGate
 from participant.runtime.outside.output_delivery import OutputDelivery
@@ -154,6 +154,7 @@ class Driver:
             self.output_delivery,
             self.turn_log,
             self.input.log,
+            self.failures,
         )
         self._parts = [part for part in parts if part is not None]
         """The parts, in the order in which they learn of epochs and rollbacks. They are closed in the reverse order."""
@@ -194,12 +195,15 @@ class Driver:
                 listener=StepOutcomes(self),
             )
         self.scheduler = TurnScheduler(hosts, clock=clock, listener=TurnOutcomes(self), tasks=tasks, steps=self.steps)
+        self.failures = Failures(self)
+        self.alerts.sources.append(self.failures.alerts)
         self.operator_answers = OperatorAnswers(
             hosts,
             self.steps,
             participant=self.id,
             folder=None if folder is None else folder.path,
             resume=self.scheduler.resume,
+            failures=self.failures,
             clock=clock,
         )
         self.output_delivery = OutputDelivery(
@@ -282,7 +286,7 @@ class Driver:
             HaltAgents: self._halt_agents,
             PersistIncarnation: self.membership.persist,
             RestoreLocal: self.membership.restore,
-            DeadLetter: self._dead_letter,
+            DeadLetter: self.failures.undelivered,
             EndParticipant: self._end_participant,
         }
         if self.turn_log is not None:
@@ -479,7 +483,7 @@ class Driver:
             "turns_failed": self.scheduler.turns_failed,
             "mailbox_bytes": self.scheduler.mailbox_bytes,
             "timers_noted": self.scheduler.timers_noted,
-            "dead_letters": self.events.dead_letters.count,
+            "dead_letters": self.failures.count,
             "record_ns_max": self.record_ns_max,
             "turn_slice_ns_max": self.scheduler.slice_ns_max,
         }
@@ -556,19 +560,6 @@ class Driver:
     def _announce_repeated(self, effect: AnnounceRepeated) -> None:
         message = effect.message[0]
         log.debug("%s has had input %s, which comes again from %s", message.target, message.id.hex(), effect.source)
-
-    def _dead_letter(self, effect: DeadLetter) -> None:
-        envelope, data = effect.message
-        self.events.tell_failed(
-            DeadLettered(
-                agent=envelope.target,
-                message=envelope,
-                data=data,
-                reason=effect.reason,
-                attempts=0,
-                at=self.clock.now(),
-            )
-        )
 
     def _end_participant(self, effect: EndParticipant) -> None:
         if effect.reason:

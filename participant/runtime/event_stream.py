@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import deque
 from typing import TYPE_CHECKING
 
-from participant.agents.failure import DeadLettered, DeadLetters
 from protocol.limits import EVENTS_WAITING_MAX
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
-    from participant.agents.failure import Stopped
     from participant.events import ParticipantEvent
-
-log = logging.getLogger("cleancut.participant")
 
 
 class EventStream:
@@ -27,7 +22,6 @@ class EventStream:
         self._ended = False
         self.lost = 0
         """How many events listeners have lost."""
-        self.dead_letters = DeadLetters()
 
     def tell(self, event: ParticipantEvent) -> None:
         """Give an event to all listeners."""
@@ -37,15 +31,6 @@ class EventStream:
                 self.lost += 1
             listener.waiting.append(event)
             listener.awake.set()
-
-    def tell_failed(self, outcome: DeadLettered | Stopped) -> None:
-        """Report that a message was put aside or an agent was stopped. This goes into the log, too."""
-        if isinstance(outcome, DeadLettered):
-            self.dead_letters.add(outcome)
-            log.warning("agent %s: dead letter of type %a: %s", outcome.agent, outcome.message.type, outcome.reason)
-        else:
-            log.error("agent %s has stopped: %s", outcome.agent, outcome.reason)
-        self.tell(outcome)
 
     def end(self) -> None:
         """No more events come. Listeners still get those that wait."""

@@ -62,9 +62,7 @@ class TurnOutcomes(_Listener):
         driver = self._driver
         if driver.observer is not None:
             driver.observer.turn_failed(outcome)
-        if driver.turn_log is not None:
-            driver.turn_log.ended(outcome)
-        driver.events.tell_failed(outcome)
+        driver.failures.turn_failed(outcome)
 
     def turn_to_retry(self, message: Envelope, outcome: RetryAfter) -> None:
         """See `TurnListener`."""

@@ -137,6 +137,7 @@ class Membership:
         if turn_log is not None:
             # The log must begin before the first turn.
             self._log_turns(turn_log, effect, member)
+        driver.failures.begin()
         driver.scheduler.start()
         driver.input.begin(None if fresh else self._epoch)
         if input_log is not None and turn_log is not None and not effect.resumed:

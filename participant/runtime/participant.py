@@ -25,6 +25,7 @@ from participant.runtime.driver import Driver
 from participant.runtime.event_stream import EventStream
 from participant.runtime.lifetime import Lifetime
 from participant.runtime.observer import Observer
+from participant.runtime.operators.failures import Decided, dead_lettered, stop_reason
 from participant.runtime.outside.input_log import Taken
 from participant.runtime.program import Program
 from participant.runtime.steps.settlement import AnswerResult, Question, Settlement, answer, settle
@@ -32,6 +33,7 @@ from participant.sinks.base import Sink
 from protocol.errors import ConfigError, Refused
 from protocol.limits import (
     CONCURRENT_EPOCHS_MAX,
+    DECISION_SECONDS,
     IN_FLIGHT_BYTES_MAX,
     INPUT_LOG_BYTES_MAX,
     RECORDING_BYTES_MAX,
@@ -392,6 +394,50 @@ class Participant:
             raise Refused("no-effects", f"{self.id} has no effect ledger: give it local=... or effects=...")
         return steps
 
+    # --- dead letters and stopped agents ------------------------------------------------------------------------------
+
+    @property
+    def dead_letters(self) -> tuple[DeadLettered, ...]:
+        """Dead letters of the agents here, oldest first."""
+        found = [(host, letter) for host in self._program.hosts for letter in host.letters.all()]
+        return tuple(dead_lettered(*each) for each in sorted(found, key=lambda each: each[1].at))
+
+    @property
+    def stopped(self) -> dict[str, str]:
+        """Agents here that have stopped, each with the reason."""
+        return {host.id: stop_reason(host) for host in self._program.hosts if host.dead}
+
+    async def retry_dead_letters(
+        self, ids: Iterable[str] | None = None, *, agent: str = "", timeout: float = DECISION_SECONDS
+    ) -> Decided:
+        """Give dead letters to their agents here again, oldest first. Steps that they have finished are not done twice.
+
+        Args:
+            ids: Only those with these ids (`DeadLettered.id`); None: all.
+            agent: Only those of this agent.
+            timeout: Seconds to wait until no crash undoes the retry. It takes effect at once in any case.
+
+        Raises:
+            Refused: The agents do not run: the participant starts, leaves, or goes back to an epoch.
+        """
+        failures = self._running().failures
+        return await failures.decide(failures.find(ids, agent), retry=True, seconds=timeout)
+
+    async def drop_dead_letters(
+        self, ids: Iterable[str] | None = None, *, agent: str = "", timeout: float = DECISION_SECONDS
+    ) -> Decided:
+        """Delete dead letters of agents here. The arguments are those of `retry_dead_letters`."""
+        failures = self._running().failures
+        return await failures.decide(failures.find(ids, agent), retry=False, seconds=timeout)
+
+    async def resume_agent(self, agent: str, *, timeout: float = DECISION_SECONDS) -> Decided:
+        """Start a stopped agent again, with the message that it stopped at. `timeout` is as for `retry_dead_letters`.
+
+        Raises:
+            Refused: The agent is not here, has too many dead letters, or the agents do not run.
+        """
+        return await self._running().failures.resume(agent, seconds=timeout)
+
     # --- how it stands ------------------------------------------------------------------------------------------------
 
     @property
@@ -403,11 +449,6 @@ class Participant:
     def agents(self) -> tuple[Agent, ...]:
         """The agents that are hosted here. Read them only."""
         return tuple(host.agent for host in self._program.hosts)
-
-    @property
-    def dead_letters(self) -> tuple[DeadLettered, ...]:
-        """The newest messages that were put aside, oldest first."""
-        return tuple(self._events.dead_letters)
 
     @property
     def retrying(self) -> tuple[Retrying, ...]:

@@ -61,6 +61,8 @@ class Register(Control, frozen=True, kw_only=True, tag="register"):
     """Kinds of agents that it can take from others."""
     takes_input: bool = False
     """It understands `Ingest`, `Inspect` and `Consult`."""
+    keeps_letters: bool = False
+    """It understands a `Consult` about dead letters and stopped agents."""
     dry_run: bool = False
     """Its store belongs to a fork (`protocol.restore.forks`), so it does no steps and writes to no sink."""
     durability: str = "epoch"
@@ -184,6 +186,8 @@ class Ingested(Control, frozen=True, kw_only=True, tag="ingested"):
     """In the participant's input log."""
     duplicate: bool = False
     """The token had come before: nothing was done again."""
+    dead_letter: str = ""
+    """If that input is a dead letter: why, and how to retry it."""
 
 
 class Inspected(Control, frozen=True, kw_only=True, tag="inspected"):

@@ -85,7 +85,32 @@ class ReadHistory(msgspec.Struct, frozen=True, kw_only=True, tag="read-history")
     limit: int = 50
 
 
-ConsultRequest: TypeAlias = ListEffects | SettleEffect | ListQuestions | AnswerQuestion | ReadHistory
+class ListLetters(msgspec.Struct, frozen=True, kw_only=True, tag="list-letters"):
+    """Dead letters, newest first."""
+
+    agent: str = ""
+    before: str = ""
+    limit: int = 100
+
+
+class DecideLetters(msgspec.Struct, frozen=True, kw_only=True, tag="decide-letters"):
+    """Retry or drop dead letters."""
+
+    retry: bool
+    ids: tuple[str, ...] | None
+    """None: all."""
+    agent: str = ""
+
+
+class ResumeAgent(msgspec.Struct, frozen=True, kw_only=True, tag="resume-agent"):
+    """Start a stopped agent again."""
+
+    agent: str
+
+
+FailureRequest: TypeAlias = ListLetters | DecideLetters | ResumeAgent
+"""Only for participants that say `Register.keeps_letters`: an older one would close its connection."""
+ConsultRequest: TypeAlias = ListEffects | SettleEffect | ListQuestions | AnswerQuestion | ReadHistory | FailureRequest
 
 
 # --- pages ------------------------------------------------------------------------------------------------------------

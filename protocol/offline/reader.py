@@ -20,6 +20,7 @@ from protocol.epochs.contents import (
     decode_channel,
     decode_journal,
     decode_keys,
+    decode_letters,
     decode_mailbox,
     decode_outputs,
     decode_questions,
@@ -32,6 +33,7 @@ from protocol.epochs.contents import (
 from protocol.epochs.digests import manifest_key, snapshot_key
 from protocol.epochs.documents import decode_local_snapshot, decode_manifest
 from protocol.epochs.journal import FinishedStep, OpenQuestion
+from protocol.epochs.letters import Letter
 from protocol.epochs.manifest import AgentSnapshot, ChunkRef, LocalSnapshot, Manifest
 from protocol.epochs.packs import ChunkReader
 from protocol.errors import ObjectCorrupt, UnknownAgent
@@ -179,6 +181,10 @@ class EpochReader:
         """Questions of the agent that nobody had answered at the cut."""
         return decode_questions(self._join(self.agent_snapshot(agent).questions), f"questions of {agent}")
 
+    def dead_letters(self, agent: str) -> list[Letter]:
+        """The agent's dead letters, oldest first."""
+        return decode_letters(self._join(self.agent_snapshot(agent).letters), f"dead letters of {agent}")
+
     def unrouted(self, participant: str) -> list[Envelope]:
         """Messages that a participant held for agents that nobody hosted yet."""
         return decode_mailbox(self._join(self.snapshot(participant).unrouted), f"unrouted messages of {participant}")
@@ -206,6 +212,7 @@ class EpochReader:
     def document(self, agent: str) -> dict[str, Any]:
         """An agent as a JSON document, with its values in the forms of `shown`."""
         state = self.state(agent)
+        cause = self.agent_snapshot(agent).stop_cause
         return {
             "agent": agent,  # its id
             "participant": state.participant,  # that hosted it
@@ -213,6 +220,7 @@ class EpochReader:
             "state_version": state.state_version,  # of the saved state
             "running": state.running,  # whether a turn was running
             "dead": state.dead,  # whether it had stopped
+            "stop_reason": None if cause is None else cause.reason,  # why
             "fields": {name: shown(value) for name, value in state.fields.items()},  # name -> value
             # messages that it had not handled, next to handle first
             "mailbox": [shown_message(envelope) for envelope in self.mailbox(agent)],
@@ -221,6 +229,7 @@ class EpochReader:
             "outputs": [shown_output(output) for output in self.outputs(agent)],  # that had not left
             "steps": [shown_step(step) for step in self.journal(agent)],  # that its running turn had finished
             "questions": [shown_question(question) for question in self.questions(agent)],  # that nobody had answered
+            "dead_letters": [shown_letter(agent, letter) for letter in self.dead_letters(agent)],  # oldest first
         }
 
     def _field(self, agent: str, field: FieldRef) -> Any:  # noqa: ANN401 - any value
@@ -259,6 +268,17 @@ def shown_message(envelope: Envelope) -> dict[str, Any]:
         "type": envelope.type,  # registered name
         "version": envelope.version,  # registered version
         "body": body,  # its fields
+    }
+
+
+def shown_letter(agent: str, letter: Letter) -> dict[str, Any]:
+    """A dead letter as a JSON document."""
+    return {
+        "agent": agent,  # that keeps it: its target, or its source if it could not be sent
+        "reason": letter.reason,  # the last error
+        **shown_message(letter.message),
+        "attempts": letter.attempts,  # 0: no handler ran
+        "at_ms": letter.at // 1_000_000,  # when it was put aside
     }
 
 

@@ -154,6 +154,9 @@ class _Check:
         self._counted(
             f"questions of {agent.id}", "questions", agent.questions, agent.questions_count, contents.decode_questions
         )
+        if agent.letters or agent.letters_count:
+            place = f"dead letters of {agent.id}"
+            self._counted(place, "dead_letters", agent.letters, agent.letters_count, contents.decode_letters)
         for field in agent.fields:
             self._field(agent, field)
 

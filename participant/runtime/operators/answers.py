@@ -17,6 +17,7 @@ from participant.agents.steps import DidNotHappen, encode_given
 from participant.effects.entries import Kind, State
 from participant.effects.shown import cursor, shown_effect, shown_question, standing
 from participant.runtime.operators import folder_reader
+from participant.runtime.operators.failure_answers import answer_failures
 from participant.runtime.steps.settlement import Happened, TakeRecorded, settle
 from participant.state.schema import type_name
 from protocol.control.messages import Consulted, WaitingAgent
@@ -28,9 +29,12 @@ from protocol.control.operator_requests import (
     IN_DOUBT,
     TAKE_RECORDED,
     AnswerQuestion,
+    DecideLetters,
     ListEffects,
+    ListLetters,
     ListQuestions,
     ReadHistory,
+    ResumeAgent,
     SettleEffect,
     cursor_of,
     page_of,
@@ -46,6 +50,7 @@ if TYPE_CHECKING:
     from participant.effects.entries import Entry
     from participant.effects.parked import Parked
     from participant.runtime.base.clock import Clock
+    from participant.runtime.operators.failures import Failures
     from participant.runtime.steps.runner import StepRunner
     from participant.runtime.steps.settlement import Settlement
     from participant.state.schema import Schema
@@ -66,6 +71,7 @@ class OperatorAnswers:
         participant: Id of this participant.
         folder: Its own folder for local files; None: it has none.
         resume: Lets an agent's parked turn begin again.
+        failures: Has the dead letters and stopped agents.
         clock: Tells how much of a question's time is left.
     """
 
@@ -77,6 +83,7 @@ class OperatorAnswers:
         participant: str,
         folder: Path | None,
         resume: Callable[[AgentId], None],
+        failures: Failures,
         clock: Clock,
     ) -> None:
         self._hosts = hosts
@@ -84,6 +91,7 @@ class OperatorAnswers:
         self._participant = participant
         self._folder = folder
         self._resume = resume
+        self._failures = failures
         self._clock = clock
         self._reading = asyncio.Lock()
         """Logs are read one at a time, since each reading may need memory for a whole segment."""
@@ -135,6 +143,8 @@ class OperatorAnswers:
                 return await self._take_answer(what)
             case ReadHistory():
                 return await self._history(what)
+            case ListLetters() | DecideLetters() | ResumeAgent():
+                return await answer_failures(self._failures, what)
             case _:
                 assert_never(what)
 

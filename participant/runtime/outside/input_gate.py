@@ -13,7 +13,7 @@ from participant.agents.context import encode_envelope, too_long
 from participant.logs.inputs import digests_with, process_message_id
 from participant.machine.events import MessageIngested
 from participant.runtime.disk.folder import Life
-from participant.runtime.outside.input_log import InputLog, Taken, refusal_code
+from participant.runtime.outside.input_log import InputLog, Taken, TakenInVain, refusal_code
 from participant.snapshots.takeover import renamed_delivery
 from protocol.control.messages import Ingested
 from protocol.envelope import OUTSIDE, Envelope
@@ -100,6 +100,7 @@ class InputGate:
             message=taken.id.hex(),
             position=taken.position,
             duplicate=taken.duplicate,
+            dead_letter=taken.dead_letter,
         )
 
     async def _take(self, agent: str, name: str, version: int, body: bytes, token: str) -> Taken:
@@ -118,6 +119,10 @@ class InputGate:
             raise refusal
         taken = await self.log.add(target, name, version, body, token=token)
         driver.lifetime.check()
+        if taken.duplicate and (sentence := driver.failures.about(target, taken.id)):
+            log.warning("input with token %a: %s", token, sentence)
+            taken = TakenInVain(*taken)
+            taken.dead_letter = sentence
         return taken
 
     def _demand_room(self) -> None:

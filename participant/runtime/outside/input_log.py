@@ -90,6 +90,20 @@ class Taken(NamedTuple):
     duplicate: bool
     """The token had come before, so nothing was done again."""
 
+    @property
+    def dead_letter(self) -> str:
+        """If the token had come before and that input is a dead letter of an agent here: why, and how to retry it."""
+        return ""
+
+
+class TakenInVain(Taken):
+    """An input that is a dead letter. `Taken` has no field for that, since callers unpack its three."""
+
+    dead_letter: str = ""
+
+    def __repr__(self) -> str:
+        return f"{repr(Taken(*self))[:-1]}, dead_letter={self.dead_letter!r})"
+
 
 class InputLog(Part):
     """The input log of one participant.

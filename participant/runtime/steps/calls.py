@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import logging
 import secrets
 from functools import partial
@@ -25,8 +26,10 @@ from participant.agents.steps import (
 from participant.effects.entries import State
 from participant.effects.ledger import Claimed
 from participant.effects.reach import shown
+from participant.runtime.base.threads import DaemonThreads
 from protocol.errors import FencedError, Unsavable, describe
 from protocol.failpoints import fp
+from protocol.limits import STEP_THREADS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection
@@ -47,6 +50,8 @@ one may be about to make the same call. The value is less than the time after wh
 _LONG_AGO: Final = -(1 << 62)
 _CONFIRMS_MAX: Final = 3
 """A claim is confirmed at most so often, even if the ledger is so slow that it is old again each time."""
+_threads: Final = DaemonThreads(STEP_THREADS_MAX, "participant-step")
+"""The loop's own few threads write the logs, so calls that hang must not use them up."""
 
 
 class StepCaller:
@@ -279,7 +284,7 @@ class StepCaller:
         """
         made = self._call(function, arguments, keywords, call.name)
         if call.timeout_ns is None:
-            return await made
+            return await _within_default(call, made)
         called = asyncio.get_running_loop().create_task(made)
         called.add_done_callback(_look_at)
         try:
@@ -298,7 +303,8 @@ class StepCaller:
         try:
             if is_async(function):
                 return await function(*arguments, **keywords)
-            found = await asyncio.to_thread(function, *arguments, **keywords)
+            work = partial(contextvars.copy_context().run, function, *arguments, **keywords)
+            found = await asyncio.get_running_loop().run_in_executor(_threads, work)
             return await found if hasattr(found, "__await__") else found
         finally:
             IN_STEP.reset(inside)
@@ -353,6 +359,18 @@ class StepCaller:
             call.result,
             f"agent {agent}: step {call.name} {what}, and {why}. Find out whether it happened, and settle {token}",
         )
+
+
+async def _within_default(call: StepCall, made: Awaitable[object]) -> object:
+    """Await a call that has no limit of its own. Most have none, so they do not pay for a second task."""
+    limit = asyncio.timeout(call.default_seconds)
+    try:
+        async with limit:
+            return await made
+    except TimeoutError:
+        if not limit.expired():
+            raise
+    raise TimeoutError(f"step {call.name} took longer than {call.default_seconds:g} s; timeout=... sets another limit")
 
 
 def _look_at(task: asyncio.Task[Any]) -> None:

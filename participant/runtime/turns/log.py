@@ -25,7 +25,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import msgspec
 
-from participant.agents.failure import Stopped
 from participant.agents.host import decode_envelope
 from participant.logs.segment import CorruptLog
 from participant.machine.peers import ResumedStreams
@@ -34,19 +33,21 @@ from participant.runtime.disk.folder import Life
 from participant.runtime.turns.log_base import BASE_NAME, TurnBase, read_base, write_base
 from participant.runtime.turns.log_file import LOG_NAME, TurnLogFile
 from protocol.channels.items import encode_message_item
+from protocol.control.alerts import one_line
 from protocol.errors import FencedError, ObjectCorrupt, ObjectMissing, RecoveryError, StoreError
 from protocol.failpoints import fp
 from protocol.ids import AgentId, ClusterIdentity
-from protocol.limits import LOG_SEGMENT_BYTES, MIB
+from protocol.limits import LOG_SEGMENT_BYTES, MIB, REASON_CHARS_MAX
 from protocol.outputs.output import Output
 from protocol.uptime import read_clocks
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
-    from participant.agents.failure import DeadLettered, RetryAfter
+    from participant.agents.failure import RetryAfter, Stopped
     from participant.agents.host import AgentHost
     from participant.logs.inputs import TokenPair
+    from participant.logs.turns.records import DecidedRecord, ResumedRecord, UndeliveredRecord
     from participant.logs.turns.replay import Replayed
     from participant.logs.turns.writer import Committed
     from participant.machine.events import Delivery, LogReceived, LogSent
@@ -59,6 +60,9 @@ if TYPE_CHECKING:
     from participant.state.serializers import PickleAllowed
     from protocol.control.messages import Restore
     from protocol.envelope import Envelope
+    from protocol.epochs.journal import FinishedStep
+    from protocol.epochs.letters import Letter
+    from protocol.epochs.manifest import StopCause
     from protocol.errors import SnapshotError
     from protocol.ids import ParticipantId
     from protocol.uptime import Clocks
@@ -422,19 +426,31 @@ class TurnLog(Part):
             )
             start = end
 
-    def ended(self, outcome: DeadLettered | Stopped) -> None:
-        """A message was put aside, or an agent was stopped."""
+    def put_aside(self, letter: Letter) -> None:
+        """A message has left its mailbox as a dead letter."""
+        self._logger.writer.ended(
+            letter.message, stopped=False, reason=letter.reason, attempts=letter.attempts, at=letter.at, letter=letter
+        )
+
+    def stopped(self, outcome: Stopped, cause: StopCause, steps: tuple[FinishedStep, ...]) -> None:
+        """An agent was stopped, after these steps of its turn."""
         self._logger.writer.ended(
             outcome.message,
-            stopped=isinstance(outcome, Stopped),
-            reason=outcome.reason,
+            stopped=True,
+            reason=cause.reason,
             attempts=outcome.attempts,
             at=read_clocks().wall,
+            stop_cause=cause,
+            steps=steps,
         )
+
+    def add(self, record: UndeliveredRecord | DecidedRecord | ResumedRecord) -> None:
+        """An agent has changed outside of a turn."""
+        self._logger.writer.add(record)
 
     def failed(self, message: Envelope, outcome: RetryAfter) -> None:
         """A message has failed, and is handled again later."""
-        self._logger.writer.failed(message, reason=outcome.reason, at=read_clocks().wall)
+        self._logger.writer.failed(message, reason=one_line(outcome.reason, REASON_CHARS_MAX), at=read_clocks().wall)
 
     def received(self, effect: LogReceived) -> None:
         """Messages came over a channel."""

@@ -6,7 +6,6 @@ from participant.agents.failure import (
     Backoff,
     DeadLetter,
     DeadLettered,
-    DeadLetters,
     Retry,
     RetryAfter,
     Stop,
@@ -66,21 +65,6 @@ def test_a_reason_is_one_line_of_bounded_length():
     assert "\n" not in reason
     assert len(reason) <= 500
     assert describe(KeyError()) == "KeyError"
-
-
-def test_dead_letters_are_bounded_and_counted():
-    letters = DeadLetters(limit=2)
-    for n in range(5):
-        letters.add(DeadLettered(agent="c/d", message=ENVELOPE, data=b"", reason=str(n), attempts=1, at=n))
-    assert (letters.count, len(letters), [letter.reason for letter in letters]) == (5, 2, ["3", "4"])
-
-
-def test_dead_letters_are_bounded_in_bytes_and_the_newest_stays():
-    letters = DeadLetters(bytes_max=100)
-    for n, size in enumerate((60, 30, 30, 500)):
-        letters.add(DeadLettered(agent="c/d", message=ENVELOPE, data=bytes(size), reason=str(n), attempts=1, at=n))
-        assert [letter.reason for letter in letters] == [["0"], ["0", "1"], ["1", "2"], ["3"]][n]
-    assert letters.count == 4
 
 
 def test_an_error_whose_text_cannot_be_had_is_described_all_the_same():

@@ -1,0 +1,312 @@
+"""Keeps the dead letters and stopped agents of a participant, and carries out what people decide about them.
+
+A retry, a drop and a resume change the agent's state, as a turn does. They take effect at once, and a crash undoes them
+until the log of turns or a committed epoch has them. So their answer waits for that, and says whether it has happened.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING
+
+from participant.agents import letters
+from participant.agents.code_digest import code_digest
+from participant.agents.context import encode_envelope
+from participant.agents.failure import DeadLettered, Stopped
+from participant.events import AgentResumed, DeadLettersDropped, DeadLettersRetried
+from participant.logs.turns.records import DecidedRecord, ResumedRecord, UndeliveredRecord
+from participant.machine.events import EpochWanted, MessageIngested
+from participant.runtime.base.part import Part
+from protocol.control.alerts import DEAD_LETTERS, STOPPED, Alert, one_line
+from protocol.epochs.letters import Letter
+from protocol.epochs.manifest import StopCause
+from protocol.errors import Refused, describe
+from protocol.limits import REASON_CHARS_MAX
+from protocol.plain import Plain
+from protocol.uptime import read_clocks
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from participant.agents.host import AgentHost
+    from participant.machine.events import DeadLetter
+    from participant.runtime.driver import Driver
+
+log = logging.getLogger("cleancut.participant")
+
+
+class Decided(Plain, frozen=True, kw_only=True):
+    """What a retry, a drop or a resume has done."""
+
+    count: int
+    """How many dead letters or agents it has changed."""
+    durable: bool
+    """No crash undoes it. False: no epoch has it yet, and a rollback brings back what was before."""
+
+
+class Failures(Part):
+    """See the module."""
+
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
+        self._hosts: dict[str, AgentHost] = {}
+        self._running = False
+        self._waiting: dict[asyncio.Future[bool], set[int]] = {}
+        """Decisions that wait to be durable, each with the epochs whose cuts have it."""
+        self.count = 0
+        """Dead letters since this process began."""
+
+    def begin(self) -> None:
+        """The agents start. Stopped ones go on if their code is not the one that failed."""
+        self._hosts = {host.id: host for host in self._driver.hosts}
+        self._running = True
+        for host in self._driver.hosts:
+            if not host.dead:
+                continue
+            cause = host.stop_cause
+            if cause is None or not (cause.full or cause.code == code_digest(type(host.agent))):
+                self._resume(host, "its code has changed")
+            else:
+                log.warning("agent %s is still stopped: %s", host.id, _way_out(host))
+
+    # --- what fails ---------------------------------------------------------------------------------------------------
+
+    def turn_failed(self, outcome: DeadLettered | Stopped) -> None:
+        """A message has left its mailbox unhandled, or has stopped its agent."""
+        host, turn_log = self._hosts[outcome.agent], self._driver.turn_log
+        reason = one_line(outcome.reason, REASON_CHARS_MAX)
+        if isinstance(outcome, DeadLettered):
+            letter = Letter(outcome.message, reason, outcome.attempts, read_clocks().wall, outcome.at, outcome.steps)
+            if turn_log is not None:
+                turn_log.put_aside(letter)
+            self._keep(host, letter)
+            return
+        cause = StopCause(reason=reason, code=code_digest(type(host.agent)))
+        letters.stop(host, cause)
+        if turn_log is not None:
+            turn_log.stopped(outcome, cause, tuple(host.journals.get(outcome.message.id, {}).values()))
+        self._tell_stopped(host, outcome)
+
+    def undelivered(self, effect: DeadLetter) -> None:
+        """The router cannot deliver a message. Its target keeps it if that is here, and else its sender."""
+        message = effect.message[0]
+        host = self._hosts.get(message.target)
+        if host is None:
+            host = self._hosts[message.source]
+        else:
+            # Another input with this token has the id, and with it the steps and outputs that are derived from it.
+            message = letters.with_own_id(message)
+        letter = Letter(message, effect.reason, 0, read_clocks().wall, self._driver.clock.now())
+        self._log(UndeliveredRecord(host.id, letter))
+        self._keep(host, letter)
+
+    def _keep(self, host: AgentHost, letter: Letter) -> None:
+        was_stopped = host.dead
+        letters.put_aside(host, letter)
+        self.count += 1
+        event = dead_lettered(host, letter)
+        log.warning(
+            "agent %s: dead letter of type %a: %s. `cleancut dead-letters retry %s` gives it again",
+            host.id, letter.message.type, letter.reason, event.id,
+        )  # fmt: skip
+        self._driver.events.tell(event)
+        if host.dead and not was_stopped:
+            reason = stop_reason(host)
+            self._tell_stopped(
+                host, Stopped(agent=host.id, message=event.message, reason=reason, attempts=0, at=event.at)
+            )
+
+    def _tell_stopped(self, host: AgentHost, event: Stopped) -> None:
+        log.error("agent %s has stopped: %s", host.id, _way_out(host))
+        self._driver.events.tell(event)
+
+    # --- looking ------------------------------------------------------------------------------------------------------
+
+    def alerts(self) -> Iterator[Alert]:
+        """A source for `AlertCollector`."""
+        for host in self._hosts.values():
+            if host.dead:
+                yield Alert(kind=STOPPED, agent=host.id, detail=stop_reason(host))
+            if host.letters:
+                newest = host.letters.newest
+                detail = f"{newest.message.type} from {newest.message.source}: {newest.reason}"
+                yield Alert(kind=DEAD_LETTERS, agent=host.id, count=len(host.letters), detail=detail)
+
+    def about(self, agent: str, message: bytes) -> str:
+        """A sentence for whoever gives an input again that is a dead letter here; "": it is none."""
+        host = self._hosts.get(agent)
+        letter = None if host is None else host.letters.get(message)
+        if letter is None:
+            return ""
+        return (
+            f"this input is a dead letter of {agent} ({letter.reason}). The same token does not try it again; "
+            f"`cleancut dead-letters retry {message.hex()}` does"
+        )
+
+    def find(self, ids: Iterable[str] | None = None, agent: str = "") -> list[tuple[AgentHost, Letter]]:
+        """Dead letters here, each agent's oldest first. None for `ids`, and "" for `agent`, mean all.
+
+        Raises:
+            Refused: The agents do not run, so their state does not count.
+        """
+        self._demand_running()
+        wanted = None if ids is None else frozenset((ids,) if isinstance(ids, str) else ids)
+        return [
+            (host, letter)
+            for host in self._hosts.values()
+            if not agent or host.id == agent
+            for letter in host.letters.all()
+            if wanted is None or letter.message.id.hex() in wanted
+        ]
+
+    # --- deciding -----------------------------------------------------------------------------------------------------
+
+    async def decide(self, found: list[tuple[AgentHost, Letter]], *, retry: bool, seconds: float) -> Decided:
+        """Retry or drop what `find` has just returned, and wait for so long that it is durable."""
+        driver = self._driver
+        self._demand_staying()
+        by_host: dict[AgentHost, list[bytes]] = {}
+        for host, letter in found:
+            by_host.setdefault(host, []).append(letter.message.id)
+        for host, identities in by_host.items():
+            was_stopped = host.dead
+            event = DeadLettersRetried if retry else DeadLettersDropped
+            driver.events.tell(event(agent=host.id, ids=tuple(identity.hex() for identity in identities)))
+            log.info("agent %s: %d dead letters are %s", host.id, len(identities), "retried" if retry else "dropped")
+            for identity in identities:
+                self._log(DecidedRecord(host.id, identity, retry))
+                if retry:
+                    self._retry(host, identity)
+                else:
+                    letters.drop(host, identity)
+            if was_stopped and not host.dead:
+                self._goes_on(host, "it has room for dead letters again")
+        return Decided(count=len(found), durable=not found or await self._durable(seconds))
+
+    def _retry(self, host: AgentHost, identity: bytes) -> None:
+        delivery = letters.retry(host, identity)
+        assert delivery is not None, "it was found just now"
+        if delivery[0].target == host.id:
+            # The router would take input with a token for a repetition.
+            self._driver.scheduler.deliver((delivery,))
+        else:
+            self._driver.feed(MessageIngested(delivery))
+
+    async def resume(self, agent: str, *, seconds: float) -> Decided:
+        """See `Participant.resume_agent`."""
+        self._demand_running()
+        self._demand_staying()
+        host = self._hosts.get(agent)
+        if host is None:
+            raise Refused("no-agent", f"{self._driver.id} does not host {agent[:200]!a}")
+        if not host.dead:
+            return Decided(count=0, durable=True)
+        if host.letters.full:
+            raise Refused("cannot-resume", f"{agent} stays stopped: {letters.FULL.reason}")
+        if host.whole is not None:
+            # It may have stopped because its restore() failed. Then it still has the changes of the failed turn.
+            try:
+                host.whole.give_to_agent()
+            except Exception as error:
+                problem = f"{agent} stays stopped: its restore() failed: {one_line(describe(error))}"
+                raise Refused("cannot-resume", problem) from error
+        self._resume(host, "somebody has asked for it")
+        return Decided(count=1, durable=await self._durable(seconds))
+
+    def _resume(self, host: AgentHost, reason: str) -> None:
+        self._log(ResumedRecord(host.id))
+        letters.resume(host)
+        self._goes_on(host, reason)
+
+    def _goes_on(self, host: AgentHost, reason: str) -> None:
+        log.warning("agent %s starts again: %s", host.id, reason)
+        self._driver.events.tell(AgentResumed(agent=host.id, reason=reason))
+        self._driver.scheduler.look_at(host.id)
+
+    def _log(self, record: UndeliveredRecord | DecidedRecord | ResumedRecord) -> None:
+        if self._driver.turn_log is not None:
+            self._driver.turn_log.add(record)
+
+    def _demand_running(self) -> None:
+        if not self._running:
+            raise Refused("not-running", f"the agents of {self._driver.id} do not run at the moment")
+
+    def _demand_staying(self) -> None:
+        if self._driver.machine.leaving:
+            raise Refused("not-running", f"{self._driver.id} is leaving the cluster")
+
+    # --- until it is durable ------------------------------------------------------------------------------------------
+
+    async def _durable(self, seconds: float) -> bool:
+        """Wait until no crash undoes what was decided so far. False: the time is over, or the agents were halted."""
+        driver = self._driver
+        driver.wake()
+        outcome: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self._waiting[outcome] = set()
+        try:
+            async with asyncio.timeout(seconds):
+                if driver.turn_log is not None:
+                    await driver.turn_log.covered()
+                    return not outcome.done() or outcome.result()
+                self._want_epoch()
+                return await outcome
+        except TimeoutError:
+            return False
+        finally:
+            del self._waiting[outcome]
+
+    def _want_epoch(self) -> None:
+        self._driver.feed(EpochWanted(reason="to keep a decision about dead letters or a stopped agent"))
+
+    def cut(self, epoch: int) -> None:
+        """See `Part`."""
+        for epochs in self._waiting.values():
+            epochs.add(epoch)
+
+    def committed(self, epoch: int) -> None:
+        """See `Part`."""
+        for outcome, epochs in self._waiting.items():
+            if epoch in epochs and not outcome.done():
+                outcome.set_result(True)
+
+    def dropped(self, epoch: int) -> None:
+        """See `Part`."""
+        if any(epoch in epochs for epochs in self._waiting.values()):
+            # The machine is in the middle of a step.
+            asyncio.get_running_loop().call_soon(self._want_epoch)
+
+    def halt(self) -> None:
+        """See `Part`."""
+        self._running = False
+        for outcome in self._waiting:
+            if not outcome.done():
+                outcome.set_result(False)
+
+    def stop(self) -> None:
+        """See `Part`."""
+        self.halt()
+
+
+def dead_lettered(host: AgentHost, letter: Letter) -> DeadLettered:
+    """A dead letter as users see it."""
+    return DeadLettered(
+        agent=host.id,
+        message=letter.message,
+        data=encode_envelope(letter.message),
+        reason=letter.reason,
+        attempts=letter.attempts,
+        at=letter.instant,
+        steps=letter.steps,
+    )
+
+
+def stop_reason(host: AgentHost) -> str:
+    """Why an agent has stopped."""
+    return "its handler failed" if host.stop_cause is None else host.stop_cause.reason
+
+
+def _way_out(host: AgentHost) -> str:
+    if host.stop_cause is not None and host.stop_cause.full:
+        return stop_reason(host)
+    return f"{stop_reason(host)}. It starts again with changed code, or with `cleancut agent resume {host.id}`"
