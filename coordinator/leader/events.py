@@ -100,6 +100,13 @@ class MessageArrived:
 
 
 @dataclass(slots=True, kw_only=True)
+class ParticipantBusy:
+    """A watchdog says that the process of this session runs, while user code holds its event loop."""
+
+    session: int
+
+
+@dataclass(slots=True, kw_only=True)
 class Disconnected:
     """A control connection is gone, whoever closed it."""
 
@@ -311,6 +318,7 @@ Event: TypeAlias = (
     | CommandAmbiguous
     | ParticipantConnected
     | MessageArrived
+    | ParticipantBusy
     | Disconnected
     | Probed
     | ProcessEnded

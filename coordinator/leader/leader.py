@@ -49,6 +49,7 @@ from coordinator.leader.events import (
     ManifestRefused,
     ManifestStored,
     MessageArrived,
+    ParticipantBusy,
     ParticipantConnected,
     PinRequested,
     PolicyChanged,
@@ -250,6 +251,10 @@ class Leader:
                 self._context.leases.connected(event.connection)
             case MessageArrived():
                 self._message(event.connection, event.message, now)
+            case ParticipantBusy():
+                if (lease := self._context.leases.lease(event.session)) is not None:
+                    self._context.leases.busy(lease, now)
+                    self._rollbacks.restoring.busy(lease, now)
             case Disconnected():
                 self._members.disconnected(event, now)
             case Probed():

@@ -189,6 +189,16 @@ class Leases:
 
     # --- leases -----------------------------------------------------------------------------------------------------
 
+    def busy(self, lease: Lease, now: Instant) -> None:
+        """Its process runs, but can neither speak, nor dial, nor accept a topology. The times for all that begin anew."""
+        lease.heard(now)
+        if lease.connection is None:
+            lease.grace_ns = RECONNECT_NS
+        if lease.gone_at is not None:
+            lease.gone_at = now
+        if lease.newcomer:
+            self.topology_since = now
+
     def silent(self, now: Instant, suspect_ns: int | None = None) -> list[Lease]:
         """Sessions whose lease is over, oldest session first. Ask when `next_check` has come.
 

@@ -109,6 +109,13 @@ class Restoring:
         if member is not None and member.session == lease.session:
             self._failed[lease.participant] = (lease.session, message.kind, message.cause)
 
+    def busy(self, lease: Lease, now: Instant) -> None:
+        """A handler or a migration holds a participant's event loop. If its part is missing, the deadline begins anew."""
+        record = self._context.ledger.state.rollback
+        member = None if record is None else record.members.get(lease.participant)
+        if member is not None and not member.restored:
+            self._ordered_at = now
+
     def brief(self, session: int, now: Instant) -> None:
         """A session has just registered. If it has not restored its part, it gets the order."""
         record = self._context.ledger.state.rollback

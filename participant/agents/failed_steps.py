@@ -21,6 +21,7 @@ from participant.effects.entries import State
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from participant.agents.steps import StepCall
     from protocol.epochs.journal import FinishedStep, Position
 
 DONE_BUT: Final = "it was done, and "
@@ -52,6 +53,15 @@ def give_up(journal: dict[Position, FinishedStep], error: BaseException) -> None
         if step.state == State.DONE.value or step.reason.startswith(DONE_BUT):
             return
         next_round(journal, step)
+
+
+def in_the_way(known: FinishedStep, call: StepCall) -> bool:
+    """Whether an agent's beginning does a step anew although this is known of it, so that corrected code can succeed."""
+    failed = known.state == State.FAILED.value
+    diverged = known.intent != call.intent and call.diverged == "refuse"
+    if call.idempotent and not call.wants_token and not call.key:
+        return failed or diverged  # no token guards it, so it may be repeated under any
+    return failed and diverged and not known.reason.startswith(DONE_BUT)
 
 
 def _comes_from_step(error: BaseException | None, depth: int) -> bool:

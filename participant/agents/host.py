@@ -263,7 +263,7 @@ class Turn:
             host.end_calls(self.context, done=False)
             return self._park(parking, now)
         policy = host.agent.failure
-        if self.envelope.type.startswith(RESERVED_PREFIX):
+        if host.beginning:
             policy = until_it_succeeds(policy, self.context.attempt)
         outcome = decide(
             policy,
@@ -275,7 +275,7 @@ class Turn:
             now=now,
         )
         journal = host.journals.get(self.envelope.id)
-        if journal and type(outcome) is not RetryAfter:
+        if journal and (type(outcome) is not RetryAfter or host.beginning):
             give_up(journal, error)
             if type(outcome) is DeadLettered:
                 outcome = msgspec.structs.replace(outcome, steps=tuple(journal.values()))
@@ -559,8 +559,7 @@ class AgentHost:
         """Let the message at the head wait for its next attempt, with the messages that must not overtake it."""
         policy = self.agent.failure
         # `on_start` and `on_restored` come before all other messages.
-        beginning = self.mailbox[0][0].type.startswith(RESERVED_PREFIX)
-        if beginning or not isinstance(policy, Retry) or policy.order == "agent":
+        if self.beginning or not isinstance(policy, Retry) or policy.order == "agent":
             self.wait_until = failure.at
             self.failure = failure
         else:
@@ -674,6 +673,11 @@ class AgentHost:
         self.letters = Letters(letters)
         self.wait_until = 0
         self.retries = Retries()
+
+    @property
+    def beginning(self) -> bool:
+        """Whether the turn that runs or comes next is `on_start`, `on_restored` or a migration."""
+        return bool(self.mailbox) and self.mailbox[0][0].type.startswith(RESERVED_PREFIX)
 
     @property
     def migrating(self) -> bool:

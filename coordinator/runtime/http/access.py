@@ -105,7 +105,7 @@ def access_middleware(keys: ClusterKeys, hosts: Iterable[str], counts: AccessCou
             request[ROLE_KEY] = role
             if role == "participant":
                 request[PARTICIPANT_KEY] = keys.participant_of(_token_of(request))
-            if request.method not in {"GET", "HEAD"}:
+            if request.method not in {"GET", "HEAD"} and roles is not PARTICIPATE:
                 # Each coordinator through which a write passes logs who changed what.
                 log.info(
                     "write %s %s by %s from %s", request.method, request.rel_url.raw_path[:200], role, request.remote

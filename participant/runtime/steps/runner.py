@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 import msgspec
 
-from participant.agents.failed_steps import next_round, round_of
+from participant.agents.failed_steps import in_the_way, next_round, round_of
 from participant.agents.host import WaitingQuestion
 from participant.agents.steps import (
     PLAIN,
@@ -376,6 +376,8 @@ class StepRunner(Part):
         host = self._begin(context, calls, call)
         token = call.place
         try:
+            if host.beginning:
+                token = await self._past_failures(host, context, calls, call)
             finished = host.journals.get(context.message_id, {}).get(call.position)
             if finished is not None:
                 self._caller.counts["steps_replayed"] += 1
@@ -730,18 +732,31 @@ class StepRunner(Part):
         return round_token(first, round_of(host.journals.get(context.message_id, {}), call.position) + ahead)
 
     async def _begun_anew(self, host: AgentHost, context: Context, calls: Calls, call: Call, end: FinishedStep) -> bool:
-        """Move a failed call to its next round, if the retry of another message with its key has begun that round."""
-        if not call.key or end.state == State.DONE.value:
+        """Move a failed call to its next round, if another message with its key, or an earlier process, has begun that round."""
+        if not (call.key or host.beginning) or end.state == State.DONE.value:
             return False
         place = self._place(host, context, call, ahead=1)
         if await self.entry(place) is None or context.closed:
             return False
+        self._next_round(host, context, calls, call, end)
+        return True
+
+    async def _past_failures(self, host: AgentHost, context: Context, calls: Calls, call: StepCall) -> str:
+        """Move a step of an agent's beginning to the first round in which it can succeed. Returns that round's token."""
+        while True:
+            known = host.journals.get(context.message_id, {}).get(call.position)
+            if known is None and (entry := await self.entry(call.place)) is not None:
+                known = finished_of(entry)
+            if known is None or context.closed or not in_the_way(known, call):
+                return call.place
+            self._next_round(host, context, calls, call, known)
+
+    def _next_round(self, host: AgentHost, context: Context, calls: Calls, call: Call, end: FinishedStep) -> None:
         self._keep(host, context, call, end)
         journal = host.journals[context.message_id]
         next_round(journal, journal[call.position])
-        call.place = place
-        calls.tokens[place] = None
-        return True
+        call.place = self._place(host, context, call)
+        calls.tokens[call.place] = None
 
     def _leave(self, context: Context, calls: Calls) -> None:
         calls.running -= 1

@@ -287,8 +287,8 @@ def test_a_class_with_impossible_migrations_is_refused_when_it_is_made(version, 
         type(Agent)("Odd", (Agent,), names, kind="odd", state_version=version)
 
 
-def test_an_async_migration_is_refused():
-    async def wait(state: dict[str, Any]) -> dict[str, Any]:
+def test_a_plain_migration_gets_no_context():
+    def wait(state, ctx: dict[str, Any]) -> dict[str, Any]:
         return state
 
     with pytest.raises(TypeError, match="a plain function"):
