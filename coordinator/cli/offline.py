@@ -55,6 +55,7 @@ def agents(store: ObjectStore, number: int | str, keys: ClusterKeys | None) -> d
             "dead": found.dead,
             "mailbox_count": found.mailbox_count,
             "timers_count": found.timers_count,
+            "dead_letters_count": found.letters_count,
         })  # fmt: skip
     return {"epoch": opened.manifest.epoch, "agents": rows}
 

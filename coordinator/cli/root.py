@@ -28,9 +28,16 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 COMMANDS: Final[dict[str, tuple[str, str]]] = {
-    "agent": ("coordinator.cli.commands.agent:agent", "Single agents: where they are, what they did; move one."),
+    "agent": (
+        "coordinator.cli.commands.agent:agent",
+        "Single agents: where they are, what they did; move or resume one.",
+    ),
     "completion": ("coordinator.cli.commands.completion:completion", "Print the completion script of a shell."),
     "coordinator": ("coordinator.cli.commands.serve:coordinator", "Run one coordinator."),
+    "dead-letters": (
+        "coordinator.cli.commands.dead_letters:dead_letters",
+        "Messages that could not be handled; retry or drop them.",
+    ),
     "doctor": ("coordinator.cli.commands.doctor:doctor", "Check what commonly goes wrong, and say what to do."),
     "effects": (
         "coordinator.cli.commands.effects:effects",

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from unittest.mock import MagicMock
 
 from coordinator.runtime.api.app import Api, build_app
+from coordinator.runtime.api.operator_requests import OperatorRequests
 from coordinator.runtime.http import access
 from coordinator.runtime.http.errors import ApiError, as_api_error
 from coordinator.runtime.http.event_stream import EventLog
@@ -60,6 +61,7 @@ ERRORS: Final = """
 ANYTHING: Final = "..."
 OWNERS: Final = {
     "self._api": Api,
+    "self._asking": OperatorRequests,
     "self._service.events": EventLog,
     "self._service.forward": LeaderClient,
     "service.forward": LeaderClient,

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from heapq import heappop, heappush
 from time import monotonic_ns
 from typing import TYPE_CHECKING, Any, Final, Self
@@ -34,6 +34,7 @@ from participant.agents.messages import MessageRegistry
 from participant.effects.backend import MemoryEffects
 from participant.events import ParticipantEvent
 from participant.runtime.local_control import LocalControl
+from participant.runtime.operators.failures import Decided
 from participant.runtime.participant import Participant
 from participant.runtime.steps.settlement import AnswerResult, Question, Settlement
 from participant.runtime.transports.memory import Faults, MemoryHub, MemoryTransport
@@ -167,6 +168,10 @@ class EpochView:
             (asked.token, decode_value(asked.question, f"question of {agent}"))
             for asked in self._reader.questions(agent)
         ]
+
+    def dead_letters(self, agent: str) -> list[Any]:
+        """The messages that the agent kept as dead letters, oldest first."""
+        return self._decoded([letter.message for letter in self._reader.dead_letters(agent)])
 
     def in_flight(self) -> list[Any]:
         """Messages on all channels, and messages to agents that no participant hosts."""
@@ -491,6 +496,28 @@ class Cluster:
     def dead_letters(self) -> tuple[DeadLettered, ...]:
         """Dead letters of all participants."""
         return tuple(letter for participant in self.participants.values() for letter in participant.dead_letters)
+
+    async def retry_dead_letters(self, ids: Iterable[str] | None = None, *, agent: str = "") -> int:
+        """As `Participant.retry_dead_letters`, at all participants, and without an epoch. Returns how many there were."""
+        return await self._decide(Participant.retry_dead_letters, ids, agent)
+
+    async def drop_dead_letters(self, ids: Iterable[str] | None = None, *, agent: str = "") -> int:
+        """As `Participant.drop_dead_letters`, at all participants, and without an epoch. Returns how many there were."""
+        return await self._decide(Participant.drop_dead_letters, ids, agent)
+
+    async def _decide(self, how: Callable[..., Awaitable[Decided]], ids: Iterable[str] | None, agent: str) -> int:
+        ids = ids if ids is None or isinstance(ids, str) else tuple(ids)
+        asked = [self.participant_of(agent)] if agent else self.participants.values()
+        return sum([(await how(each, ids, agent=agent, timeout=0)).count for each in asked])
+
+    @property
+    def stopped(self) -> dict[str, str]:
+        """Agents that have stopped, each with the reason."""
+        return {agent: reason for each in self.participants.values() for agent, reason in each.stopped.items()}
+
+    async def resume_agent(self, agent: str) -> None:
+        """Start a stopped agent again, as `Participant.resume_agent`, without an epoch."""
+        await self.participant_of(agent).resume_agent(agent, timeout=0)
 
     def statistics(self) -> dict[str, int]:
         """Sums over all participants; for names that end in ``_max``, the largest."""

@@ -545,7 +545,7 @@ def _tell_agents(document: Any) -> None:  # noqa: ANN401 - JSON
                 field(each, "state_version"),
                 field(each, "mailbox_count"),
                 field(each, "timers_count"),
-                "stopped" if field(each, "dead") else "in a turn" if field(each, "running") else "",
+                _at_the_cut(each),
             )
             for each in agents
         ],
@@ -553,8 +553,16 @@ def _tell_agents(document: Any) -> None:  # noqa: ANN401 - JSON
     )
 
 
+def _at_the_cut(agent: object) -> str:
+    doing = "stopped" if field(agent, "dead") else "in a turn" if field(agent, "running") else ""
+    letters = field(agent, "dead_letters_count")
+    return ", ".join(filter(None, (doing, plural(letters, "dead letter") if letters else "")))
+
+
 def _tell_state(document: Any) -> None:  # noqa: ANN401 - JSON
     say(f"{field(document, 'agent')}, state version {field(document, 'state_version')}")
+    if field(document, "dead"):
+        say(f"  stopped: {field(document, 'stop_reason') or 'its handler failed'}")
     fields = field(document, "fields")
     cut = False
     for name, value in fields.items() if isinstance(fields, dict) else ():
@@ -572,9 +580,9 @@ def _tell_state(document: Any) -> None:  # noqa: ANN401 - JSON
         if len(entries) > ENTRIES_SHOWN_MAX:
             say(f"    and {len(entries) - ENTRIES_SHOWN_MAX} more")
             cut = True
-    for name in ("mailbox", "timers"):
+    for name in ("mailbox", "timers", "dead_letters") if items(document, "dead_letters") else ("mailbox", "timers"):
         waiting = items(document, name)
-        say(f"  {name}: {len(waiting) or 'empty'}")
+        say(f"  {name.replace('_', ' ')}: {len(waiting) or 'empty'}")
         for entry in waiting[:ENTRIES_SHOWN_MAX]:
             text, was_cut = _shortened(entry)
             say(f"    {text}")

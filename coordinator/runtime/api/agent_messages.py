@@ -120,6 +120,7 @@ class AgentMessages:
                 "message": answer.message,  # its id
                 "position": answer.position,  # in the participant's input log
                 "duplicate": answer.duplicate,  # whether the token had come before
+                "dead_letter": answer.dead_letter or None,  # if that input is one: why, and how to retry it
             },
             status=200 if answer.duplicate else 201,
         )

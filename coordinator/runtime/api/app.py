@@ -21,6 +21,7 @@ from coordinator.ledger.records import LOST
 from coordinator.runtime.api import views
 from coordinator.runtime.api.agent_messages import add_ingest_routes
 from coordinator.runtime.api.alerts import ClusterAlerts, add_alert_metrics, alert_checks
+from coordinator.runtime.api.dead_letters import add_dead_letter_routes
 from coordinator.runtime.api.metrics import Exposition
 from coordinator.runtime.api.operations import add_write_routes, no_savepoint
 from coordinator.runtime.api.operator_requests import add_consult_routes
@@ -516,6 +517,7 @@ def build_app(service: RunningCoordinator) -> web.Application:
     add_write_routes(app, service, api)
     add_ingest_routes(app, service)
     add_check_routes(app, service, api)
-    add_consult_routes(app, service, api)
+    asking = add_consult_routes(app, service, api)
+    add_dead_letter_routes(app, service, asking)
     add_page(app)
     return app

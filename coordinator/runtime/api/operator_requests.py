@@ -80,6 +80,7 @@ _STATUS_OF: Final = {
     "limit": 429,
     "ledger-unreachable": 503,
     "ledger-failed": 503,
+    "not-running": 503,
 }
 _HINT_OF: Final = {
     "under-way": "wait for its end",
@@ -90,6 +91,7 @@ _HINT_OF: Final = {
     "no-effects": "give the participant a folder for local files (local=...), or effects=redis://...",
     "ledger-unreachable": "its effect ledger does not answer; a word on a step may be said again",
     "bad-value": "",
+    "not-running": "try again in a moment",
 }
 
 
@@ -121,33 +123,33 @@ class OperatorRequests:
             in_doubt: 1: only those that wait for somebody's decision.
 
         Returns:
-            ``effects``: a list of `participant.effects.shown.shown_effect`, and `_listing`.
+            ``effects``: a list of `participant.effects.shown.shown_effect`, and `listing`.
         """
-        agent, before, limit = _page_wanted(request)
+        agent, before, limit = page_wanted(request)
         if not self._service.leads:
-            return await self._passed_on(request)
+            return await self.passed_on(request)
         in_doubt = query_flag(request, "in_doubt")
-        asked, silent = await self._ask_all(
+        asked, silent = await self.ask_all(
             ListEffects(in_doubt=in_doubt, agent=agent, before=before, limit=limit), agent
         )
-        page = merged(_pages(asked, "effects"), limit)
+        page = merged(pages_of(asked, "effects"), limit)
         rows = [self._decided(row) for row in page.rows]
         if in_doubt:
             rows = [row for row in rows if row.get("standing") in {"in-doubt", "diverged"}]
-        return json_answer(_listing("effects", Page(rows, page.more), page.rows, asked, silent))
+        return json_answer(listing("effects", Page(rows, page.more), page.rows, asked, silent))
 
     async def questions(self, request: web.Request) -> web.Response:
         """Questions that nobody has answered, newest first.
 
         Returns:
-            ``questions``: a list of `participant.effects.shown.shown_question`, and `_listing`.
+            ``questions``: a list of `participant.effects.shown.shown_question`, and `listing`.
         """
-        agent, before, limit = _page_wanted(request)
+        agent, before, limit = page_wanted(request)
         if not self._service.leads:
-            return await self._passed_on(request)
-        asked, silent = await self._ask_all(ListQuestions(agent=agent, before=before, limit=limit), agent)
-        page = merged(_pages(asked, "questions"), limit)
-        return json_answer(_listing("questions", page, page.rows, asked, silent))
+            return await self.passed_on(request)
+        asked, silent = await self.ask_all(ListQuestions(agent=agent, before=before, limit=limit), agent)
+        page = merged(pages_of(asked, "questions"), limit)
+        return json_answer(listing("questions", page, page.rows, asked, silent))
 
     async def agents(self, request: web.Request) -> web.Response:
         """All agents, who hosts them, and which of them wait for a decision.
@@ -191,14 +193,14 @@ class OperatorRequests:
         Refusals:
             no-turn-log: The participant logs no turns.
         """
-        agent = _agent(request.match_info["agent"])
+        agent = checked_agent(request.match_info["agent"])
         limit = max(1, query_number(request, "limit", 50, CONSULT_ROWS_MAX))
         before = query_number(request, "before", 0, 1 << 62)
         if not self._service.leads:
-            return await self._passed_on(request)
-        record = self._host_of(agent)
-        answer = await self._ask(record, ReadHistory(agent=agent, before=before, limit=limit))
-        return json_answer(_demand(record, answer))
+            return await self.passed_on(request)
+        record = self.host_of(agent)
+        answer = await self.ask(record, ReadHistory(agent=agent, before=before, limit=limit))
+        return json_answer(document_of(record, answer))
 
     # --- deciding -----------------------------------------------------------------------------------------------------
 
@@ -229,14 +231,14 @@ class OperatorRequests:
                 400, "bad-value", "say one thing: result, did_not_happen or take_recorded", "a result may be null"
             )
         if not self._service.leads:
-            return await self._passed_on(request, body)
+            return await self.passed_on(request, body)
         how = {"result": HAPPENED, "did_not_happen": DID_NOT_HAPPEN, "take_recorded": TAKE_RECORDED}[ways[0]]
         record, row = await self._who_knows(ListEffects(token=token, limit=1), "effects", token)
         if row.get("standing") == UNDER_WAY:
             raise ApiError(409, "under-way", f"step {token} is being done at {record.id}", _HINT_OF["under-way"])
         result = exact_json.dumps(body.get("result"))
-        answer = await self._ask(record, SettleEffect(token=token, how=how, result=result))
-        return json_answer(_demand(record, answer))
+        answer = await self.ask(record, SettleEffect(token=token, how=how, result=result))
+        return json_answer(document_of(record, answer))
 
     async def answer(self, request: web.Request) -> web.Response:
         """Answer a question. The first answer counts.
@@ -257,14 +259,15 @@ class OperatorRequests:
         if "answer" not in body:
             raise ApiError(400, "bad-value", "answer is needed", "it may be null")
         if not self._service.leads:
-            return await self._passed_on(request, body)
+            return await self.passed_on(request, body)
         record, _ = await self._who_knows(ListQuestions(token=token, limit=1), "questions", token)
-        answer = await self._ask(record, AnswerQuestion(token=token, answer=exact_json.dumps(body["answer"])))
-        return json_answer(_demand(record, answer))
+        answer = await self.ask(record, AnswerQuestion(token=token, answer=exact_json.dumps(body["answer"])))
+        return json_answer(document_of(record, answer))
 
     # --- asking participants ------------------------------------------------------------------------------------------
 
-    async def _passed_on(self, request: web.Request, body: dict[str, Any] | None = None) -> web.Response:
+    async def passed_on(self, request: web.Request, body: dict[str, Any] | None = None) -> web.Response:
+        """Let the leader answer."""
         return await self._service.forward.pass_on(request, body=body, seconds_max=PASSED_ON_SECONDS_MAX)
 
     def _decided(self, row: dict[str, Any]) -> dict[str, Any]:
@@ -292,14 +295,14 @@ class OperatorRequests:
             raise ApiError(400, "too-many", f"{len(live)} participants are not asked at once", "name an agent")
         return live, gone
 
-    async def _ask_all(self, what: ConsultRequest, agent: str = "") -> tuple[list[Asked], list[Asked]]:
+    async def ask_all(self, what: ConsultRequest, agent: str = "") -> tuple[list[Asked], list[Asked]]:
         """Ask all participants; returns the answers, and those that gave none."""
         live, silent = self._concerned(agent)
         gate = asyncio.Semaphore(_AT_ONCE)
 
         async def one(record: ParticipantRecord) -> Asked:
             async with gate:
-                return await self._try(record, what)
+                return await self.try_asking(record, what)
 
         answers = await asyncio.gather(*map(one, live))
         return [each for each in answers if each.document is not None], [
@@ -313,7 +316,7 @@ class OperatorRequests:
         Raises:
             ApiError: Nobody knows the step or question, or only a participant that did not answer.
         """
-        asked, silent = await self._ask_all(what)
+        asked, silent = await self.ask_all(what)
         found = [(each, row) for each in asked for row in _rows(each, rows) if row.get("token") == token]
         if not found:
             word = "effect" if rows == "effects" else "question"
@@ -344,7 +347,8 @@ class OperatorRequests:
             raise ApiError(503, "not-connected", f"{best.participant} has just gone", headers={"Retry-After": "1"})
         return record, row
 
-    def _host_of(self, agent: str) -> ParticipantRecord:
+    def host_of(self, agent: str) -> ParticipantRecord:
+        """The participant that runs an agent. Raises `ApiError` if none does."""
         ledger = self._service.ledger
         known = [record for record in ledger.participants.all() if agent in record.agents]
         live = next((record for record in known if record.live), None)
@@ -356,20 +360,21 @@ class OperatorRequests:
                 503,
                 "not-connected",
                 f"{agent} was at {lost.id}, which is lost" + (f": {lost.cause}" if lost.cause else ""),
-                "on its machine: `cleancut agent history AGENT --local DIR`",
+                "start it again; on its machine, `cleancut agent history AGENT --local DIR` shows its turns",
             )
         raise ApiError(404, "no-agent", f"no participant hosts {agent}", "`cleancut agent list` says who is here")
 
-    async def _try(self, record: ParticipantRecord, what: ConsultRequest) -> Asked:
+    async def try_asking(self, record: ParticipantRecord, what: ConsultRequest) -> Asked:
+        """Ask one participant. If there is no answer, the result says why."""
         try:
-            answer = await self._ask(record, what)
+            answer = await self.ask(record, what)
         except ApiError as error:
             return Asked(record.id, None, error.message)
         if answer.code:
             return Asked(record.id, None, answer.sentence or answer.code)
         return Asked(record.id, _document(answer), "it answered something else")
 
-    async def _ask(self, record: ParticipantRecord, what: ConsultRequest) -> Consulted:
+    async def ask(self, record: ParticipantRecord, what: ConsultRequest) -> Consulted:
         """Ask one participant.
 
         Raises:
@@ -413,7 +418,7 @@ class OperatorRequests:
         return allowance >= 1
 
 
-def _demand(record: ParticipantRecord, answer: Consulted) -> dict[str, Any]:
+def document_of(record: ParticipantRecord, answer: Consulted) -> dict[str, Any]:
     """The document of an answer. Raises a refusal, with the participant's code and sentence.
 
     Refusals:
@@ -424,6 +429,8 @@ def _demand(record: ParticipantRecord, answer: Consulted) -> dict[str, Any]:
         too-large: The answer would be too large.
         limit: A limit is reached; the message names it.
         ledger-unreachable: The effect ledger does not answer.
+        cannot-resume: The agent has too many dead letters, or cannot take its state back.
+        not-running: The participant starts, leaves, or goes back to an epoch.
         ledger-failed: The effect ledger does not work.
     """
     if answer.code:
@@ -449,7 +456,8 @@ def _rows(asked: Asked, name: str) -> list[dict[str, Any]]:
     return [row for row in rows if isinstance(row, dict)] if isinstance(rows, list) else []
 
 
-def _pages(asked: Sequence[Asked], name: str) -> list[Page]:
+def pages_of(asked: Sequence[Asked], name: str) -> list[Page]:
+    """The rows of each answer."""
     pages = []
     for each in asked:
         rows = [{"host": each.participant, **row} for row in _rows(each, name)]
@@ -457,7 +465,7 @@ def _pages(asked: Sequence[Asked], name: str) -> list[Page]:
     return pages
 
 
-def _listing(
+def listing(
     name: str, page: Page, walked: Sequence[dict[str, Any]], asked: Sequence[Asked], silent: Sequence[Asked]
 ) -> dict[str, Any]:
     """Some rows, and who was asked for them."""
@@ -471,7 +479,7 @@ def _listing(
     }
 
 
-def _page_wanted(request: web.Request) -> tuple[str, str, int]:
+def page_wanted(request: web.Request) -> tuple[str, str, int]:
     """Which rows are asked for.
 
     Query:
@@ -484,13 +492,14 @@ def _page_wanted(request: web.Request) -> tuple[str, str, int]:
     if before and cursor_of(before) is None:
         raise ApiError(400, "bad-value", f"before is no cursor: {before[:80]!a}", "take it from the answer before")
     return (
-        _agent(agent) if agent else "",
+        checked_agent(agent) if agent else "",
         before,
         max(1, query_number(request, "limit", 100, CONSULT_ROWS_MAX)),
     )
 
 
-def _agent(text: str) -> str:
+def checked_agent(text: str) -> str:
+    """An agent id from a request."""
     try:
         return agent_id(text)
     except IllegalName as error:
@@ -504,8 +513,8 @@ def _token(request: web.Request) -> str:
     return token
 
 
-def add_consult_routes(app: web.Application, service: RunningCoordinator, api: Api) -> None:
-    """Effects, questions and agents."""
+def add_consult_routes(app: web.Application, service: RunningCoordinator, api: Api) -> OperatorRequests:
+    """Effects, questions and agents. Other routes ask participants through the result, within the same limits."""
     consults = OperatorRequests(service, api)
     service.driver.hub.waiting.tell = lambda kind, details: service.events.record(
         kind, time.time_ns() // 1_000_000, **details
@@ -516,3 +525,4 @@ def add_consult_routes(app: web.Application, service: RunningCoordinator, api: A
     app.router.add_post("/v1/questions/{token}/answer", consults.answer)
     app.router.add_get("/v1/agents", consults.agents)
     app.router.add_get("/v1/agents/{agent:.+}/history", consults.history)
+    return consults

@@ -141,6 +141,7 @@ class StoredEpochs:
                     "dead": found.dead,  # whether it had stopped
                     "mailbox_count": found.mailbox_count,  # messages that it had not handled
                     "timers_count": found.timers_count,  # timers that were set
+                    "dead_letters_count": found.letters_count,  # that it kept
                 }
             )
         return {"epoch": record.epoch, "agents": rows}

@@ -37,6 +37,7 @@ from protocol.control.messages import (
     decode_from_participant,
     encode_control,
 )
+from protocol.control.operator_requests import FailureRequest
 from protocol.errors import MalformedFrame
 from protocol.failpoints import armed, fp
 from protocol.limits import CONTROL_BYTES_MAX, MIB, PARTICIPANTS_MAX
@@ -84,7 +85,7 @@ class Connection:
 
     __slots__ = (
         "_allowance", "_closing", "_last", "_news", "_waiting", "alerts", "bound_to", "id", "participant", "session",
-        "understands_asks", "waiting_bytes",
+        "understands_asks", "understands_letters", "waiting_bytes",
     )  # fmt: skip
 
     def __init__(self, number: int, now: float, *, bound_to: str = "") -> None:
@@ -99,6 +100,7 @@ class Connection:
         self.alerts: Alerts | str = "no heartbeat yet"
         """Those of its newest heartbeat, or why they are not known."""
         self.understands_asks = False
+        self.understands_letters = False
         """It understands `Ingest`, `Inspect` and `Consult`."""
         self.waiting_bytes = 0
         self._waiting: deque[bytes] = deque()
@@ -247,6 +249,8 @@ class ParticipantHub:
         """Ask a session something. False: it has no connection, or does not understand it."""
         found = self._by_session.get(session)
         if found is None or not found.understands_asks or found.closing is not None:
+            return False
+        if isinstance(getattr(message, "what", None), FailureRequest) and not found.understands_letters:
             return False
         found.put(encode_control(message))
         return True
@@ -438,6 +442,7 @@ class ParticipantHub:
             return False
         connection.participant = message.participant or "?"
         connection.understands_asks = message.takes_input
+        connection.understands_letters = message.keeps_letters
         self._listener.message_arrived(connection.id, message)
         return connection.closing is None
 

@@ -242,6 +242,8 @@ class Failures(Part):
         """Wait until no crash undoes what was decided so far. False: the time is over, or the agents were halted."""
         driver = self._driver
         driver.wake()
+        if seconds <= 0:
+            return False
         outcome: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._waiting[outcome] = set()
         try:

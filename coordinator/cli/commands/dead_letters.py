@@ -1,0 +1,136 @@
+"""``cleancut dead-letters list | retry | drop`` and ``cleancut agent resume``: what has failed, and waits for a person."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from coordinator.cli.commands.effects import WORD_SECONDS, tell_more, tell_unanswered
+from coordinator.cli.exits import Exit, Failure
+from coordinator.cli.kinds import AGENT
+from coordinator.cli.output import field, items, moment, note, plural, print_json, print_table, say
+from coordinator.cli.settings import looks_at_cluster
+
+if TYPE_CHECKING:
+    from coordinator.cli.settings import Session
+    from protocol.ids import AgentId
+
+MESSAGE_CHARACTERS_MAX: Final = 50
+
+_ids = click.argument("ids", nargs=-1, metavar="[ID]...")
+_agent = click.option("--agent", type=AGENT, metavar="KIND/NAME", help="Those of this agent.")
+_all = click.option("--all", "everything", is_flag=True, help="Those of all agents.")
+
+
+@click.group(name="dead-letters")
+def dead_letters() -> None:
+    """Messages that could not be handled. Their agents keep them until somebody retries or drops them."""
+
+
+@dead_letters.command(name="list")
+@_agent
+@click.option("--limit", type=click.IntRange(1, 1000), default=50, show_default=True, help="At most so many.")
+@click.option("--before", metavar="CURSOR", help="Only older ones; the cursor stands in the answer before.")
+@looks_at_cluster
+def list_letters(session: Session, *, agent: AgentId | None, limit: int, before: str | None) -> None:
+    """Dead letters with their ids and reasons, newest first."""
+    document = session.client.get("dead-letters", query={"agent": agent, "limit": limit, "before": before})
+    rows = items(document, "dead_letters")
+    if session.as_json:
+        print_json(document)
+    elif rows:
+        print_table(
+            ("ID", "AGENT", "FROM", "PUT ASIDE", "ATTEMPTS", "MESSAGE", "REASON"),
+            [
+                (
+                    field(each, "id"),
+                    field(each, "agent"),
+                    field(each, "source"),
+                    moment(field(each, "at_ms")),
+                    field(each, "attempts"),
+                    _message(each),
+                    field(each, "reason"),
+                )
+                for each in rows
+            ],
+            numbers=("ATTEMPTS",),
+        )
+        tell_more(document, f"dead-letters list --agent {agent}" if agent else "dead-letters list")
+    else:
+        say("no dead letters")
+    tell_unanswered(document)
+
+
+@dead_letters.command()
+@_ids
+@_agent
+@_all
+@looks_at_cluster
+def retry(session: Session, *, ids: tuple[str, ...], agent: AgentId | None, everything: bool) -> None:
+    """Give dead letters to their agents again, oldest first.
+
+    Each has all its attempts again. Steps that it has finished are not done twice.
+    """
+    _decide(session, "retry", "retried", _chosen(ids, agent, everything=everything))
+
+
+@dead_letters.command()
+@_ids
+@_agent
+@_all
+@looks_at_cluster
+def drop(session: Session, *, ids: tuple[str, ...], agent: AgentId | None, everything: bool) -> None:
+    """Delete dead letters. They are never handled."""
+    _decide(session, "drop", "dropped", _chosen(ids, agent, everything=everything))
+
+
+@click.command()
+@click.argument("name", type=AGENT, metavar="AGENT")
+@looks_at_cluster
+def resume(session: Session, *, name: AgentId) -> None:
+    """Start a stopped agent again.
+
+    It begins with the message that it stopped at. If that still fails, it stops again.
+    """
+    document = session.client.call(
+        "POST", "agents", *name.split("/", 1), "resume", body={}, timeout=session.given.timeout or WORD_SECONDS
+    )
+    done = f"{name} is resumed" if field(document, "resumed") else f"{name} is not stopped; nothing was done"
+    _tell(session, document, done)
+
+
+def _chosen(ids: tuple[str, ...], agent: AgentId | None, *, everything: bool) -> dict[str, Any]:
+    if not (ids or agent or everything) or (ids and everything):
+        raise click.UsageError("say which: ids from `cleancut dead-letters list`, or --agent KIND/NAME, or --all")
+    return {name: value for name, value in (("ids", list(ids)), ("agent", agent), ("all", everything)) if value}
+
+
+def _decide(session: Session, verb: str, done: str, body: dict[str, Any]) -> None:
+    document = session.client.call(
+        "POST", "dead-letters", verb, body=body, repeatable=False, timeout=session.given.timeout or WORD_SECONDS
+    )
+    _tell(session, document, f"{done} {plural(field(document, 'count'), 'dead letter')}")
+    unknown, silent = items(document, "unknown"), items(document, "unanswered")
+    if silent:
+        named = "; ".join(f"{field(each, 'participant')}: {field(each, 'why')}" for each in silent)
+        hint = "see `cleancut dead-letters list` when they are back"
+        raise Failure(Exit.FAILED, f"not all have answered: {named}", hint, code="unanswered", shown=session.as_json)
+    if unknown:
+        problem, hint = f"there is no dead letter {', '.join(unknown)}", "see `cleancut dead-letters list`"
+        raise Failure(Exit.NOT_FOUND, problem, hint, code="no-dead-letter", shown=session.as_json)
+
+
+def _tell(session: Session, document: object, done: str) -> None:
+    if session.as_json:
+        print_json(document)
+    else:
+        say(done)
+    if not field(document, "durable"):
+        note("cleancut: this is not saved yet: a crash before the next epoch undoes it; see `cleancut status`")
+
+
+def _message(row: object) -> str:
+    text = f"{field(row, 'type')} {json.dumps(field(row, 'body'), ensure_ascii=False)}"
+    return text if len(text) <= MESSAGE_CHARACTERS_MAX else f"{text[: MESSAGE_CHARACTERS_MAX - 3]}..."
