@@ -170,8 +170,10 @@ class WebSocketDialer:
 
     async def __aexit__(self, *error: object) -> None:
         """Let go of all that is open."""
-        await self._tasks.close()
-        await self._session.close()
+        try:
+            await self._tasks.close()
+        finally:
+            await self._session.close()
 
     async def dial(self, url: str) -> aiohttp.ClientWebSocketResponse:
         """As `Dialer.dial`."""
@@ -223,7 +225,7 @@ class ControlClient:
         """
         if not coordinators:
             raise ConfigError("coordinators", "name at least one, as host:port")
-        self._coordinators = [coordinator_url(text) for text in coordinators]
+        self.urls = [_url(text) for text in coordinators]
         self._dialer: Dialer = dialer or WebSocketDialer(token, tls)
         self._listener: ControlListener | None = None
         self._tasks = TaskSet(self._task_failed)
@@ -273,13 +275,13 @@ class ControlClient:
 
     async def _stay_connected(self) -> None:
         backoff = Backoff(first=0.05, most=1.0, later=LATER_SECONDS)
-        turn, count = 0, len(self._coordinators)
+        turn, count = 0, len(self.urls)
         unanswered = 0
         pointed = ""
         said: dict[int, tuple[str, str]] = {}
         async with self._dialer:
             while self._listener is not None:
-                url = pointed or self._coordinators[turn % count]
+                url = pointed or self.urls[turn % count]
                 connections = self._counts["connections"]
                 try:
                     pointed = await self._talk(url)
@@ -308,7 +310,7 @@ class ControlClient:
                     log.warning("coordinator %s: %s; trying on", url, problem)
                 rounds = turn // count
                 turn += 1
-                if self._coordinators[turn % count] == url:
+                if self.urls[turn % count] == url:
                     turn += 1  # Not the same one again: a stopped process takes connections and never answers.
                 if turn // count > rounds:
                     await asyncio.sleep(backoff.next())
@@ -451,8 +453,7 @@ def _problem(error: Exception) -> str:
     return str(error) or type(error).__name__
 
 
-def coordinator_url(text: str) -> str:
-    """A coordinator's address as ``http[s]://host:port``. Raises `ConfigError` if it is none."""
+def _url(text: str) -> str:
     try:
         parts = urlsplit(text if "://" in text else f"http://{text}")
         port = parts.port

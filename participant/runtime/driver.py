@@ -44,6 +44,7 @@ from participant.machine.events import (
 from participant.machine.machine import ParticipantMachine
 from participant.runtime.alerts import AlertCollector
 from participant.runtime.base.tasks import TaskSet
+from participant.runtime.control import ControlClient
 from participant.runtime.coordinator_link import CoordinatorLink
 from participant.runtime.disk.processes import NOTED, FolderProcesses
 from participant.runtime.epochs.writer import EpochWriter
@@ -54,6 +55,7 @@ from participant.runtime.listeners import (
     TurnLogOutcomes,
     TurnOutcomes,
 )
+from participant.runtime.liveness.loop_watch import LoopWatch
 from participant.runtime.membership import Membership
 from participant.runtime.observer import observed
 from participant.runtime.operators.answers import OperatorAnswers
@@ -173,6 +175,14 @@ class Driver:
         )
         self.control = resources.control
         self.coordinators = CoordinatorLink(self, resources.control, boot_id=boot_id)
+        self._loop_watch = LoopWatch(
+            self.id,
+            boot_id,
+            coordinators=resources.control.urls if isinstance(resources.control, ControlClient) else (),
+            token=resources.keys.participant_token(self.id),
+            ca_file=config.ca_file,
+            wake=self.wake,
+        )
         self.membership = Membership(self)
         self.check_states = partial(
             check_states,
@@ -320,6 +330,8 @@ class Driver:
             self.observer.begins(self)
         await self.membership.recover()
         await self.wire.start(self.peers)
+        if self.observer is None:  # a simulated world has neither threads nor real time
+            self._loop_watch.start()
         await self.control.start(self.coordinators)
 
     def end(self, error: SnapshotError | None) -> None:
@@ -331,6 +343,7 @@ class Driver:
             log.error("participant %s ends: %s", self.id, error)
             # A fenced participant must have no effect any more: no turn, no frame, no upload, no heartbeat.
             self.closed = True
+            self._loop_watch.stop()
             for part in self._parts:
                 part.stop()
         self.lifetime.ended.set()
@@ -345,6 +358,7 @@ class Driver:
         if self.machine.flush_wanted and not self.closed:
             self._carry_out(self.machine.flush(self.clock.now()))
         self.closed = True
+        self._loop_watch.stop()
         self.scheduler.stop()
         if self._timer is not None:
             self._timer.cancel()
@@ -409,7 +423,7 @@ class Driver:
         if self.closed:
             return
         try:
-            more = self.scheduler.run()
+            more = not self._loop_watch.resting() and self.scheduler.run()
             machine = self.machine
             if machine.flush_wanted or self.turn_log is not None:
                 if self.turn_log is not None:

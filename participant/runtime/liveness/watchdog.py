@@ -1,0 +1,142 @@
+"""The watchdog: a small child process that tells the coordinators that its parent is busy, not dead.
+
+It is a process because no thread runs while a call into C holds the GIL. It runs as a script and needs the standard
+library alone, so it is small and starts quickly.
+
+The parent writes a line of JSON to its standard input several times a second: a list of `Report`. The watchdog passes
+on those that say ``busy``. If the lines stop, the GIL is held, and it passes on all. It says nothing for a parent that
+is stopped, and it ends with its parent.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import signal
+import sys
+import threading
+import time
+from typing import Final, TypedDict
+
+TELL_SECONDS: Final = 0.3
+"""Time between two requests to a coordinator. It is well below the second for which a closed connection is forgiven."""
+SILENT_SECONDS: Final = 0.4
+"""The parent is busy if it has written nothing for this long."""
+NAMED_SECONDS: Final = 1.0
+"""People are told of a loop that is held for this long."""
+BUSY_SECONDS_MAX: Final = 3600.0
+"""A process whose event loop is held for this long without a break counts as frozen. It may be in a deadlock."""
+REQUEST_SECONDS: Final = 2.0
+GIL_HELD: Final = "a call into C code holds the GIL, and with it the event loop. The participant's log names the line when the call returns"
+
+
+class Report(TypedDict):
+    """How one participant of the parent is."""
+
+    coordinators: list[str]
+    token: str
+    ca_file: str | None
+    busy: bool
+    message: dict[str, str]
+    """The fields of `protocol.control.busy.Busy`."""
+
+
+def is_stopped(pid: int) -> bool:
+    """Whether a signal or a debugger has stopped a process, or it has ended. If the system does not tell, it counts as stopped."""
+    try:
+        if sys.platform == "linux":
+            with open(f"/proc/{pid}/stat", "rb") as file:
+                state = file.read().rpartition(b")")[2]
+        else:
+            import subprocess
+
+            state = subprocess.run(["/bin/ps", "-o", "state=", "-p", str(pid)], capture_output=True, check=False).stdout  # noqa: S603 - a number
+    except OSError:
+        return True
+    return state.strip()[:1] in {b"", b"T", b"t", b"Z", b"X"}
+
+
+def tell(url: str, report: Report) -> str:
+    """Tell one coordinator. Returns the leader's URL if it names another one."""
+    import http.client
+    import ssl
+
+    scheme, _, address = url.partition("://")
+    headers = {"Authorization": f"Bearer {report['token']}", "Content-Type": "application/json"}
+    try:
+        if scheme == "https":
+            trusted = ssl.create_default_context(cafile=report["ca_file"])
+            connection: http.client.HTTPConnection = http.client.HTTPSConnection(
+                address, timeout=REQUEST_SECONDS, context=trusted
+            )
+        else:
+            connection = http.client.HTTPConnection(address, timeout=REQUEST_SECONDS)
+        try:
+            connection.request("POST", "/v1/participant", json.dumps(report["message"]).encode(), headers)
+            return str(json.load(connection.getresponse()).get("leader") or "").rstrip("/")
+        finally:
+            connection.close()
+    except (OSError, ValueError, http.client.HTTPException):
+        return ""  # It is asked again in a moment. The participant itself logs coordinators that it cannot reach.
+
+
+class Watchdog:
+    """Watches one parent.
+
+    Args:
+        parent: Its process id.
+    """
+
+    def __init__(self, parent: int) -> None:
+        self._parent = parent
+        self._tellers: dict[str, threading.Thread] = {}
+        """One thread for each coordinator, so that one that hangs does not delay the others."""
+        self._leaders: dict[str, str] = {}
+        """Coordinator -> the leader that it named last. A participant's settings need not name all coordinators."""
+
+    def run(self) -> None:
+        """Watch until the parent ends or closes the pipe."""
+        reports: list[Report] = []
+        rest = b""
+        heard_at = due = time.monotonic()
+        while os.getppid() == self._parent:
+            if select.select([0], [], [], max(0, due - time.monotonic()))[0]:
+                data = os.read(0, 1 << 16)
+                if not data:
+                    return
+                *lines, rest = (rest + data).split(b"\n")
+                if lines:
+                    reports, heard_at = json.loads(lines[-1]), time.monotonic()
+            now = time.monotonic()
+            if now >= due:
+                due = now + TELL_SECONDS
+                self._pass_on(reports, now - heard_at)
+
+    def _pass_on(self, reports: list[Report], silent: float) -> None:
+        busy = [report for report in reports if report["busy"] or silent > SILENT_SECONDS]
+        if not busy or silent > BUSY_SECONDS_MAX or is_stopped(self._parent):
+            return
+        by_url: dict[str, list[Report]] = {}
+        for report in busy:
+            if silent > NAMED_SECONDS and not report["message"]["sentence"]:
+                report["message"]["sentence"] = GIL_HELD
+            urls = report["coordinators"]
+            for url in {*urls, *(self._leaders.get(url, url) for url in urls)}:
+                by_url.setdefault(url, []).append(report)
+        for url, told in by_url.items():
+            if url not in self._tellers or not self._tellers[url].is_alive():
+                self._tellers[url] = threading.Thread(target=self._tell_all, args=(url, told), daemon=True)
+                self._tellers[url].start()
+
+    def _tell_all(self, url: str, reports: list[Report]) -> None:
+        for report in reports:
+            if leader := tell(url, report):
+                self._leaders[url] = leader
+
+
+if __name__ == "__main__":
+    # These signals often go to the whole group. The parent may still have a long turn to finish then.
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.SIG_IGN)
+    Watchdog(int(sys.argv[1])).run()
