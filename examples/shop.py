@@ -125,7 +125,6 @@ async def main(folder: Path, host: str) -> None:
         ca_file=str(folder / cluster["ca"]) if "ca" in cluster else None,
         local=str(folder / "local"),
         takes=[Till, Books],
-        messages=[Order, Paid],
         sinks=[FileSink("receipts", folder / "receipts.jsonl")],
     )
     async with participant:

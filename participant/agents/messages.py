@@ -3,8 +3,8 @@
 Rules:
     * A message is a dataclass, a msgspec Struct or a pydantic model. It travels with its registered name and version,
       never with a class path. So a sender can only choose among types that the receiving participant's agents declare.
-    * There is no global registry. Each participant has its own, made of the types that its agents handle and of
-      ``messages=[...]``, which they only send. The decorator `message` only marks the class.
+    * There is no global registry. Each participant has its own, with the types that its agents handle. Any other
+      type is known from when it is first sent. The decorator `message` only marks the class.
     * A message is checked when it is sent, like a value of an agent's state. What the receiver could not decode raises
       in the handler that sends it.
     * A subclass of a registered type needs no registration. It travels whole, under its own name. A receiver that has
@@ -31,6 +31,7 @@ from participant.agents.message_types import (
     shown_type,
     subclasses_of,
 )
+from participant.agents.type_arguments import with_arguments
 from participant.state.canonical import canonical
 from participant.state.schema import encode, released_encoding, type_name
 from protocol.errors import ConfigError, LimitExceeded, UndecodableMessage, Unsavable
@@ -40,6 +41,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from participant.agents.agent import Agent
+
+_ENCODERS_MAX: Final = 4_096
+"""A handler may define a new class each time it runs. They are not all remembered."""
 
 
 class MessageRegistry:
@@ -52,8 +56,10 @@ class MessageRegistry:
     def __init__(self, types: Iterable[type] = ()) -> None:
         self._by_type: dict[Any, MessageType] = {}
         self._by_name: dict[tuple[str, int], MessageType] = {}
-        self._generic: set[Any] = set()
-        """Generic classes that are registered with arguments. An instance does not always tell its arguments."""
+        self._encoders: dict[type, MessageType] = {}
+        """Classes that were sent and are not generic. An instance of a generic one does not always tell its arguments."""
+        self.sent: dict[tuple[str, int], MessageType] = {}
+        """Types that are only sent here, by name and version. They never decide what an agent here gets."""
         self.hasher: Final = blake3()
         """Used again for the id of each message, since making one is slow. Only the participant's event loop may use
         it."""
@@ -78,33 +84,38 @@ class MessageRegistry:
         entry = MessageType(cls)
         names = (entry.name, *entry.old_names)
         for name in names:
-            other = self._by_name.get((name, entry.version))
-            if other is not None:
-                raise ConfigError(
-                    "messages",
-                    f"{_path(cls)} and {_path(other.cls)} are both registered as {name!r} version {entry.version}; "
-                    f"give one another name with @message",
-                )
+            self._demand_free(name, entry)
         self._by_type[cls] = entry
-        if class_of(cls) is not cls:
-            self._generic.add(class_of(cls))
         self._by_name.update(dict.fromkeys(((name, entry.version) for name in names), entry))
+
+    def _demand_free(self, name: str, entry: MessageType) -> None:
+        other = self._by_name.get((name, entry.version))
+        if other is not None:
+            raise ConfigError(
+                "messages",
+                f"{_path(entry.cls)} and {_path(other.cls)} are both registered as {name!r} version {entry.version}; "
+                f"give one another name with @message",
+            )
 
     def encode(self, value: Any, agent: str = "") -> tuple[str, int, bytes]:  # noqa: ANN401 - a registered type
         """Registered name, version and encoded body.
 
         Args:
-            value: An instance of a registered type.
+            value: A message.
             agent: The sender, for the error.
 
         Raises:
-            Unsavable: The type is not registered, or a part of the message cannot be saved.
+            Unsavable: It is no message, or a part of it cannot be saved.
             LimitExceeded: Longer than `MESSAGE_BYTES_MAX`.
         """
         cls = type(value)
-        entry = self._by_type.get(cls)
-        if entry is None or cls in self._generic:
+        entry = self._encoders.get(cls)
+        if entry is None:
             entry = self._type_of(value, agent)
+            if not getattr(cls, "__parameters__", ()):
+                if len(self._encoders) >= _ENCODERS_MAX:
+                    self._encoders.clear()
+                self._encoders[cls] = entry
         return self._encode(entry, value, agent)
 
     @staticmethod
@@ -114,7 +125,7 @@ class MessageRegistry:
             raise LimitExceeded(f"message {entry.name!r} of {len(body)} bytes; at most {MESSAGE_BYTES_MAX} are sent")
         return entry.name, entry.version, body
 
-    def _type_of(self, value: Any, agent: str) -> MessageType:  # noqa: ANN401 - of a generic class, or not registered
+    def _type_of(self, value: Any, agent: str) -> MessageType:  # noqa: ANN401 - any value
         cls = type(value)
         said = self._by_type.get(getattr(value, "__orig_class__", cls))
         if said is not None and (said.cls is not cls or not self._with_arguments(cls)):
@@ -130,13 +141,20 @@ class MessageRegistry:
         if nearest(cls, self._by_type) is not None:
             self.add(cls)
             return self._by_type[cls]
-        known = ", ".join(sorted(shown_type(known) for known in self._by_type)) or "none"
-        raise Unsavable(
-            agent,
-            "message",
-            type_name(value),
-            f"this participant knows no such message type (known: {known}); handle it in one of its agents or name it in messages=[...]",
-        )
+        return self._only_sent(value, agent)
+
+    def _only_sent(self, value: object, agent: str) -> MessageType:
+        """The type of a message that no agent here handles."""
+        declared = with_arguments(value)
+        try:
+            entry = self._by_type.get(declared)
+            if entry is None:
+                entry = MessageType(declared)
+                self._demand_free(entry.name, entry)
+        except ConfigError as error:
+            raise Unsavable(agent, "message", type_name(value), error.problem) from None
+        self.sent[entry.name, entry.version] = entry
+        return entry
 
     def _with_arguments(self, cls: type) -> list[MessageType]:
         return [entry for known, entry in self._by_type.items() if known is not cls and class_of(known) is cls]
@@ -170,7 +188,7 @@ class MessageRegistry:
         Raises:
             UndecodableMessage: Unknown name or version, or a body that does not fit the registered type.
         """
-        entry = self.find(name, version)
+        entry = self.find(name, version) or self.sent.get((name, version))
         if entry is None:
             raise UndecodableMessage(self.why_not(name, version, ""))
         try:
@@ -206,7 +224,7 @@ class MessageRegistry:
         The first does not depend on how the message was written (`participant.state.canonical`). Data of older versions
         has the others: the encoding in which the message was sent.
         """
-        entry = self.find(name, version)
+        entry = self._by_name.get((name, version)) or self.sent.get((name, version)) or self.find(name, version)
         try:
             value = None if entry is None else entry.schema.decode(body)
             if value is None:
@@ -216,15 +234,26 @@ class MessageRegistry:
             return (body,)
 
     def type_of(self, cls: type) -> MessageType:
-        """What is registered for a type.
+        """What is registered for a type that an agent handles. The agent may have come from another participant.
 
         Raises:
-            ConfigError: The type is not registered.
+            ConfigError: As for `add`.
         """
-        entry = self._by_type.get(cls)
-        if entry is None:
-            raise ConfigError("messages", f"{_path(cls)} is not registered")
-        return entry
+        self.add(cls)
+        return self._by_type[cls]
+
+    def generic_among(self, handled: Iterable[type], name: str, version: int) -> MessageType | None:
+        """The only handled type that differs from this name in that one of the two has no arguments.
+
+        The sender of an empty ``Page[User]`` cannot know more than that it is a ``Page``.
+        """
+        found = [
+            entry
+            for entry in map(self.type_of, handled)
+            if entry.version == version
+            and (entry.name.partition("[")[0] == name or entry.name == name.partition("[")[0])
+        ]
+        return found[0] if len(found) == 1 else None
 
     def why_not(self, name: str, version: int, agent: str) -> str:
         """Why an agent cannot take a message of this name and version. The sentence goes into the dead letter."""

@@ -147,7 +147,6 @@ async def run(spec: Spec) -> int:
             targets=spec.targets,
             local=spec.local or None,
             durability=spec.durability,
-            messages=[tokens.Send] if spec.servers else [bank.Delivered, bank.Order, bank.Transfer],
         ) as participant,
         asyncio.TaskGroup() as group,
     ):

@@ -121,7 +121,7 @@ def simulate(
         participants: Spread the agents over so many participants instead.
         topology: Which participants may send to which: one of `simulations.options.TOPOLOGIES`, or ``any``: each seed draws one.
             Default: all to all, as for participants without ``targets``. A message without a channel becomes a dead letter.
-        messages: Message types that agents send but no handler takes.
+        messages: Not needed: a message type is known from when it is first sent or handled.
         after_loss: Also judge cuts in which some agents are in a second life.
         patience: Virtual seconds after which a handler in the healed world counts as one that waits for ever. A handler that
             sleeps for longer does not count.

@@ -206,6 +206,7 @@ class UserWorkload(Workload):
 
     def scheduler(self, life: ParticipantLife) -> TurnScheduler:
         """A scheduler with an event loop."""
+        life.registry.sent = self._plan.registry.sent  # a cut decodes types that are only sent, too
         scheduler = AwaitingScheduler(life, self._plan.forms)
         self._plan.schedulers.append(scheduler)
         return scheduler

@@ -430,7 +430,7 @@ async def test_wrong_use_is_refused_with_a_clear_error() -> None:
         with pytest.raises(UnknownAgent, match="account/other"):
             await cluster.send("account/other", Pay(1))
         with pytest.raises(Unsavable):
-            await cluster.send("account/main", Note("not a type that anybody here knows"))
+            await cluster.send("account/main", {"cents": 1})
         with pytest.raises(IllegalName):
             await cluster.participant_of("account/main").ingest("../etc", Pay(1))
 

@@ -117,7 +117,7 @@ def test_an_unsavable_message_is_refused_in_the_handler():
         with pytest.raises(Unsavable, match=r"agent sender/main: Out\.items\[0\] of type str") as error:
             ctx.send("ledger/a", Out(["x"]))
         caught.append(error)
-        with pytest.raises(Unsavable, match="knows no such message type"):
+        with pytest.raises(Unsavable, match="dict is neither a dataclass nor"):
             ctx.send("ledger/a", {"a": 1})
 
     sender(act).handle(Do())

@@ -11,7 +11,7 @@ from participant.agents.failure import Backoff, DeadLetter, DeadLettered, Retry,
 from participant.agents.host import START_TYPE, AgentHost, SavedField, decode_envelope
 from participant.state.fields import keyed, value
 from protocol.envelope import Envelope
-from protocol.errors import ConfigError, LocalProtocolError, RecoveryError, UndecodableMessage
+from protocol.errors import LocalProtocolError, RecoveryError, UndecodableMessage
 from tests.agents_world import AgentWorld
 
 if typing.TYPE_CHECKING:
@@ -241,15 +241,16 @@ def test_an_agent_whose_init_forgot_its_base_is_refused():
         AgentHost(Forgetful(), world.registry, world.clock)
 
 
-def test_a_handled_type_must_be_registered():
+def test_an_agent_that_comes_later_brings_the_types_that_it_handles():
     world = AgentWorld(Worker())
 
     class Late(Agent):
         @handler
         def on_other(self, ctx: Context, other: Other) -> None: ...
 
-    with pytest.raises(ConfigError, match="not registered"):
-        AgentHost(Late("x"), world.registry, world.clock)
+    assert Other not in world.registry.types()
+    AgentHost(Late("x"), world.registry, world.clock)
+    assert Other in world.registry.types()
 
 
 async def test_an_abandoned_turn_leaves_state_and_mailbox_as_they_were():

@@ -85,9 +85,27 @@ def test_the_mark_of_a_base_class_is_not_inherited():
 
 
 def test_two_registries_know_nothing_of_each_other():
-    MessageRegistry([Order])
-    with pytest.raises(Unsavable, match=r"knows no such message type \(known: NewOrder\)"):
-        MessageRegistry([NewOrder]).encode(Order("a"))
+    sent = MessageRegistry([Order]).encode(Order("a"))
+    with pytest.raises(UndecodableMessage):
+        MessageRegistry([NewOrder]).decode(*sent)
+
+
+def test_a_type_is_known_from_when_it_is_first_sent():
+    registry, listed = MessageRegistry(), MessageRegistry([Order])
+    sent = registry.encode(Order("a"))
+    assert sent == listed.encode(Order("a"))
+    assert registry.decode(*sent) == Order("a")
+    assert registry.spellings(*sent) == listed.spellings(*sent)
+
+
+def test_a_type_that_was_only_sent_gives_its_name_up_to_one_that_is_handled():
+    sent, handled = (dataclasses.make_dataclass("Twin", [("id", str)]) for _ in range(2))
+    registry = MessageRegistry()
+    encoded = registry.encode(sent("a"))
+    registry.add(handled)
+    assert registry.decode(*encoded) == handled("a")
+    with pytest.raises(Unsavable, match="both registered as 'Twin'"):
+        MessageRegistry([handled]).encode(sent("a"))
 
 
 @pytest.mark.parametrize(
@@ -314,8 +332,36 @@ def test_a_generic_class_is_known_by_its_arguments():
     assert registry.encode(Page([Order("a")]))[0] == "Page[Order]"
     with pytest.raises(Unsavable, match=r"it may be Page\[Order\] or Page\[int\]"):
         registry.encode(Page([]))
-    with pytest.raises(Unsavable, match=r"Page\.items\[0\] of type str|knows no such message"):
-        registry.encode(Page(["a"]))
+    assert registry.encode(Page(["a"]))[0] == "Page[str]"
+
+
+@dataclasses.dataclass(frozen=True)
+class Found(typing.Generic[T]):
+    best: T | None = None
+    by_name: dict[str, T] | None = None
+    pair: tuple[str, T] | None = None
+    page: Page[T] | None = None
+
+
+@pytest.mark.parametrize(
+    ("sent", "name"),
+    [
+        (Page([Order("a")]), "Page[Order]"),
+        (Page([Page([1])]), "Page[Page[int]]"),
+        (Page([]), "Page"),
+        (Page([1, "a"]), "Page"),
+        (Page([[1]]), "Page"),
+        (Found(best=1), "Found[int]"),
+        (Found(by_name={"a": Order("a")}), "Found[Order]"),
+        (Found(pair=("a", 1)), "Found[int]"),
+        (Found(page=Page([1])), "Found[int]"),
+    ],
+)
+def test_the_values_tell_the_arguments_of_a_generic_class_that_is_only_sent(sent, name):
+    registry = MessageRegistry()
+    registry.encode(Page([True]))
+    encoded = registry.encode(sent)
+    assert (encoded[0], registry.decode(*encoded)) == (name, sent)
 
 
 def test_a_subclass_travels_whole_and_is_found_by_who_knows_its_base():
