@@ -117,6 +117,8 @@ class ContextHost(Protocol):
     registry: MessageRegistry
     hasher: blake3
     targets: dict[str, AgentId]
+    check_target: Callable[[AgentId, AgentId, object], bool] | None
+    """Takes sender, target and message. It raises `NoHost`, or returns whether later messages need no check."""
     steps: Steps | None
     """None: the participant has no effect ledger."""
     sinks: Container[str]
@@ -207,20 +209,25 @@ class Context:
 
         Args:
             target: ``kind/name``.
-            message: Of a type that this participant knows.
+            message: A dataclass, a msgspec Struct or a pydantic model.
 
         Raises:
             IllegalName: `target` is no agent id.
-            Unsavable: A part of the message cannot be saved, or its type is not registered.
+            Refused: No participant hosts or takes the target's kind, or too many messages wait for agents that nobody
+                hosts. If you do not catch it, the turn runs again when the target is there.
+            Unsavable: A part of the message cannot be saved.
             LimitExceeded: Too long, or too many in one turn.
         """
         targets = self._host.targets
         known = targets.get(target)
         if known is None:
             known = agent_id(target)
-            if len(targets) >= TARGETS_REMEMBERED_MAX:
-                targets.clear()
-            targets[target] = known
+            self.check_open()
+            check = self._host.check_target
+            if check is None or check(self._host.id, known, message):
+                if len(targets) >= TARGETS_REMEMBERED_MAX:
+                    targets.clear()
+                targets[target] = known
         self.sends.append(self._envelope(known, message))
 
     def after(self, seconds: float, message: object) -> None:
@@ -230,7 +237,7 @@ class Context:
 
         Args:
             seconds: Counted from the end of the turn; 0 or more.
-            message: Of a type that this participant knows.
+            message: As for `send`.
 
         Raises:
             ValueError: `seconds` is negative, not finite or beyond a century.

@@ -13,7 +13,7 @@ import msgspec
 
 from protocol.envelope import Envelope
 from protocol.epochs.journal import FinishedStep
-from protocol.errors import describe
+from protocol.errors import NoHost, describe
 from protocol.plain import Plain
 
 NS_PER_SECOND: Final = 1_000_000_000
@@ -162,6 +162,9 @@ def decide(
         now: Driver time, nanoseconds.
     """
     reason = describe(error)
+    if isinstance(error, NoHost) and attempt < PATIENT.attempts:
+        # Participants start in any order. That must cost no message, however impatient the policy is.
+        return RetryAfter(at=now + PATIENT.backoff.wait_ns(attempt), attempt=attempt, reason=reason)
     if isinstance(policy, Retry):
         if attempt < policy.attempts:
             return RetryAfter(at=now + policy.backoff.wait_ns(attempt), attempt=attempt, reason=reason)

@@ -347,6 +347,7 @@ class AgentHost:
         "_wants_restored",
         "agent",
         "asked",
+        "check_target",
         "dead",
         "emits_refused",
         "failure",
@@ -435,6 +436,8 @@ class AgentHost:
         """By token: open questions of messages whose turn has not committed."""
         self.targets: dict[str, AgentId] = {}
         """Agent ids to which messages were sent. They were checked and need no second check."""
+        self.check_target: Callable[[AgentId, AgentId, object], bool] | None = None
+        """See `ContextHost.check_target`; the participant sets it."""
         self._timer_ordinal = 0
         self._dispatch: dict[tuple[str, int], tuple[Callable[[bytes], Any], Handler]] = {
             (START_TYPE, 1): (_no_message, _start_handler(type(agent).on_start)),
@@ -455,10 +458,13 @@ class AgentHost:
         registered = self.registry.find(name, version)
         handlers = self.agent.__cleancut_handlers__
         base = None if registered is None else nearest(registered.cls, handlers)
-        if registered is None or base is None:
-            return False
-        self._handle(registered, handlers[base])
-        return True
+        if registered is not None and base is not None:
+            self._handle(registered, handlers[base])
+            return True
+        generic = self.registry.generic_among(handlers, name, version)
+        if generic is not None:
+            self._dispatch[name, version] = (generic.schema.decode, handlers[generic.cls])
+        return generic is not None
 
     def start_fresh(self, cluster: ClusterIdentity, session: int = 0) -> None:
         """Have `on_start` called as the first turn. For an agent that was not restored.
@@ -564,6 +570,13 @@ class AgentHost:
             self.failure = failure
         else:
             self.retries.hold(self.mailbox.popleft(), failure)
+
+    def retry_now(self, error: type[Exception]) -> None:
+        """End the pauses of the messages that have failed with this kind of error, since its cause is gone."""
+        reason = f"{error.__name__}:"
+        if self.failure is not None and self.failure.reason.startswith(reason):
+            self.wait_until = 0
+        self.retries.end_pauses(reason)
 
     def ask_again(self, now: int) -> None:
         """If a turn was parked because its resolver raised, let it run again when its pause is over."""

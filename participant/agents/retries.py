@@ -71,6 +71,11 @@ class Retries:
         self._held[sender] = _Held(deque([message]), failure)
         heappush(self._due, (failure.at, sender))
 
+    def end_pauses(self, reason: str) -> None:
+        """Make the attempts due whose reason begins with this text."""
+        held = self._held
+        self._due = sorted((0 if held[who].failure.reason.startswith(reason) else at, who) for at, who in self._due)
+
     def keep_order(self, mailbox: deque[Message], now: int) -> None:
         """Put the next message to handle at the head of the mailbox, if there is one.
 

@@ -24,7 +24,7 @@ class Program:
 
     Args:
         agents: The agents that it declares.
-        messages: Types that no handler here takes, but that agents here send.
+        messages: Types whose messages wait even for a kind that the cluster does not know yet.
         takes: Agents that may come from other participants: their classes, or kind -> function that makes one from its
             name.
         sinks: Where its agents emit to.
@@ -48,7 +48,8 @@ class Program:
         self.sinks = tuple(sinks)
         self.factories = agent_factories(takes)
         classes = [each for each in self.factories.values() if isinstance(each, type)]
-        self.registry = MessageRegistry.of_agents((*agents, *classes), tuple(messages))
+        self.messages = tuple(messages)
+        self.registry = MessageRegistry.of_agents((*agents, *classes), self.messages)
         self.cut_clock = CutClock()
         self.hosts = [AgentHost(agent, self.registry, self.cut_clock) for agent in agents]
         """Hosts of the agents that are here: at first the declared ones. All parts of the participant share this list."""
