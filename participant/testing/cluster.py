@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from participant.agents.agent import Agent
 from participant.agents.failure import DeadLettered
-from participant.agents.host import START_TYPE
+from participant.agents.message_types import RESERVED_PREFIX
 from participant.agents.messages import MessageRegistry
 from participant.effects.backend import MemoryEffects
 from participant.events import ParticipantEvent
@@ -203,11 +203,11 @@ class EpochView:
         return found if message is None else found + sum(message(one) for one in self.messages())
 
     def _decoded(self, envelopes: Iterable[Envelope]) -> list[Any]:
-        # An `on_start` that had not ended is in the mailbox, too. It is no message of the user's.
+        # A hook or a migration that had not ended is in the mailbox, too. It is no message of the user's.
         return [
             self._registry.decode(envelope.type, envelope.version, envelope.body)
             for envelope in envelopes
-            if envelope.type != START_TYPE
+            if not envelope.type.startswith(RESERVED_PREFIX)
         ]
 
 

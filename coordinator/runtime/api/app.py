@@ -28,6 +28,7 @@ from coordinator.runtime.api.operator_requests import add_consult_routes
 from coordinator.runtime.api.page import add_page
 from coordinator.runtime.api.restore_check import add_check_routes
 from coordinator.runtime.api.stored_epochs import add_stored_routes
+from coordinator.runtime.api.watchdogs import add_watchdog_route
 from coordinator.runtime.http.access import AccessCounts, access_middleware
 from coordinator.runtime.http.barriers import SharedBarrier
 from coordinator.runtime.http.errors import (
@@ -513,6 +514,7 @@ def build_app(service: RunningCoordinator) -> web.Application:
     app.router.add_get("/v1/doctor", api.doctor)
     app.router.add_get("/v1/events", api.events)
     app.router.add_get("/v1/participant", service.driver.hub.serve)
+    add_watchdog_route(app, service)
     add_stored_routes(app, service, api)
     add_write_routes(app, service, api)
     add_ingest_routes(app, service)

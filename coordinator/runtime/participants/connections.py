@@ -26,6 +26,7 @@ from coordinator.runtime.participants.inputs import Inputs
 from coordinator.runtime.participants.orders import OrderEncoder
 from coordinator.runtime.participants.requests import ParticipantRequests
 from coordinator.runtime.participants.waiting_agents import WaitingAgents
+from protocol.control.alerts import BLOCKED_LOOP, Alert, Alerts
 from protocol.control.messages import (
     Consulted,
     Heartbeat,
@@ -45,7 +46,7 @@ from protocol.limits import CONTROL_BYTES_MAX, MIB, PARTICIPANTS_MAX
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from protocol.control.alerts import Alerts
+    from protocol.control.busy import Busy
     from protocol.control.messages import Consult, Ingest, Inspect, ToCoordinator, ToParticipant
 
 log = logging.getLogger("cleancut.connections")
@@ -58,6 +59,8 @@ HANDSHAKES_MAX: Final = 256
 """Connections that are not bound to a session yet."""
 IDLE_SECONDS_MAX: Final = 30.0
 """A bound connection without any message; its lease ran out long before."""
+BLOCKED_SECONDS: Final = 1.0
+"""A blocked loop is shown for this long after its watchdog has last told of it. That is three of its requests."""
 WRITE_SECONDS_MAX: Final = 20.0
 """One message must leave within this time."""
 WAITING_BYTES_MAX: Final = 32 * MIB
@@ -85,7 +88,7 @@ class Connection:
 
     __slots__ = (
         "_allowance", "_closing", "_last", "_news", "_waiting", "alerts", "bound_to", "id", "participant", "session",
-        "understands_asks", "understands_letters", "waiting_bytes",
+        "silence", "understands_asks", "understands_letters", "waiting_bytes",
     )  # fmt: skip
 
     def __init__(self, number: int, now: float, *, bound_to: str = "") -> None:
@@ -99,6 +102,8 @@ class Connection:
         """Bound by `Registered`; 0 before."""
         self.alerts: Alerts | str = "no heartbeat yet"
         """Those of its newest heartbeat, or why they are not known."""
+        self.silence: asyncio.Timeout | None = None
+        """The time limit for its next message, while that is waited for."""
         self.understands_asks = False
         self.understands_letters = False
         """It understands `Ingest`, `Inspect` and `Consult`."""
@@ -202,6 +207,8 @@ class ParticipantHub:
         """Agents that wait for somebody's decision."""
         self.alerts_changed: Callable[[str, Alerts], None] = lambda _participant, _alerts: None
         """Learns of a participant's alerts when they differ from those before."""
+        self._blocked: dict[int, tuple[Alert, asyncio.TimerHandle]] = {}
+        """Session -> what holds its event loop, and the timer that forgets it."""
         self._numbers = 0
         self._ending = False
         self.counts: dict[str, int] = {
@@ -280,7 +287,35 @@ class ParticipantHub:
     def alerts_of(self, session: int) -> Alerts | str:
         """The alerts of a session, or why they are not known."""
         found = self._by_session.get(session)
-        return "no connection" if found is None else found.alerts
+        alerts = "no connection" if found is None else found.alerts
+        if session not in self._blocked:
+            return alerts
+        return bounded((Alerts() if isinstance(alerts, str) else alerts).plus([self._blocked[session][0]]))
+
+    def busy(self, session: int, message: Busy) -> None:
+        """The event loop of a session is held. So its connection may stay silent, and people are told why."""
+        found = self._by_session.get(session)
+        if found is not None and found.silence is not None and not found.silence.expired():
+            found.silence.reschedule(asyncio.get_running_loop().time() + IDLE_SECONDS_MAX)
+        if message.sentence:
+            alert = Alert(kind=BLOCKED_LOOP, agent=message.agent, detail=message.sentence)
+            self._set_blocked(message.participant, session, alert)
+
+    def _set_blocked(self, participant: str, session: int, alert: Alert | None) -> None:
+        if session in self._blocked:
+            self._blocked.pop(session)[1].cancel()
+        if alert is not None:
+            loop = asyncio.get_running_loop()
+            self._blocked[session] = (
+                alert,
+                loop.call_later(BLOCKED_SECONDS, self._set_blocked, participant, session, None),
+            )
+        self._tell_alerts(participant, session)
+
+    def _tell_alerts(self, participant: str, session: int) -> None:
+        alerts = self.alerts_of(session)
+        if not isinstance(alerts, str):
+            self.alerts_changed(participant, alerts)
 
     def connected(self, session: int) -> bool:
         """Whether a session has a connection."""
@@ -373,11 +408,13 @@ class ParticipantHub:
         deadline = self._clock() + HANDSHAKE_SECONDS_MAX
         while connection.closing is None:
             try:
-                async with asyncio.timeout(max(0.0, deadline - self._clock())):
+                async with asyncio.timeout(max(0.0, deadline - self._clock())) as connection.silence:
                     received = await socket.receive()
             except TimeoutError:
                 self._give_up(connection)
                 return
+            finally:
+                connection.silence = None
             if received.type in {WSMsgType.CLOSE, WSMsgType.CLOSING, WSMsgType.CLOSED}:
                 return
             if received.type is WSMsgType.ERROR:
@@ -430,7 +467,7 @@ class ParticipantHub:
             connection.alerts = "older build"
         elif alerts != connection.alerts:
             connection.alerts = bounded(alerts)
-            self.alerts_changed(connection.participant, connection.alerts)
+            self._tell_alerts(connection.participant, connection.session)
 
     def _take_register(self, connection: Connection, message: Register) -> bool:
         if connection.participant:

@@ -1,0 +1,94 @@
+"""Busy is not dead: real processes whose event loop is held for longer than their lease."""
+
+import fcntl
+import signal
+import sys
+import time
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from participant.runtime.liveness.watchdog import GIL_HELD, is_stopped
+from tests.cli_cluster import CliCluster
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+
+PROGRAM = Path(__file__).with_name("busy_process.py")
+LONGER_THAN_A_LEASE = 3.5
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    cluster = CliCluster(tmp_path / "c", 1, "--https")
+    try:
+        cluster.start("c1")
+        cluster.run("busy", [sys.executable, "-m", "tests.e2e.busy_process", str(cluster.folder)], until="member")
+        yield cluster
+    finally:
+        cluster.close()
+
+
+def until(condition):
+    end = time.monotonic() + 40
+    while not condition():
+        assert time.monotonic() < end
+        time.sleep(0.2)
+
+
+@contextmanager
+def held(cluster, how):
+    with (cluster.folder / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        print("held", file=lock, flush=True)
+        (cluster.folder / f"hold.{how}").touch()
+        yield
+        lock.truncate(0)
+
+
+def named(how):
+    line = next(n for n, text in enumerate(PROGRAM.read_text().splitlines(), 1) if text.endswith(f"# {how}"))
+    return f"Worker.on_hold holds the event loop at {PROGRAM}:{line}"
+
+
+def alerts(cluster):
+    found = cluster.document("status")["alerts"]
+    return found and [(each["agent"], each["detail"]) for each in found["listed"]]
+
+
+def log(cluster, name):
+    return (cluster.folder / f"{name}.log").read_text()
+
+
+def commit(cluster):
+    until(lambda: cluster.cleancut("epoch", "trigger").returncode == 0)
+    return cluster.document("epoch", "state", "latest", "worker/a")["fields"]["done"]
+
+
+def test_a_call_that_holds_the_gil_keeps_its_session_over_a_change_of_leader(cluster):
+    with held(cluster, "gil"):
+        until(lambda: alerts(cluster) == [(None, GIL_HELD)])
+        time.sleep(LONGER_THAN_A_LEASE)
+        cluster.end("c1", signal.SIGKILL)
+        cluster.start("c1")
+        until(lambda: alerts(cluster) == [(None, GIL_HELD)])
+    assert commit(cluster) == ["gil"]
+    assert f"agent worker/a: {named('gil')}" in log(cluster, "busy")
+    until(lambda: alerts(cluster) == [])
+
+
+def test_short_blocks_let_epochs_commit_a_long_one_is_named_and_a_frozen_process_is_lost(cluster):
+    with held(cluster, "short"):
+        until(lambda: alerts(cluster) == [("worker/a", named("short"))])
+        assert commit(cluster) == []
+    process = cluster.running["busy"]
+    with held(cluster, "long"):
+        until(lambda: alerts(cluster) == [("worker/a", named("long"))])
+        time.sleep(LONGER_THAN_A_LEASE)
+        assert named("long") in cluster.cleancut("status").stdout
+        assert "participant-lost" not in log(cluster, "c1")
+        process.send_signal(signal.SIGSTOP)
+        until(lambda: "participant-lost" in log(cluster, "c1"))
+    (watchdog,) = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
+    cluster.end("busy", signal.SIGKILL)
+    until(lambda: is_stopped(int(watchdog)))

@@ -1,0 +1,64 @@
+"""A participant that says nothing keeps its session for as long as its watchdog speaks for it."""
+
+import pytest
+
+from coordinator.leader.events import ParticipantBusy
+from tests.coordinator_world import LEASE_S, RECOVERING, SECOND, World
+
+
+@pytest.fixture
+def world():
+    world = World(policy=RECOVERING)
+    world.elect(world.coordinators[0])
+    world.add("a")
+    world.add("b")
+    world.run(until=world.ready)
+    return world
+
+
+def busy(world, name, seconds):
+    for _ in range(2 * seconds):
+        world.leader.feed(ParticipantBusy(session=world.participants[name].session))
+        world.run(0.5)
+
+
+def state(world, name):
+    return world.ledger.state.participants[name].state
+
+
+def test_it_is_lost_one_lease_after_the_watchdog_has_stopped_and_stays_lost(world):
+    world.participants["b"].silent = True
+    busy(world, "b", 60)
+    assert state(world, "b") == "member"
+    world.run(LEASE_S + 0.5)
+    busy(world, "b", 1)
+    assert state(world, "b") == "lost"
+
+
+def test_its_connection_may_close_meanwhile(world):
+    world.participants["b"].disconnect("a proxy found it idle")
+    busy(world, "b", 60)
+    world.participants["b"].connect()
+    world.run(until=world.ready)
+    assert (state(world, "b"), world.ledger.state.incarnation) == ("member", 1)
+
+
+def test_a_newcomer_need_not_accept_its_topology_meanwhile(world):
+    world.add("c", accepts=False)
+    world.run(1)
+    busy(world, "c", 60)
+    assert state(world, "c") == "member"
+    world.run(11)
+    assert state(world, "c") == "lost"
+
+
+def test_a_rollback_waits_for_it_beyond_its_deadline(world, monkeypatch):
+    monkeypatch.setattr("coordinator.leader.restoring.RESTORE_DEADLINE_NS", 10 * SECOND)
+    world.participants["b"].restores = False
+    world.kill_participant("a")
+    world.revive("a")
+    world.run(until=lambda: world.participants["b"].restore_orders)
+    busy(world, "b", 30)
+    assert world.ledger.state.incarnation == 2
+    world.run(15)
+    assert world.ledger.state.incarnation == 3
