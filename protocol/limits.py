@@ -45,6 +45,8 @@ UPLOAD_RETRY_NS: Final = 5_000_000_000
 of the failure must reach the coordinators before the deadline does."""
 UPLOADS_MAX: Final = 2
 """Finished packs of one epoch that wait in memory to become durable."""
+RESUME_RETRY_NS: Final = 10_000_000_000
+"""A member that could not load suspended agents is asked again after this time. The store may work again by then."""
 RESTORE_DEADLINE_NS: Final = 600_000_000_000
 """A rollback fails if a participant has not loaded its agents after this long, and another one begins. The largest state can be read
 from a slow store in this time."""

@@ -23,6 +23,10 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     """Number of the line (`protocol.channels.resumption`): the session with which its streams began; 0: this one."""
     streams: tuple[StreamEnd, ...] = ()
     """Where its streams stood when this session took over; empty if it begins its line."""
+    leaving: bool = False
+    """It has stopped its agents, to hand them over. The others hold their messages for them."""
+    resumed: str = ""
+    """Ticket of the last order by which it got suspended agents in this incarnation; "": it got none."""
 
 
 class StreamEnd(msgspec.Struct, frozen=True, array_like=True):

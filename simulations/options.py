@@ -168,6 +168,8 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """With `orders`: a resolver cannot always tell what became of a step, and an operator decides."""
     losses: bool = False
     """With `orders`: participants lose their disks whole, and customers come who give no token."""
+    deploys: bool = False
+    """With recovery, in the second mode: participants leave in order, and their agents are kept."""
     namesake: bool = False
     """With `orders`: when the run is over, another cluster of the same name has orders charged at the same bank."""
     refuse: bool = False

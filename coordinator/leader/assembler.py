@@ -15,7 +15,6 @@ Invariants: I1, I2, I7, I8.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -27,15 +26,17 @@ from protocol.epochs.documents import channel_table, decode_local_snapshot, pack
 from protocol.epochs.manifest import LocalSnapshot, Manifest, ManifestMember
 from protocol.errors import ConfigError, ObjectCorrupt, ObjectMissing, StoreError, UnsupportedVersion
 from protocol.ids import ParticipantId, TopologyVersion
-from protocol.keys import ClusterKeys
 from protocol.limits import SNAPSHOT_OBJECT_BYTES_MAX
-from protocol.members import Member
-from protocol.snapshot.cut import Violation
 from protocol.snapshot.topology import Topology
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from coordinator.ledger import EpochRecord, LedgerState
+    from protocol.keys import ClusterKeys
+    from protocol.members import Member
     from protocol.ports import ObjectStore
+    from protocol.snapshot.cut import Violation
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,6 +59,8 @@ class AssemblyRequest:
     """(participant, digest of its local-snapshot object), by participant."""
     identity: str = ""
     """Of the cluster."""
+    suspended: tuple[ManifestMember, ...] = ()
+    """Rows of suspended agents. Their objects are among `snapshots`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,6 +93,9 @@ def request_for(state: LedgerState, record: EpochRecord) -> AssemblyRequest:
     assert record.open
     assert record.complete
     assert record.topology == state.topology.version
+    suspended = tuple(part.row() for part in state.suspended)
+    snapshots = {name: member.snapshot for name, member in record.members.items()}
+    snapshots.update((row.participant, row.snapshot) for row in suspended)
     return AssemblyRequest(
         cluster=state.cluster,
         epoch=record.epoch,
@@ -99,7 +105,8 @@ def request_for(state: LedgerState, record: EpochRecord) -> AssemblyRequest:
         previous=state.sealed_manifest if record.state == "started" else record.previous,
         topology=record.topology,
         members=state.topology.members,
-        snapshots=tuple((name, member.snapshot) for name, member in sorted(record.members.items())),
+        snapshots=tuple(sorted(snapshots.items())),
+        suspended=suspended,
         identity=state.identity,
     )
 
@@ -120,7 +127,8 @@ def assemble(request: AssemblyRequest, objects: Mapping[str, LocalSnapshot], key
     from protocol.snapshot.cut import check_cut
 
     members = {member.id: member for member in request.members}
-    for name in sorted({*objects, *members}):
+    # The objects of suspended agents were checked with their own epoch.
+    for name in sorted({*objects, *members}.difference(row.participant for row in request.suspended)):
         cause = _foreign(request, members.get(name), objects.get(name))
         if cause is not None:
             return Refusal(participant=name, cause=cause)
@@ -134,6 +142,12 @@ def assemble(request: AssemblyRequest, objects: Mapping[str, LocalSnapshot], key
         target = violation.channel.target if violation.channel is not None else ""
         return Refusal(participant=violation.participant or target, cause=str(violation), violation=violation)
     digests = dict(request.snapshots)
+    rows = [
+        ManifestMember(
+            participant=name, session=each.session, snapshot=digests[name], agents=tuple(sorted(each.agents))
+        )
+        for name, each in members.items()
+    ]
     manifest = Manifest(
         cluster=request.cluster,
         epoch=request.epoch,
@@ -142,17 +156,9 @@ def assemble(request: AssemblyRequest, objects: Mapping[str, LocalSnapshot], key
         started_at=request.started_at,
         policy=request.policy,
         previous=request.previous,
-        members=tuple(
-            ManifestMember(
-                participant=name,
-                session=members[name].session,
-                snapshot=digests[name],
-                agents=tuple(sorted(members[name].agents)),
-            )
-            for name in sorted(members)
-        ),
+        members=tuple(sorted((*rows, *request.suspended), key=lambda row: row.participant)),
         channels=channel_table(snapshots),
-        packs=packs_of(snapshots.values()),
+        packs=packs_of(objects.values()),
         merkle_root="",
         identity=request.identity or msgspec.UNSET,
     )

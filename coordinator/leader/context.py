@@ -28,6 +28,8 @@ class LeaderContext:
         self.leases = Leases(lease_ns)
         self.term = 0
         """Of this leader; 0 while it does not lead."""
+        self.knows_handovers: dict[int, bool] = {}
+        """Sessions that have registered with this leader -> `Register.handovers`."""
         self.out: list[Effect] = []
 
     def take_effects(self) -> tuple[Effect, ...]:

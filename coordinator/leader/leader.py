@@ -21,7 +21,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final, assert_never
 
 from coordinator.leader import blame, series
-from coordinator.leader.ages import Ages
 from coordinator.leader.context import LeaderContext
 from coordinator.leader.epochs import Epochs
 from coordinator.leader.events import (
@@ -61,6 +60,7 @@ from coordinator.leader.events import (
     TimerFired,
     UnpinRequested,
 )
+from coordinator.leader.handovers import Handovers
 from coordinator.leader.members import Members
 from coordinator.leader.rollbacks import Rollbacks
 from coordinator.ledger import (
@@ -87,19 +87,24 @@ from protocol.control.messages import (
     Register,
     Restored,
     RestoreFailed,
+    ResumeReady,
     StreamBroken,
+    Suspend,
     TopologyAccepted,
 )
 from protocol.ids import Instant
 from protocol.limits import LEASE_NS, TOPOLOGY_SETTLE_NS
-from protocol.restore.forks import Fork
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from coordinator.leader.ages import Ages
     from protocol.control.messages import ToCoordinator
+    from protocol.restore.forks import Fork
+    from protocol.restore.suspension import SuspendedPart
 
 _MS: Final = 1_000_000
+_RETRY_PAUSE_NS: Final = 200 * _MS
 
 
 class Leader:
@@ -138,6 +143,7 @@ class Leader:
         self._epochs = Epochs(self._context)
         self._members = Members(self._context, self._epochs.where, settle_ns)
         self._rollbacks = Rollbacks(self._context, fences)
+        self._handovers = Handovers(self._context)
         self._ledger = ledger
         self._fork = fork
         self._identity = identity
@@ -155,6 +161,8 @@ class Leader:
         self._trigger_refused = False
         """An operator's epoch could not start because a member was not ready. The operator will ask again."""
         self._timer: Instant | None = None
+        self._looked_at = ledger.state.topology, ledger.state.topology.leaving
+        """Saves a look at all members after each event."""
 
     # --- reading ----------------------------------------------------------------------------------------------------
 
@@ -179,7 +187,7 @@ class Leader:
 
     def live(self, now: Instant) -> LiveNotes:
         """What only this leader knows, for the API."""
-        return LiveNotes(self._context, self._epochs, self._rollbacks, now)
+        return LiveNotes(self._context, self._epochs, self._rollbacks, self._handovers, now)
 
     def statistics(self) -> dict[str, int]:
         """Counters for metrics."""
@@ -319,6 +327,7 @@ class Leader:
         self._members.begin(now)
         self._epochs.begin()
         self._rollbacks.begin(now)
+        self._handovers.begin()
         if self._ledger.state.policy is None:
             self._context.propose(("configure",), ConfigureCommand(policy=self._first_policy))
         state = self._ledger.state
@@ -403,6 +412,11 @@ class Leader:
                         # Take an epoch soon. The last one holds agents of those who have left, so a rollback to it
                         # would find no host for them.
                         self._requested = "a participant has left"
+            case ("commit", _) if result.get("left"):
+                self._epochs.keep(now)  # those who leave hear of the commit first
+                self._members.topology_changed(list(result["left"]), now)
+            case ("resume", session):
+                self._handovers.ended(int(session))
             case ("reports",):
                 self._epochs.reports_applied(result)
             case ("start",):
@@ -456,6 +470,7 @@ class Leader:
                 self._epochs.heartbeat(lease.session, message.open_epochs)
             case TopologyAccepted():
                 self._context.leases.accepted(lease.session, message.version)
+                self._handovers.accepted(lease.session)
             case EpochProgress():
                 self._epochs.progress(lease, message, now)
             case LocalReport():
@@ -470,6 +485,10 @@ class Leader:
                 self._rollbacks.restoring.failed(lease, message)
             case Leave():
                 self._members.leave(lease)
+            case Suspend():
+                self._handovers.suspend(lease, message)
+            case ResumeReady():
+                self._handovers.ready(lease, message, now)
             case StreamBroken():
                 self._members.broken(message, now)
             case _:
@@ -567,16 +586,34 @@ class Leader:
         self._epochs.keep(now)
         self._rollbacks.keep(now)
         self._members.keep_topology(now)
+        self._handovers.keep(now)
+        leaving = self._leaving
         due = self._due_at()
-        asked = self._requested is not None
+        asked = self._requested is not None or bool(leaving)
         wanted = asked or (due is not None and now >= due)
         if wanted and self._members.ready and not self._obstacle(now)[0]:
-            self._start(self._requested or "periodic")
+            self._start(f"{leaving} leaves" if leaving else self._requested or "periodic")
+
+    @property
+    def _leaving(self) -> str:
+        """A member that waits for its last epoch; "" if there is none."""
+        topology = self._ledger.state.topology
+        if self._looked_at[0] is not topology:
+            self._looked_at = topology, topology.leaving
+        return self._looked_at[1]
+
+    def _earliest_start(self) -> Instant:
+        """When the pause after the last epoch is over. Stopped agents do not wait for it, unless epochs fail."""
+        last_ended = self._epochs.last_ended
+        if not self._leaving or last_ended is None:
+            return earliest_start(self._ledger.policy, last_ended=last_ended)
+        return Instant(last_ended + min(self._ledger.state.failures, 10) * _RETRY_PAUSE_NS)
 
     def _brief(self, session: int, now: Instant) -> None:
         """Tell a session that has registered what is going on."""
         self._rollbacks.restoring.brief(session, now)
         self._epochs.brief(session, now)
+        self._handovers.brief(session)
 
     def _due_at(self) -> Instant | None:
         """When the policy wants the next epoch."""
@@ -597,7 +634,7 @@ class Leader:
         """Code and sentence of what forbids a start now; empty if nothing does."""
         ledger = self._ledger
         open_epochs = ledger.epochs.open()
-        if len(open_epochs) >= ledger.policy.max_concurrent:
+        if len(open_epochs) >= ledger.epochs.open_max:
             return "epoch-open", f"epoch {open_epochs[0].epoch} is open"
         if self._context.proposals.busy("start"):
             return "epoch-open", "an epoch is being started"
@@ -606,7 +643,9 @@ class Leader:
         not_ready = self._members.not_ready()
         if not_ready:
             return "not-ready", not_ready
-        earliest = earliest_start(ledger.policy, last_ended=self._epochs.last_ended)
+        if self._handovers.waits:
+            return "not-ready", "a change of topology waits: suspended agents are resumed"
+        earliest = self._earliest_start()
         if now < earliest:
             return "too-soon", f"the minimum pause after the last epoch lasts another {(earliest - now) / 1e9:.2f} s"
         return "", ""
@@ -647,14 +686,18 @@ class Leader:
         due = self._due_at()
         if due is not None:
             yield due
-        if self._requested is not None:
-            yield earliest_start(self._ledger.policy, last_ended=self._epochs.last_ended)
+        yield from self._handovers.next_instant()
+        if self._requested is not None or self._leaving:
+            yield self._earliest_start()
 
 
 class LiveNotes:
     """What only a leader knows of sessions and open epochs, at one instant."""
 
-    def __init__(self, context: LeaderContext, epochs: Epochs, recovery: Rollbacks, now: Instant) -> None:
+    def __init__(
+        self, context: LeaderContext, epochs: Epochs, recovery: Rollbacks, handovers: Handovers, now: Instant
+    ) -> None:
+        self._handovers = handovers
         self._context = context
         self._epochs = epochs
         self._rollbacks = recovery
@@ -684,6 +727,10 @@ class LiveNotes:
     def recovery(self) -> tuple[str, str]:
         """What recovery is doing and why (`Rollbacks.state`)."""
         return self._rollbacks.state()
+
+    def resume_trouble(self, part: SuspendedPart) -> str:
+        """Why a member could not load these suspended agents; "" if none has failed."""
+        return self._handovers.trouble(part)
 
     def connected(self, session: int) -> bool:
         """Whether the session has a control connection here."""

@@ -29,7 +29,7 @@ from coordinator.ledger import (
     TopologyCommand,
 )
 from coordinator.ledger.commands import command_bytes, sentence, word
-from coordinator.ledger.records import JOINING
+from coordinator.ledger.records import JOINING, LEFT
 from protocol.control.messages import (
     PROTOCOL_VERSION,
     Fenced,
@@ -156,6 +156,7 @@ class Members:
                 self._refuse(connection, str(result["code"]), str(result["sentence"]))
             return
         session = int(result["session"])
+        self._context.knows_handovers[session] = message.handovers
         self._note_build(session, message)
         if there:
             yield from self._attach(participant, session, connection, now, before)
@@ -168,11 +169,16 @@ class Members:
         for connection, message in list(self._waiting.items()):
             if message.participant in self._proposed:
                 continue  # another process of this name is being registered: its outcome decides
-            if context.ledger.state.identity and not message.identities:
+            state = context.ledger.state
+            if (state.identity and not message.identities) or (not message.handovers and state.hands_over):
                 del self._waiting[connection]
                 self._refuse(connection, "wrong-version", f"{message.participant} {_OLDER}")
                 continue
             known = context.ledger.state.participants.get(message.participant)
+            if known is not None and known.state == LEFT and known.hands_over and known.boot_id == message.boot_id:
+                del self._waiting[connection]
+                self._refuse(connection, "left", f"{known.id} has left in order")  # `Left` did not reach it
+                continue
             if (
                 known is not None
                 and _resumes(known, message)
@@ -180,6 +186,7 @@ class Members:
             ):
                 del self._waiting[connection]
                 self._note_build(known.session, message)
+                context.knows_handovers[known.session] = message.handovers
                 yield from self._attach(known.id, known.session, connection, now)
                 continue
             if known is not None and self._is_replaced(known, message, now):
@@ -337,6 +344,7 @@ class Members:
                 line=0 if record is None else record.line,
                 ancestry=context.ledger.lineage.ancestry,
                 before=before,
+                handovers=True,
             ),
         )
         if self._members.get(participant) == session and context.ledger.state.incarnation_begun:
@@ -464,7 +472,7 @@ class Members:
         if not ledger.state.incarnation_begun:
             return
         if self._told != ledger.state.topology.version:
-            self.topology_changed([], now)  # a rollback is done: the new topology is the order to begin
+            self.topology_changed([], now)  # agents were resumed, or a rollback is done: this is the order to begin
         if not ledger.participants.topology_is_stale or (
             ledger.policy.recovery != "off" and ledger.participants.lost_members()
         ):
@@ -490,6 +498,8 @@ class Members:
         newcomers = [session for name, session in sorted(sessions.items()) if self._members.get(name) != session]
         self._members = sessions
         self._told = topology.version
+        known = context.knows_handovers
+        context.knows_handovers = {each: knows for each, knows in known.items() if context.leases.lease(each)}
         self._settled_at = None
         context.leases.topology_set(topology, newcomers, now)
         for member in topology.members:
@@ -508,6 +518,7 @@ class Members:
                 incarnation=state.incarnation,
                 version=state.topology.version,
                 members=state.topology.members,
+                suspended=state.suspended_agents(),
             ),
         )
 

@@ -212,8 +212,20 @@ class Restoring:
                 ancestry=self._context.ledger.lineage.ancestry,
                 elsewhere=self._context.ledger.lineage.elsewhere(name),
                 returns=bool(state.participants[name].before),
+                suspended=state.suspended,
+                ages=self._ages(record.epoch),
             ),
         )
+
+    def _ages(self, epoch: int) -> dict[int, int]:
+        """See `Restore.ages`."""
+        since = self._context.ages.since
+        began = since.get(epoch_started(epoch))
+        return {
+            number: max(0, began - since[epoch_started(number)])
+            for number, record in sorted(self._context.ledger.state.epochs.items())
+            if record.suspends and number < epoch and began is not None and epoch_started(number) in since
+        }
 
     def _elapsed_ns(self, record: RollbackRecord, now: Instant) -> int:
         """Time since the epoch was started. The timers in it are older by this much."""

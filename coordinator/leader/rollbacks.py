@@ -243,6 +243,8 @@ class Rollbacks:
         if names is None:
             return
         new = last.keys() - self._held(epoch, agents, names) if epoch else frozenset[str]()
+        agents, undone = self._with_suspended(epoch, agents, renames=bool(names))
+        new, last = {*new, *undone}, {**last, **undone}
         agents = {names.get(agent, agent): name for agent, name in agents.items()}
         dropped = self._dropped(epoch, agents)
         agents = {agent: name for agent, name in agents.items() if agent not in dropped}
@@ -287,6 +289,17 @@ class Rollbacks:
         self.waiting = ""
         renames = names if epoch else self._since_the_start(names)
         self._propose(epoch, cause, now, renames=tuple(sorted(renames.items())), dropped=dropped)
+
+    def _with_suspended(
+        self, epoch: int, agents: Mapping[str, str], *, renames: bool
+    ) -> tuple[Mapping[str, str], dict[str, str]]:
+        """The agents of an epoch that need a host, and suspended ones that it does not hold, each with its last host."""
+        ledger = self._ledger
+        everybody = renames or (self._request is not None and self._request.allow_unclaimed)
+        stay = {agent for part in (() if everybody else ledger.handovers.surviving(epoch)) for agent in part.agents}
+        held = self._held(epoch, agents, ledger.lineage.names_since(epoch, agents)) if epoch else frozenset(agents)
+        undone = {each: part.participant for part in ledger.state.suspended for each in part.agents if each not in held}
+        return {agent: host for agent, host in agents.items() if agent not in stay}, undone
 
     def _awaited(self, now: Instant) -> str:
         """A lost participant that may come back with its log of turns, so that no rollback is needed; "" if there is none.

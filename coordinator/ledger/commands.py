@@ -225,6 +225,36 @@ class LeaveCommand(CommandBase, frozen=True, kw_only=True, tag="leave"):
     session: Positive
 
 
+class SuspendCommand(CommandBase, frozen=True, kw_only=True, tag="suspend"):
+    """A member has stopped its agents. It leaves with the next epoch that holds all that was sent to it."""
+
+    kind: ClassVar[str] = "suspend"
+    command_version: ClassVar[int] = LATER_KINDS
+    v: int = LATER_KINDS
+    session: Positive
+    incarnation: Positive
+    holds_messages: bool = False
+
+
+class ResumeCommand(CommandBase, frozen=True, kw_only=True, tag="resume"):
+    """A member has loaded suspended agents, and hosts them from now on.
+
+    Small for any number of agents: `coordinator.ledger.handovers.share_of` says which they are.
+    """
+
+    kind: ClassVar[str] = "resume"
+    command_version: ClassVar[int] = LATER_KINDS
+    v: int = LATER_KINDS
+    session: Positive
+    incarnation: Positive
+    ticket: Word
+    part: Positive
+    """The session that has left them."""
+    suspended: Count
+    """How many agents the part had when the order was given. A part only shrinks."""
+    adopt: bool = False
+
+
 class TopologyCommand(CommandBase, frozen=True, kw_only=True, tag="topology"):
     """Make the topology that is wanted (all who joined and stay) the current one.
 
@@ -433,6 +463,8 @@ Command: TypeAlias = (
     | DismissCommand
     | ForgetCommand
     | LeaveCommand
+    | SuspendCommand
+    | ResumeCommand
     | TopologyCommand
     | StartCommand
     | ReportsCommand

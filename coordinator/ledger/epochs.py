@@ -57,6 +57,12 @@ class Epochs:
         """Started and sealed ones, oldest first."""
         return tuple([self._state.epochs[number] for number in self._open]) if self._open else ()
 
+    @property
+    def open_max(self) -> int:
+        """How many may be open at once. A member's last epoch is alone, because its commit changes the topology."""
+        most = self._state.policy_in_force.max_concurrent
+        return 1 if most > 1 and self._state.topology.leaving else most
+
     def newest_committed(self) -> EpochRecord | None:
         """The newest committed epoch."""
         return self._state.epochs.get(self._state.committed)
@@ -78,7 +84,7 @@ class Epochs:
         state = self._state
         if command.topology != state.topology.version:
             return no("topology-changed", f"the topology has version {state.topology.version}")
-        if len(self._open) >= state.policy_in_force.max_concurrent:
+        if len(self._open) >= self.open_max:
             return no("epoch-open", f"epoch {self._open[0]} is open", epoch=self._open[0])
         if not state.incarnation_begun:
             return no("rollback-open", f"incarnation {state.incarnation} has not begun")
@@ -307,6 +313,7 @@ class Epochs:
             number for number in sorted(state.epochs) if number != state.committed and not state.epochs[number].open
         ]
         kept = {state.base, *(savepoint.epoch for savepoint in state.savepoints.values())}
+        kept.update(part.epoch for part in state.suspended)  # their age is that of the agents' timers
         of_no_use = [number for number in ended if number not in kept]
         for number in of_no_use[: max(0, len(of_no_use) - EPOCH_HISTORY_MAX)]:
             del state.epochs[number]

@@ -11,7 +11,7 @@ results. Therefore `apply`:
 
 Applying an entry only changes state. The leader's machine gives the orders, for everything that is still open.
 
-The rules are in the parts: `participants` and `registration`, `epochs`, `savepoints`, `rollbacks`. All of them change the
+The rules are in the parts: `participants` and `registration`, `epochs`, `savepoints`, `handovers`, `rollbacks`. All of them change the
 one `LedgerState`.
 
 Results are JSON objects: ``{"ok": true, ...}`` or ``{"ok": false, "code": ..., "sentence": ...}``. Codes:
@@ -60,7 +60,7 @@ from __future__ import annotations
 
 import json
 import re
-from typing import Final, assert_never
+from typing import TYPE_CHECKING, Final, assert_never
 
 import msgspec
 from blake3 import blake3
@@ -87,15 +87,18 @@ from coordinator.ledger.commands import (
     RegisterCommand,
     ReportsCommand,
     RestoredCommand,
+    ResumeCommand,
     RollbackCommand,
     RollbackFailedCommand,
     SealCommand,
     StartCommand,
+    SuspendCommand,
     TopologyCommand,
     UnpinCommand,
     to_ascii_json,
 )
 from coordinator.ledger.epochs import Epochs
+from coordinator.ledger.handovers import Handovers
 from coordinator.ledger.lineage import Lineage
 from coordinator.ledger.participants import Participants
 from coordinator.ledger.records import (
@@ -111,9 +114,11 @@ from coordinator.ledger.registration import Registration
 from coordinator.ledger.results import Result, no, yes
 from coordinator.ledger.rollbacks import Rollbacks
 from coordinator.ledger.savepoints import Savepoints
-from coordinator.policy import PolicySettings
 from protocol.errors import RecoveryError
 from protocol.limits import CLIENTS_REMEMBERED_MAX, COMMAND_BYTES_MAX, LEDGER_RESULTS_REMEMBERED_MAX
+
+if TYPE_CHECKING:
+    from coordinator.policy import PolicySettings
 
 
 class _Head(msgspec.Struct):
@@ -171,7 +176,8 @@ class Ledger:
         self._registration = Registration(state, self.participants, self.lineage)
         self.epochs = Epochs(state, self.participants)
         self.savepoints = Savepoints(state, self.epochs)
-        self.rollbacks = Rollbacks(state, self.participants, self.epochs, self.lineage)
+        self.handovers = Handovers(state, self.participants, self.lineage)
+        self.rollbacks = Rollbacks(state, self.participants, self.epochs, self.lineage, self.handovers)
 
     @property
     def policy(self) -> PolicySettings:
@@ -308,6 +314,10 @@ class Ledger:
                 return self._mark_lost(command)
             case LeaveCommand():
                 return self.participants.leave(command)
+            case SuspendCommand():
+                return self.handovers.suspend(command)
+            case ResumeCommand():
+                return self.epochs.refuse_while_open() or self.handovers.resume(command)
             case TopologyCommand():
                 return self.epochs.refuse_while_open() or self.participants.change_topology(command)
             case StartCommand():
@@ -321,7 +331,7 @@ class Ledger:
             case SealCommand():
                 return self.epochs.seal(command)
             case CommitCommand():
-                return self.epochs.commit(command)
+                return self._commit(command)
             case AdoptCommand():
                 return self.participants.adopt(command)
             case RollbackCommand():
@@ -429,6 +439,12 @@ class Ledger:
             dismissed=True,
             rollback_done=self.state.incarnation_begun and not begun,
         )
+
+    def _commit(self, command: CommitCommand) -> Result:
+        result = self.epochs.commit(command)
+        if result.get("outcome") == "committed" and self.state.topology.leaving:
+            result["left"] = self.handovers.committed(self.state.epochs[command.epoch])
+        return result
 
     def _mark_lost(self, command: MarkLostCommand) -> Result:
         record = self.participants.live_session(command.session)

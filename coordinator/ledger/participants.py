@@ -143,6 +143,8 @@ class Participants:
             return no("still-there", f"{name} is there, as session {record.session}")
         if any(member.id == name for member in self.lost_members()):
             return no("still-awaited", f"{name} is lost, and the cluster still waits for it")
+        if any(part.participant == name for part in self._state.suspended):
+            return no("still-awaited", f"{name} has left, and its agents still wait for a host")
         record.forgotten = True
         return yes(participant=name)
 
@@ -209,7 +211,7 @@ class Participants:
         record.ended_at = at
         for agent in record.agents:
             self._hosts.pop(agent, None)
-        if state == LEFT and record.adopted:
+        if state == LEFT and record.adopted and not record.hands_over:
             for other in self._state.participants.values():
                 if other is not record and not set(record.adopted).isdisjoint(other.declared):
                     other.ended = self._state.epoch
@@ -227,6 +229,24 @@ class Participants:
         if record.state != JOINING:
             topology.dismissed = (*topology.dismissed, record.id)
         self.end_session(record, LEFT, cause, at)
+
+    def remove_members(self, records: list[ParticipantRecord], at: int) -> None:
+        """These members have left. The next topology has all others as they are."""
+        sessions = {record.session for record in records}
+        for record in records:
+            self.end_session(record, LEFT, "", at)
+        self._gone_count -= len(records)
+        self._set_topology(tuple(each for each in self._state.topology.members if each.session not in sessions))
+
+    def update_member(self, record: ParticipantRecord) -> None:
+        """The next topology has this member's agents, and all other members as they are."""
+        members = self._state.topology.members
+        self._set_topology(tuple(record.member() if each.id == record.id else each for each in members))
+
+    def _set_topology(self, members: tuple[Member, ...]) -> None:
+        before = self._state.topology
+        self._state.topology = TopologyRecord(version=before.version + 1, members=members, dismissed=before.dismissed)
+        self.membership_changed()
 
     def all_become_members(self) -> tuple[Member, ...]:
         """A rollback makes the next topology of all who are live; their channels begin anew."""

@@ -13,6 +13,7 @@ import msgspec
 from coordinator.ledger.commands import WaitingNote
 from coordinator.policy import PolicySettings
 from protocol.members import Member, StreamEnd
+from protocol.restore.suspension import SuspendedPart
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -22,7 +23,9 @@ SAVEPOINTS_FORMAT: Final = 2
 IDENTITY_FORMAT: Final = 3
 """Formats of a dump with savepoints, and of one with the cluster's identity. An older build would drop what it does not know.
 So it has to refuse the dump, and the format makes it do so."""
-FORMATS: Final = (LEDGER_FORMAT, SAVEPOINTS_FORMAT, IDENTITY_FORMAT)
+HANDOVER_FORMAT: Final = 4
+"""The same for a dump with suspended agents."""
+FORMATS: Final = (LEDGER_FORMAT, SAVEPOINTS_FORMAT, IDENTITY_FORMAT, HANDOVER_FORMAT)
 """Formats that this build reads."""
 
 # States of a session. `LIVE` ones hold their participant's id and agents against others.
@@ -91,13 +94,19 @@ class ParticipantRecord(msgspec.Struct, kw_only=True):
     """Session whose log of turns this one continues from; 0: none."""
     damaged: bool = False
     """Its log of turns has lost something. No session continues from it."""
+    hands_over: bool = False
+    """It leaves, or has left, and its agents are kept (`coordinator.ledger.handovers`)."""
+    holds_messages: bool = False
+    """See `protocol.control.messages.Suspend`."""
+    resumed: str = ""
+    """See `protocol.members.Member.resumed`."""
     forgotten: bool = False
     """An operator has taken it off the lists. The record stays, so that its agents get new ids if it ever comes back."""
 
     @property
     def agentless(self) -> bool:
-        """Its program declares no agent, and it has adopted none."""
-        return not self.declared and not self.agents
+        """Its program declares no agent, and it has taken neither agents nor messages of another."""
+        return not self.declared and not self.agents and not self.resumed
 
     @property
     def live(self) -> bool:
@@ -130,6 +139,8 @@ class ParticipantRecord(msgspec.Struct, kw_only=True):
             fresh_of=tuple((agent, self.fresh_of[agent]) for agent in self.agents if agent in self.fresh_of),
             line=self.line,
             streams=self.streams,
+            leaving=self.hands_over,
+            resumed=self.resumed,
         )
 
 
@@ -149,6 +160,12 @@ class TopologyRecord(msgspec.Struct, kw_only=True):
     """0: there has been none."""
     members: tuple[Member, ...] = ()
     """Sorted by id."""
+
+    @property
+    def leaving(self) -> str:
+        """A member that waits for its last epoch; "" if there is none."""
+        return next((member.id for member in self.members if member.leaving), "")
+
     dismissed: tuple[str, ...] = ()
     """Members without agents that are gone. The next topology needs no rollback for them."""
 
@@ -215,6 +232,8 @@ class EpochRecord(msgspec.Struct, kw_only=True):
     phases: dict[str, int] = {}
     """The leader's own phases -> ns: ``collect``, ``assemble``, ``seal``, ``manifest``."""
     abort: AbortRecord | None = None
+    suspends: bool = False
+    """Agents were suspended with it."""
 
     @property
     def open(self) -> bool:
@@ -371,6 +390,17 @@ class LedgerState(msgspec.Struct, kw_only=True):
     """Open ones and the history."""
     savepoints: dict[str, SavepointRecord] = {}
     """By name."""
+    suspended: tuple[SuspendedPart, ...] = ()
+    """Agents whose hosts have left in order, oldest first."""
+
+    def suspended_agents(self) -> tuple[str, ...]:
+        """The agents of all these parts."""
+        return tuple(agent for part in self.suspended for agent in part.agents)
+
+    @property
+    def hands_over(self) -> bool:
+        """Whether agents are suspended, or about to be."""
+        return bool(self.suspended) or any(each.hands_over and each.live for each in self.participants.values())
 
     @property
     def policy_in_force(self) -> PolicySettings:
@@ -380,6 +410,8 @@ class LedgerState(msgspec.Struct, kw_only=True):
     @property
     def format_needed(self) -> int:
         """The lowest that holds all of this."""
+        if self.hands_over:
+            return HANDOVER_FORMAT
         if self.identity or self.topology.dismissed:
             return IDENTITY_FORMAT
         return SAVEPOINTS_FORMAT if self.savepoints else LEDGER_FORMAT

@@ -68,6 +68,7 @@ class Registration:
             return given_up
         if isinstance(command, RegisterStandbyCommand):
             given_up |= self._participants.of_lost_members(command.agents, but=command.participant)
+        given_up.update(self._state.suspended_agents())  # it gets them once it has loaded them
         resumed = known is not None and known.live
         if resumed:
             assert known is not None
@@ -151,6 +152,7 @@ class Registration:
             record.state = MEMBER
             record.line, record.streams = goes_on.line, goes_on.streams
             record.resumed_from = goes_on.session
+            record.resumed = goes_on.resumed
             record.fresh = known.fresh
         if known is None:
             record.name_fresh(self._lineage.names_ever_over().intersection(command.agents), session)
@@ -185,6 +187,7 @@ class Registration:
             or known is None
             or known.state != LOST
             or known.damaged
+            or resumption.resumed != known.resumed
             or policy.durability != "turn"
             or policy.recovery == "off"
             or not self._state.incarnation_begun
@@ -208,7 +211,7 @@ class Registration:
         """`Member.fresh` of a new session; `known` is the record of the participant's last one."""
         if known is None:
             return 0
-        comes_back = known.state == LOST and self._state.policy_in_force.recovery != "off"
+        comes_back = self._state.policy_in_force.recovery != "off" if known.state == LOST else known.hands_over
         # For a lost member the next rollback decides which of its agents begin anew.
         is_over = known.ended is not None and not self._goes_back(known)
         return known.fresh if comes_back and not is_over else session

@@ -44,6 +44,7 @@ if TYPE_CHECKING:
         RollbackFailedCommand,
     )
     from coordinator.ledger.epochs import Epochs
+    from coordinator.ledger.handovers import Handovers
     from coordinator.ledger.lineage import Lineage
     from coordinator.ledger.participants import Participants
     from coordinator.ledger.records import EpochRecord, LedgerState
@@ -55,7 +56,10 @@ _SENTENCE_CHARS_MAX = 400
 class Rollbacks:
     """The running rollback and earlier ones."""
 
-    def __init__(self, state: LedgerState, participants: Participants, epochs: Epochs, lineage: Lineage) -> None:
+    def __init__(
+        self, state: LedgerState, participants: Participants, epochs: Epochs, lineage: Lineage, handovers: Handovers
+    ) -> None:
+        self._handovers = handovers
         self._state = state
         self._participants = participants
         self._epochs = epochs
@@ -96,6 +100,7 @@ class Rollbacks:
         aborted = self._epochs.abort_for_rollback(command.cause, command.at)
         hosts = _hosts_in(state.topology.members)
         self._participants.adoptions.carry_out(command.renames)
+        self._handovers.roll_back(command)
         self._note_over(command)
         self._note_ended(command.epoch)
         members = self._participants.all_become_members()

@@ -38,6 +38,7 @@ from coordinator.ledger import (
     TopologyCommand,
     UnpinCommand,
 )
+from coordinator.ledger.commands import ResumeCommand, SuspendCommand
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -114,13 +115,12 @@ class LedgerEvents:
                     yield "epoch-aborted", self._aborted(epoch)
             case ForgetCommand():
                 yield "participant-forgotten", {"participant": command.participant}
-            case LeaveCommand():
+            case ResumeCommand():
+                yield "agents-resumed", {key: result[key] for key in ("participant", "agents", "former")}
+            case LeaveCommand() | SuspendCommand():
                 yield "participant-leaving", {"participant": result.get("participant"), "session": command.session}
             case TopologyCommand():
                 yield "topology-changed", {"version": command.version, "members": result.get("members")}
-                for session in result.get("left", []):
-                    record = self._ledger.participants.by_session(session)
-                    yield "participant-left", {"participant": record.id if record else None, "session": session}
             case StartCommand():
                 details = {"epoch": result["epoch"], "reason": command.reason, "members": result.get("members")}
                 yield "epoch-started", details
@@ -169,6 +169,9 @@ class LedgerEvents:
                 yield "epoch-unpinned", {"epoch": result.get("epoch"), "name": command.name}
             case _:
                 assert_never(command)
+        for session in result.get("left", []):
+            record = self._ledger.participants.by_session(session)
+            yield "participant-left", {"participant": record.id if record else None, "session": session}
 
     def _aborted(self, epoch: int) -> dict[str, Any]:
         record = self._ledger.epochs.get(epoch)

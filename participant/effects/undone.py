@@ -49,6 +49,8 @@ class History(NamedTuple):
     """Epoch from which the log was replayed."""
     logged: Container[tuple[int, bytes]] = ()
     """Session and message of the turns behind it that made steps, and are in the log."""
+    line: int = 0
+    """The session that began the log. Earlier ones have left in order, and lost nothing."""
 
     def place(self, entry: Entry) -> Place | None:
         """That has an entry in the present; None: it is undone. Once the ledger has heard of the rollback."""
@@ -68,7 +70,7 @@ class History(NamedTuple):
         """Whether an earlier session came to it here, and the log of turns has none of that."""
         return (
             (place.participant, place.incarnation) == (self.participant, self.ancestry.incarnation)
-            and place.session < self.session
+            and self.line <= place.session < self.session
             and place.after >= self.base
             and (place.session, place.message_id) not in self.logged
         )

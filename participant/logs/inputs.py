@@ -327,6 +327,10 @@ class InputIndex:
         for token in [token for token, known in self._tokens.items() if first <= known.position < before]:
             del self._tokens[token]
 
+    def began_after(self, epoch: int) -> bool:
+        """Whether this log began after an epoch. A position in that epoch is then one of the log on another disk."""
+        return bool(self._begun) and self._begun[0][0] == 1 and self._joins[0].epoch >= epoch > 0
+
     def position_at(self, epoch: int, end: int) -> int:
         """Position after which inputs enter again in a restore to an epoch that does not have this participant.
 
@@ -437,6 +441,10 @@ class HadInputs:
         """Digests of the inputs by the ids of their messages, oldest first."""
         self._full: list[bytes] = []
         self._last: list[TokenPair] = []
+        self.extend(pairs)
+
+    def extend(self, pairs: Iterable[TokenPair]) -> None:
+        """Add inputs as an epoch holds them, oldest first."""
         for hashed, digest in list(pairs)[-TOKENS_PER_BLOCK * (TOKEN_BLOCKS_MAX + 1) :]:
             self._put(token_message_id(hashed), digest)
 

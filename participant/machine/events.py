@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from protocol.channels.frames import FrameHeader
-    from protocol.control.messages import Restore, ToCoordinator, ToParticipant
+    from protocol.control.messages import Restore, Resume, ToCoordinator, ToParticipant
     from protocol.envelope import Envelope
     from protocol.epochs.manifest import OutgoingCut
     from protocol.ids import Epoch, Incarnation, ParticipantId, Session, TopologyVersion
@@ -119,6 +119,22 @@ class LogSynced(Plain, frozen=True):
     number: int
 
 
+class SuspendRequested(Plain, frozen=True, kw_only=True):
+    """The participant is to leave, and its agents are to be kept. No turn runs and no input enters any more."""
+
+
+class SuspendedLoaded(Plain, frozen=True, kw_only=True):
+    """The answer to `LoadSuspended`."""
+
+    ticket: str
+    unrouted: tuple[Delivery, ...] = ()
+    """Messages that the former host held for others, and that are sent on from here."""
+    inputs: Sequence[tuple[bytes, bytes]] = ()
+    """Outside input with tokens that the agents have received."""
+    failure: str = ""
+    """Why the agents cannot be loaded; "": they are loaded."""
+
+
 class LeaveRequested(Plain, frozen=True, kw_only=True):
     """The user wants this participant to leave the cluster in order."""
 
@@ -164,6 +180,8 @@ Event: TypeAlias = (
     | LocalProgressed
     | EpochWanted
     | LeaveRequested
+    | SuspendRequested
+    | SuspendedLoaded
     | IncarnationPersisted
     | LocalRestored
     | LocalNotRestored
@@ -346,6 +364,33 @@ class DeadLetter(Plain, frozen=True, kw_only=True):
     reason: str
 
 
+class LoadSuspended(Plain, frozen=True, kw_only=True):
+    """Load suspended agents, in place of any that an earlier order has loaded. They do not run yet."""
+
+    order: Resume
+
+
+class ResumeAgents(Plain, frozen=True, kw_only=True):
+    """The agents that were loaded for this order are here from now on."""
+
+    order: Resume
+    unrouted: tuple[Delivery, ...]
+
+
+class AnnounceEarly(Plain, frozen=True, kw_only=True):
+    """A peer's message has come before the topology that places its agent here. It waits for that."""
+
+    source: str
+    message: Delivery
+
+
+class EndSuspended(Plain, frozen=True, kw_only=True):
+    """The answer to `SuspendRequested`: the participant ends."""
+
+    no_handover: str = ""
+    """See `protocol.control.messages.Left`."""
+
+
 class EndParticipant(Plain, frozen=True, kw_only=True):
     """Stop the participant: it has left in order (`reason` is empty), or it is fenced."""
 
@@ -371,5 +416,9 @@ Effect: TypeAlias = (
     | PersistIncarnation
     | RestoreLocal
     | DeadLetter
+    | LoadSuspended
+    | ResumeAgents
+    | AnnounceEarly
+    | EndSuspended
     | EndParticipant
 )

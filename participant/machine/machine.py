@@ -32,11 +32,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, assert_never
 
 from participant.logs.inputs import digests_as_sent
+from participant.machine.arrivals import Arrivals
 from participant.machine.cuts import Cuts
 from participant.machine.events import (
     AnnounceEpoch,
     ControlArrived,
     EndParticipant,
+    EndSuspended,
     EnterTopology,
     EpochWanted,
     ForgetResumed,
@@ -56,6 +58,8 @@ from participant.machine.events import (
     PersistIncarnation,
     SendControl,
     SetTimer,
+    SuspendedLoaded,
+    SuspendRequested,
     TimerFired,
     TurnCommitted,
 )
@@ -79,7 +83,9 @@ from protocol.control.messages import (
     RegisterRefused,
     ReportRefused,
     Restore,
+    Resume,
     StartEpoch,
+    Suspend,
     TopologyAccepted,
     TopologyChanged,
 )
@@ -156,6 +162,11 @@ class ParticipantMachine:
         """Identity of the cluster to which the log belongs. Another cluster of the same name may use the same numbers."""
         self.term = Term(0)
         self.leaving = False
+        self.suspending = False
+        """The agents have stopped, to be handed over. A rollback ends that."""
+        self._handed_over = False
+        self._leader_hands_over = False
+        self._arrivals = Arrivals(self._router)
         self._timer_at = NEVER
         self._gate = IncarnationGate(entered)
         self._has_disk = has_disk
@@ -193,6 +204,11 @@ class ParticipantMachine:
     def router(self) -> Router:
         """Routes, and the messages without one. Only the machine changes them."""
         return self._router
+
+    @property
+    def suspended(self) -> frozenset[str]:
+        """Agents whose host has left in order, or is about to."""
+        return self._router.suspended
 
     @property
     def inputs(self) -> HadInputs:
@@ -271,6 +287,7 @@ class ParticipantMachine:
         inputs: Iterable[TokenPair] = (),
         agents: tuple[str, ...] | None = None,
         cluster: str = "",
+        resumed: str = "",
     ) -> None:
         """Continue from a log, if the coordinators agree. To be called before the first registration.
 
@@ -283,10 +300,13 @@ class ParticipantMachine:
             inputs: Outside input with tokens that the agents have received.
             agents: The agents in the log, in order; None: those that are declared here.
             cluster: Identity of the cluster to which the log belongs; "": it had none.
+            resumed: See `Resumption.resumed`.
         """
         assert not self.session, "a life goes on from a log before it registers"
         ends = tuple(StreamEnd(peer, each.line, each.sent, each.received) for peer, each in sorted(streams.items()))
-        self._resumption = Resumption(session=session, line=line, incarnation=incarnation, streams=ends, agents=agents)
+        self._resumption = Resumption(
+            session=session, line=line, incarnation=incarnation, streams=ends, agents=agents, resumed=resumed
+        )
         self._resumes_in = cluster
         self._streams.resumed = streams
         self._router.wait_first(unrouted)
@@ -359,6 +379,11 @@ class ParticipantMachine:
                 self.leaving = True
                 if self.session:
                     out.append(SendControl(message=Leave(session=self.session)))
+            case SuspendRequested():
+                self.suspending = True
+                self._ask_to_suspend(out)
+            case SuspendedLoaded():
+                self._arrivals.loaded(event, out)
             case IncarnationPersisted():
                 self._incarnation_persisted(event.incarnation, now, out)
             case LocalRestored():
@@ -402,7 +427,7 @@ class ParticipantMachine:
         if isinstance(message, Registered):
             self._registered(message, now, out)
             return
-        if isinstance(message, RegisterRefused):
+        if isinstance(message, RegisterRefused) or self._handed_over:
             return
         if message.session != self.session:
             self._counts["orders_foreign"] += 1
@@ -431,6 +456,12 @@ class ParticipantMachine:
             case ReportRefused():
                 self._counts["reports_refused"] += 1
                 self._cuts.ended(Epoch(message.epoch), 0, now, out)
+            case Resume():
+                if message.incarnation == self.incarnation and not self.suspending:
+                    self._arrivals.ordered(message, out)
+            case Left() if self.suspending:
+                self._handed_over = True
+                out.append(EndSuspended(no_handover=message.no_handover))
             case Left():
                 self._left(now, out)
             case Fenced():
@@ -476,6 +507,18 @@ class ParticipantMachine:
         out += [SendControl(message=broken) for broken in self._streams.broken.values()]
         if self.leaving:
             out.append(SendControl(message=Leave(session=self.session)))
+        self._leader_hands_over = message.handovers
+        if self.suspending:
+            self._ask_to_suspend(out)
+
+    def _ask_to_suspend(self, out: list[Effect]) -> None:
+        if not self._leader_hands_over:
+            out.append(EndSuspended(no_handover="the leader has an older version of Cleancut"))
+            return
+        # An order that was answered may still bring messages.
+        holds = bool(self._router.unrouted) or self._arrivals.order is not None
+        asked = Suspend(session=self.session, incarnation=self.incarnation, holds_messages=holds)
+        out.append(SendControl(message=asked))
 
     def _enter(self, incarnation: Incarnation, newest_epoch: int, out: list[Effect]) -> None:
         """Begin an incarnation without streams and epochs. Epochs that were started before it do not concern us."""
@@ -483,6 +526,8 @@ class ParticipantMachine:
         self._cuts.clear(newest_epoch, out)
         self._router.clear()
         self._streams.clear()
+        self._arrivals = Arrivals(self._router)
+        self.suspending = False
         self._joining = None
 
     # --- the way into an incarnation ----------------------------------------------------------------------------------
@@ -555,6 +600,10 @@ class ParticipantMachine:
                     self._persist(message.incarnation, now, out)
                 return
             self._router.kinds.update(message.kinds)
+            self._router.suspended = frozenset(message.suspended).union(
+                *(each.agents for each in topology.members if each.leaving and each is not member)
+            )
+            self._arrivals.enter(member.resumed, out)
             self._enter_topology(topology, now, out)
         elif version < self.topology.version:
             self._counts["orders_stale"] += 1

@@ -11,7 +11,7 @@ from struct import Struct
 from typing import TYPE_CHECKING, Final
 
 from participant.logs.inputs import CAME_OTHERWISE, HadInputs, came_with_token, digests_as_sent
-from participant.machine.events import AnnounceRepeated, DeadLetter, DeliverToAgents, LogSent
+from participant.machine.events import AnnounceEarly, AnnounceRepeated, DeadLetter, DeliverToAgents, LogSent
 from participant.machine.peers import Peer
 from protocol.channels.items import ITEM_HEADER_BYTES, KIND_MESSAGE
 from protocol.errors import Overloaded, Refused
@@ -50,7 +50,7 @@ class Router:
         unrouted: Messages to agents that nobody hosts yet.
         unrouted_bytes: The size of these messages.
         backlogs: The same messages, counted by target.
-        parked: Agents whose participant has left in order, and that wait for a host. No limit refuses their messages.
+        suspended: Agents whose participant has left in order, or is about to. No limit refuses turns that send to them.
         kinds: Kinds of agents that are hosted, or that the coordinators know of.
         inputs: Outside input with tokens that the agents here have received.
     """
@@ -62,7 +62,7 @@ class Router:
         self.unrouted: deque[Delivery] = deque()
         self.unrouted_bytes = 0
         self.backlogs: dict[str, Backlog] = {}
-        self.parked: frozenset[str] = frozenset()
+        self.suspended: frozenset[str] = frozenset()
         self.kinds: set[str] = set()
         self.inputs = HadInputs(digests=digests)
 
@@ -70,11 +70,13 @@ class Router:
         """Take the routes of this topology. The streams must have entered it before."""
         me, streams = self._streams.participant, self._streams
         self.routes = {}
-        self.kinds.update(agent.partition("/")[0] for agent in (*topology.agents(), *self.parked))
+        self.kinds.update(agent.partition("/")[0] for agent in (*topology.agents(), *self.suspended))
         for agent in topology.agents():
             host = topology.host_of(agent)
             if host == me:
                 self.routes[agent] = None
+            elif agent in self.suspended:
+                continue
             elif host is not None and (peer := streams.peers.get(host)) is not None and peer.sending is not None:
                 self.routes[agent] = peer
 
@@ -136,6 +138,8 @@ class Router:
                 continue
             size = len(data)
             if type(peer) is not Peer or size > MESSAGE_BYTES_MAX:
+                if source and envelope.target in self.suspended:
+                    out.append(AnnounceEarly(source=source, message=delivery))
                 self._no_route(delivery, out)
                 continue
             waiting = peer.waiting
@@ -173,14 +177,14 @@ class Router:
 
     def refusal(self, target: str, size: int) -> Overloaded | Refused | None:
         """Why a message of this size cannot be accepted now; None: it can."""
-        if target in self.routes or target in self.parked:
+        if target in self.routes or target in self.suspended:
             return None
         return self._no_channel(target) or self._no_room(target, size)
 
     def _no_channel(self, target: str) -> Refused | None:
         topology, me = self._streams.topology, self._streams.participant
         host = None if topology is None else topology.host_of(AgentId(target))
-        if host is None:
+        if host is None or target in self.suspended:
             return None
         return Refused("no-channel", f"{target} is hosted by {host}, to which {me} has no channel")
 

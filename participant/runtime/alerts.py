@@ -72,7 +72,7 @@ class MissingAgents:
         senders = self._router.backlogs[agent].senders
         first = next(iter(senders))
         detail = f"sent by {first}" + (f" and {len(senders) - 1} more" if len(senders) > 1 else "")
-        if agent in self._router.parked:
+        if agent in self._router.suspended:
             detail += "; its participant has left"
         return Alert(kind=MISSING_AGENT, agent=agent, count=senders.total(), sender=first, detail=detail)
 

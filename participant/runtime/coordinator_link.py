@@ -9,9 +9,9 @@ import msgspec
 
 from participant.events import EpochPartFailed, Lost
 from participant.machine.events import ControlArrived
-from protocol.control.messages import Consult, EpochCommitted, EpochFailed, Ingest, Inspect, LocalReport, Register
+from protocol.control.messages import Consult, EpochCommitted, EpochFailed, Ingest, Inspect, Left, LocalReport, Register
 from protocol.control.operator_requests import AnswerQuestion, DecideLetters, ResumeAgent, SettleEffect
-from protocol.errors import RecoveryError
+from protocol.errors import RecoveryError, Refused
 from protocol.failpoints import fp
 from protocol.limits import WAITING_LISTED_MAX
 from protocol.version import __version__
@@ -81,6 +81,7 @@ class CoordinatorLink:
             durability=config.durability,
             resumes=machine.resumption if not machine.session else None,
             identities=True,
+            handovers=True,
         )
 
     def heartbeat_message(self) -> Heartbeat | None:
@@ -153,4 +154,8 @@ class CoordinatorLink:
 
     def control_ended(self, error: SnapshotError) -> None:
         """The connection has ended for good."""
-        self._driver.end(error)
+        driver = self._driver
+        if isinstance(error, Refused) and error.code == "left":
+            driver.feed(ControlArrived(message=Left(term=driver.machine.term, session=driver.machine.session)))
+        elif not driver.departure.over:
+            driver.end(error)

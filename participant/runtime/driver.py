@@ -19,6 +19,7 @@ from participant.effects.reach import NONE, covered_by_none
 from participant.events import EpochAborted, EpochCommitted
 from participant.logs.inputs import digests_with
 from participant.machine.events import (
+    AnnounceEarly,
     AnnounceEpoch,
     AnnounceRepeated,
     ChannelsRecorded,
@@ -26,16 +27,19 @@ from participant.machine.events import (
     DeliverToAgents,
     DropLocal,
     EndParticipant,
+    EndSuspended,
     EnterTopology,
     EpochWanted,
     ForgetResumed,
     HaltAgents,
     KeepLocal,
+    LoadSuspended,
     LogReceived,
     LogSent,
     PersistIncarnation,
     RecordLocal,
     RestoreLocal,
+    ResumeAgents,
     SendControl,
     SendFrame,
     SetTimer,
@@ -43,9 +47,11 @@ from participant.machine.events import (
 )
 from participant.machine.machine import ParticipantMachine
 from participant.runtime.alerts import AlertCollector
+from participant.runtime.arrival import Arrival
 from participant.runtime.base.tasks import TaskSet
 from participant.runtime.control import ControlClient
 from participant.runtime.coordinator_link import CoordinatorLink
+from participant.runtime.departure import Departure
 from participant.runtime.disk.processes import NOTED, FolderProcesses
 from participant.runtime.epochs.writer import EpochWriter
 from participant.runtime.listeners import (
@@ -151,6 +157,7 @@ class Driver:
         parts = (
             self.steps,
             self.restorer,
+            self.arrival,
             self.scheduler,
             self.epoch_writer,
             self.output_delivery,
@@ -184,6 +191,8 @@ class Driver:
             wake=self.wake,
         )
         self.membership = Membership(self)
+        self.arrival = Arrival(self)
+        self.departure = Departure(self)
         self.check_states = partial(
             check_states,
             store=resources.store,
@@ -297,6 +306,10 @@ class Driver:
             PersistIncarnation: self.membership.persist,
             RestoreLocal: self.membership.restore,
             DeadLetter: self.failures.undelivered,
+            LoadSuspended: self.arrival.load,
+            ResumeAgents: self.arrival.resume,
+            AnnounceEarly: self.arrival.early,
+            EndSuspended: self.departure.end,
             EndParticipant: self._end_participant,
         }
         if self.turn_log is not None:
@@ -347,6 +360,7 @@ class Driver:
             for part in self._parts:
                 part.stop()
         self.lifetime.ended.set()
+        self.departure.look()
         self._idle_news.set()
         self._outputs_news.set()
         self.events.end()
@@ -439,6 +453,8 @@ class Driver:
             if isinstance(error, KeyboardInterrupt | SystemExit):
                 raise
             return
+        if self.departure.waits:
+            self.departure.look()
         if more:
             self.wake()
         elif not self._idle_news.is_set() and self._idle:
@@ -480,6 +496,7 @@ class Driver:
                 self.scheduler.resume(host.id)
 
     def _outputs_delivered(self, outputs: Sequence[bytes]) -> None:
+        self.departure.look()
         if self.turn_log is not None and outputs:
             self.turn_log.delivered(outputs)
 

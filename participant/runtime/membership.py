@@ -61,7 +61,8 @@ class Membership:
             streams=recovered.streams,
             unrouted=recovered.unrouted,
             inputs=recovered.input_tokens,
-            agents=None if base.agents == driver.program.declared else base.agents,
+            agents=None if recovered.agents == driver.program.declared else recovered.agents,
+            resumed=recovered.resumed,
             cluster=base.identity,
         )
 
@@ -123,6 +124,8 @@ class Membership:
         if driver.turn_log is not None:
             driver.turn_log.streams(effect.lines)
         driver.output_delivery.enter(machine.incarnation, machine.session)
+        if not driver.lifetime.member.is_set() and not machine.suspended.isdisjoint(driver.program.declared):
+            return  # users take a member's agents for running
         driver.events.tell(
             Member(session=machine.session, topology=topology.version, participants=topology.participants())
         )
@@ -145,7 +148,7 @@ class Membership:
         if driver.steps is not None and (not fresh or machine.incarnation > 1):
             # This also concerns a process that continues from its log: the one before may have died before its ledger heard of a
             # rollback. And it concerns agents that begin anew because the epoch of a rollback does not have them.
-            driver.steps.rolled_back(self._epoch, machine.ancestry)
+            driver.steps.rolled_back(self._epoch, machine.ancestry, machine.line)
         if effect.resumed:
             driver.events.tell(Resumed(session=machine.session, turns=self.turns_recovered))
         if effect.restored:

@@ -2,34 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
 import secrets
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Final, Self
 
-from participant.agents.agent import Agent
-from participant.agents.failure import DeadLettered, Retrying
 from participant.config import ParticipantConfig, check_interpreter
-from participant.effects.backend import EffectBackend
-from participant.effects.entries import Entry, State
-from participant.effects.parked import Parked
-from participant.events import ParticipantEvent
-from participant.machine.events import LeaveRequested
-from participant.runtime.base.clock import Clock
 from participant.runtime.build import open_resources
-from participant.runtime.control import Control
-from participant.runtime.disk.folder import LocalFolder
 from participant.runtime.disk.processes import NOTED
 from participant.runtime.driver import Driver
 from participant.runtime.event_stream import EventStream
 from participant.runtime.lifetime import Lifetime
-from participant.runtime.observer import Observer
 from participant.runtime.operators.failures import Decided, dead_lettered, stop_reason
-from participant.runtime.outside.input_log import Taken
 from participant.runtime.program import Program
 from participant.runtime.steps.settlement import AnswerResult, Question, Settlement, answer, settle
-from participant.sinks.base import Sink
 from protocol.errors import ConfigError, Refused
 from protocol.limits import (
     CONCURRENT_EPOCHS_MAX,
@@ -38,13 +23,26 @@ from protocol.limits import (
     INPUT_LOG_BYTES_MAX,
     RECORDING_BYTES_MAX,
 )
-from protocol.ports import ObjectStore, Transport
 
 if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
     from types import TracebackType
 
+    from participant.agents.agent import Agent
+    from participant.agents.failure import DeadLettered, Retrying
+    from participant.effects.backend import EffectBackend
+    from participant.effects.entries import Entry, State
+    from participant.effects.parked import Parked
+    from participant.events import ParticipantEvent
+    from participant.runtime.base.clock import Clock
+    from participant.runtime.control import Control
+    from participant.runtime.disk.folder import LocalFolder
+    from participant.runtime.observer import Observer
+    from participant.runtime.outside.input_log import Taken
     from participant.runtime.steps.runner import StepRunner
+    from participant.sinks.base import Sink
     from protocol.ids import ParticipantId
+    from protocol.ports import ObjectStore, Transport
 
 LEAVE_SECONDS: Final = 30.0
 
@@ -270,29 +268,26 @@ class Participant:
         """Wait until no turn runs or can begin here, and other participants have acknowledged all that was sent."""
         await self._running().wait_idle()
 
-    async def leave(self, *, timeout: float = LEAVE_SECONDS, drain: bool = True) -> None:
-        """Leave the cluster in order: finish the work that is here, then leave between two epochs.
+    async def leave(self, *, timeout: float = LEAVE_SECONDS, drain: bool = True, keep_agents: bool = True) -> None:
+        """Leave the cluster in order, as for a deploy. Nobody is rolled back, and nothing is lost.
 
-        Before that, other agents should stop sending to the agents here. What they send afterwards waits at their side
-        until a participant hosts the agent.
+        The participant takes no more input, and lets running turns end. A last epoch saves its agents with their
+        messages and timers. They go on at the next participant that declares them, or that takes their kind. Messages
+        to them wait meanwhile.
 
         Args:
-            timeout: Seconds.
-            drain: Wait until nothing is left to do here. Without it, this incarnation loses the messages that are not
-                handled yet.
+            timeout: Seconds. Turns that still run after two thirds of it are cut short, and run again later.
+            drain: First handle the messages that are here, for at most a third of the time.
+            keep_agents: False: the agents end for good, with the messages that they have not handled. `drain` then
+                waits until there is none.
 
         Raises:
-            TimeoutError: It took longer, and the participant is still a member. Others may still be sending, or a
-                message that failed waits for its next attempt.
+            TimeoutError: It took longer, and the participant is still a member. If it has stopped its agents already,
+                it leaves with the next epoch that commits.
             SnapshotError: The participant has ended instead.
         """
-        driver = self._running()
-        async with asyncio.timeout(timeout):
-            if drain:
-                await driver.wait_idle(retries=True)
-                await driver.wait_outputs()
-            driver.feed(LeaveRequested())
-            await self._lifetime.wait(self._lifetime.ended)
+        departure = self._running().departure
+        await (departure.hand_over if keep_agents else departure.discard)(seconds=timeout, drain=drain)
 
     # --- input --------------------------------------------------------------------------------------------------------
 

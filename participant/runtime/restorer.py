@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from participant.runtime.turns.log import Recovered, TurnLog
     from participant.runtime.turns.scheduler import TurnScheduler
     from participant.state.fields import CutClock
-    from protocol.control.messages import Restore
+    from protocol.control.messages import Restore, Resume
     from protocol.ids import ClusterName, ParticipantId
     from protocol.keys import ClusterKeys
     from protocol.members import Member
@@ -192,7 +192,7 @@ class Restorer(Part):
             if self._turns.disturbed:
                 self.forget()
         else:
-            self._be_here([self._known[agent] for agent in recovered.base.agents])
+            self._be_here([self._known[agent] for agent in recovered.agents])
             self._output_delivery.check(self._hosts)
             self.input_position, self.input_tokens = recovered.input_position, recovered.input_tokens
             if self._input_log is not None:
@@ -244,6 +244,19 @@ class Restorer(Part):
         for host in self._hosts:
             host.descend(host.id if ancestry is None else ancestry.first_name(host.id))
             host.start_fresh(self._identity, self._fresh.number(host.id))
+
+    async def load_suspended(self, order: Resume) -> Loaded:
+        """Load suspended agents, while the others run. Raises as `EpochLoader.load`."""
+        loaded = await self._loader.load_suspended(order)
+        self._output_delivery.check(loaded.hosts)
+        return loaded
+
+    def add(self, hosts: list[AgentHost], *, epoch: int) -> None:
+        """These agents of an epoch are here from now on, too."""
+        places = {host.id: place for place, host in enumerate(self._declared)}
+        self._hosts[:] = sorted((*self._hosts, *hosts), key=lambda host: places.get(host.id, len(places)))
+        self._scheduler.add_hosts(hosts)
+        self._output_delivery.add_hosts(hosts, epoch=epoch)
 
     async def _load(self, order: Restore) -> Loaded:
         """Load the agents that an order places here. Those that are not in its epoch begin as the order says."""

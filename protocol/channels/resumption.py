@@ -32,6 +32,8 @@ class Resumption(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     streams: tuple[StreamEnd, ...] = ()
     agents: tuple[str, ...] | None = None
     """Agents in the log, in order; None: those that the participant declares."""
+    resumed: str = ""
+    """The log's `protocol.members.Member.resumed`."""
 
 
 def line_of(member: Member) -> int:

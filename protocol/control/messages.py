@@ -23,6 +23,7 @@ from protocol.limits import CONTROL_BYTES_MAX
 from protocol.members import Member
 from protocol.restore.ancestry import Ancestry
 from protocol.restore.plan import AgentCode, Outside
+from protocol.restore.suspension import SuspendedPart
 
 PROTOCOL_VERSION = 1
 
@@ -71,6 +72,8 @@ class Register(Control, frozen=True, kw_only=True, tag="register"):
     """It wants to continue from its log of turns; None: it has no log, or cannot read it."""
     identities: bool = False
     """It derives ids and tokens from the cluster's identity. Older builds derive them from its name."""
+    handovers: bool = False
+    """It holds its messages for members that leave, and understands `Resume`."""
 
 
 class WaitingAgent(msgspec.Struct, frozen=True, kw_only=True):
@@ -223,9 +226,27 @@ class Consulted(Control, frozen=True, kw_only=True, tag="consulted"):
 
 
 class Leave(Control, frozen=True, kw_only=True, tag="leave"):
-    """Orderly: takes effect between epochs; answered by `Left`."""
+    """Leave without the agents being kept. It takes effect between epochs; answered by `Left`."""
 
     session: int
+
+
+class Suspend(Control, frozen=True, kw_only=True, tag="suspend"):
+    """Leave, and keep the agents. They run no turn any more in this incarnation. Answered by `Left`, after an epoch."""
+
+    session: int
+    incarnation: int
+    holds_messages: bool
+    """It may hold messages for agents without a host. They are kept even if it has no agents."""
+
+
+class ResumeReady(Control, frozen=True, kw_only=True, tag="resume-ready"):
+    """Answer to `Resume`, each time that it comes."""
+
+    session: int
+    ticket: str
+    failure: str = ""
+    """Why the agents cannot be loaded; "": they are loaded."""
 
 
 class StreamBroken(Control, frozen=True, kw_only=True, tag="stream-broken"):
@@ -262,13 +283,15 @@ class Registered(Control, frozen=True, kw_only=True, tag="registered"):
     """The incarnation's ancestry; None: the coordinator has an older build, which does not send it."""
     before: str = ""
     """Boot id of the last process that had registered under this id before; "": there was none, or this leader does not know."""
+    handovers: bool = False
+    """The leader understands `Suspend`."""
 
 
 class RegisterRefused(Control, frozen=True, kw_only=True, tag="register-refused"):
     """Answer to `Register`; the connection is closed.
 
     Codes: ``id-taken``, ``wrong-cluster``, ``wrong-version``, ``bad-name``, ``agent-taken``, ``fenced``, ``not-leader``,
-    ``full``, ``dry-run``, ``durability``.
+    ``full``, ``dry-run``, ``durability``, ``left``.
     """
 
     code: str
@@ -285,6 +308,8 @@ class TopologyChanged(Control, frozen=True, kw_only=True, tag="topology-changed"
     incarnation: int
     version: int
     members: tuple[Member, ...]
+    suspended: tuple[str, ...] = ()
+    """Agents that wait for a host since theirs has left."""
     kinds: tuple[str, ...] = ()
     """Kinds of agents that may come: participants take them, or have hosted them. Messages to them are not refused."""
 
@@ -319,6 +344,27 @@ class Restore(Control, frozen=True, kw_only=True, tag="restore"):
     returns: bool | None = None
     """Whether an earlier process of this participant was lost, so that its agents may have run before; None: the coordinator has
     an older build, which does not send it."""
+
+    suspended: tuple[SuspendedPart, ...] = ()
+    """What stays suspended in this incarnation."""
+    ages: dict[int, int] = {}
+    """Earlier epochs with which agents were suspended -> ns from their start to that of the order's epoch."""
+
+
+class Resume(Control, frozen=True, kw_only=True, tag="resume"):
+    """Load suspended agents, and wait. A topology with this ticket is the order to begin. Answered by `ResumeReady`."""
+
+    term: int
+    session: int
+    incarnation: int
+    ticket: str
+    """Names this order."""
+    part: SuspendedPart
+    agents: tuple[str, ...]
+    """Those of the part that are to come here."""
+    elapsed_ns: int
+    """From the start of the part's epoch to this order."""
+    ancestry: Ancestry
 
 
 class Ingest(Control, frozen=True, kw_only=True, tag="ingest"):
@@ -415,6 +461,8 @@ class Left(Control, frozen=True, kw_only=True, tag="left"):
 
     term: int
     session: int
+    no_handover: str = ""
+    """Why `Suspend` cannot be served. The participant is still a member then, and its end counts as a loss."""
 
 
 class Fenced(Control, frozen=True, kw_only=True, tag="fenced"):
@@ -436,6 +484,8 @@ ToCoordinator: TypeAlias = (
     | Restored
     | RestoreFailed
     | Leave
+    | Suspend
+    | ResumeReady
     | StreamBroken
 )
 ToParticipant: TypeAlias = (
@@ -443,6 +493,7 @@ ToParticipant: TypeAlias = (
     | RegisterRefused
     | TopologyChanged
     | Restore
+    | Resume
     | StartEpoch
     | AbortEpoch
     | EpochSealed

@@ -178,8 +178,16 @@ class LocalSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     build: Text = ""
 
 
+class LeftAt(msgspec.Struct, frozen=True, kw_only=True):
+    """The last epoch of a participant that has left in order."""
+
+    epoch: Number
+    started_at: Count
+    """See `Manifest.started_at`."""
+
+
 class ManifestMember(msgspec.Struct, frozen=True, kw_only=True):
-    """One member in a manifest."""
+    """One member in a manifest, or the suspended agents of a former one (`protocol.restore.suspension`)."""
 
     participant: Name
     session: Number
@@ -187,6 +195,8 @@ class ManifestMember(msgspec.Struct, frozen=True, kw_only=True):
     """Digest of its `LocalSnapshot` object."""
     agents: tuple[AgentName, ...]
     """Placement."""
+    left: LeftAt | msgspec.UnsetType = msgspec.UNSET
+    """Set for suspended agents. The snapshot is of that earlier epoch. It counts only for `agents`, and its channels are gone."""
 
 
 class ManifestChannel(msgspec.Struct, frozen=True, kw_only=True):

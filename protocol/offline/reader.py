@@ -10,12 +10,10 @@ from __future__ import annotations
 import base64
 import datetime
 import math
-from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from protocol.envelope import Envelope
 from protocol.epochs.contents import (
     decode_channel,
     decode_journal,
@@ -32,17 +30,20 @@ from protocol.epochs.contents import (
 )
 from protocol.epochs.digests import manifest_key, snapshot_key
 from protocol.epochs.documents import decode_local_snapshot, decode_manifest
-from protocol.epochs.journal import FinishedStep, OpenQuestion
-from protocol.epochs.letters import Letter
-from protocol.epochs.manifest import AgentSnapshot, ChunkRef, LocalSnapshot, Manifest
 from protocol.epochs.packs import ChunkReader
 from protocol.errors import ObjectCorrupt, UnknownAgent
 from protocol.limits import CONTENT_BYTES_MAX, MANIFEST_BYTES_MAX, NESTING_MAX, SNAPSHOT_OBJECT_BYTES_MAX
-from protocol.outputs.output import Output
-from protocol.ports import ObjectStore
+from protocol.restore.suspension import kept_with
 
 if TYPE_CHECKING:
-    from protocol.epochs.manifest import FieldRef
+    from collections.abc import Callable, Iterable
+
+    from protocol.envelope import Envelope
+    from protocol.epochs.journal import FinishedStep, OpenQuestion
+    from protocol.epochs.letters import Letter
+    from protocol.epochs.manifest import AgentSnapshot, ChunkRef, FieldRef, LocalSnapshot, Manifest
+    from protocol.outputs.output import Output
+    from protocol.ports import ObjectStore
 
 _INTEGER_MAX: Final = 2**53
 """Larger integers are text in JSON documents: JavaScript would round them."""
@@ -95,6 +96,8 @@ class EpochReader:
         self._snapshots: dict[str, LocalSnapshot] = {}
         self._digests = {member.participant: member.snapshot for member in manifest.members}
         self._hosts = {agent: member.participant for member in manifest.members for agent in member.agents}
+        self._suspended = {member.participant: frozenset(member.agents) for member in manifest.members if member.left}
+        self._waits: dict[str, Callable[[Envelope], bool]] = {}
 
     @classmethod
     def open(cls, store: ObjectStore, epoch: int) -> EpochReader:
@@ -122,7 +125,7 @@ class EpochReader:
             raise UnknownAgent(f"epoch {self._manifest.epoch} holds no agent {ascii(agent)[:150]}") from None
 
     def snapshot(self, participant: str) -> LocalSnapshot:
-        """The local snapshot of a member. Raises `UnknownAgent` for somebody who was none."""
+        """The local snapshot of a member, or what is still suspended of a former one. Raises `UnknownAgent` for somebody who was none."""
         found = self._snapshots.get(participant)
         if found is not None:
             return found
@@ -132,6 +135,11 @@ class EpochReader:
         key = snapshot_key(named)
         data = self._store.get(key, size_max=SNAPSHOT_OBJECT_BYTES_MAX)
         found = decode_local_snapshot(data, expected=named, name=key)
+        suspended = self._suspended.get(participant)
+        if suspended is not None:
+            self._waits[participant] = kept_with(found, suspended)
+            agents = tuple(agent for agent in found.agents if agent.id in suspended)
+            found = msgspec.structs.replace(found, agents=agents, incoming=(), outgoing=())
         self._snapshots[participant] = found
         return found
 
@@ -187,7 +195,8 @@ class EpochReader:
 
     def unrouted(self, participant: str) -> list[Envelope]:
         """Messages that a participant held for agents that nobody hosted yet."""
-        return decode_mailbox(self._join(self.snapshot(participant).unrouted), f"unrouted messages of {participant}")
+        held = decode_mailbox(self._join(self.snapshot(participant).unrouted), f"unrouted messages of {participant}")
+        return list(filter(self._waits[participant], held)) if participant in self._waits else held
 
     def input_tokens(self, participant: str) -> list[tuple[bytes, bytes]]:
         """Outside input with tokens that a participant's agents had been given: message ids, and digests of target and body."""

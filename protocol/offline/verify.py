@@ -46,19 +46,19 @@ from protocol.epochs.documents import (
 from protocol.epochs.tombstones import is_forsaken
 from protocol.errors import ConfigError, StoreError
 from protocol.ids import ParticipantId, TopologyVersion
-from protocol.keys import ClusterKeys
 from protocol.limits import KIB, MANIFEST_BYTES_MAX, SNAPSHOT_OBJECT_BYTES_MAX
 from protocol.members import Member
 from protocol.offline.findings import EnoughFound, Finding, Findings, VerifyReport
 from protocol.offline.verify_contents import ContentVerifier
-from protocol.ports import ObjectStore
 from protocol.snapshot.cut import violations
 from protocol.snapshot.topology import Topology
 
 if TYPE_CHECKING:
     from protocol.epochs.manifest import LocalSnapshot, Manifest, ManifestChannel, ManifestMember
     from protocol.ids import Epoch
+    from protocol.keys import ClusterKeys
     from protocol.offline.findings import SignatureState
+    from protocol.ports import ObjectStore
     from protocol.snapshot.cut import Violation
 
 __all__ = ["Finding", "Verifier", "VerifyReport", "committed_epochs", "newest_epoch", "verify_all", "verify_epoch"]
@@ -188,8 +188,10 @@ class _Run:
             for member in manifest.members
             if (snapshot := self._check_member(manifest, member)) is not None
         }
-        self._check_table(manifest, snapshots)
-        self._check_cut(manifest, snapshots)
+        running = {member.participant for member in manifest.members if not member.left}
+        at_cut = {name: snapshot for name, snapshot in snapshots.items() if name in running}
+        self._check_table(manifest, at_cut)
+        self._check_cut(manifest, at_cut)
         packs = self._check_packs(manifest, snapshots)
         if self._contents is not None:
             self._contents.check(packs, snapshots, self._into)
@@ -273,13 +275,18 @@ class _Run:
         )
         if snapshot is None:
             return None
-        for what in ("cluster", "epoch", "incarnation"):
-            expected, found = getattr(manifest, what), getattr(snapshot, what)
+        own = {"epoch": manifest.epoch, "incarnation": manifest.incarnation}
+        if member.left:
+            own = {"epoch": member.left.epoch, "session": member.session}
+        for what, expected in {"cluster": manifest.cluster, **own}.items():
+            found = getattr(snapshot, what)
             if expected != found:
                 detail = f"the local snapshot is of another {what}"
                 self._into.add("foreign", detail, key=key, participant=name, expected=expected, found=found)
         placed, held = tuple(sorted(member.agents)), tuple(agent.id for agent in snapshot.agents)
-        if placed != held:
+        if member.left and any(channel.messages for channel in snapshot.incoming):
+            self._into.add("agents", "messages were on their way to suspended agents", key=key, participant=name)
+        if placed != held and not (member.left and {*placed} <= {*held}):
             self._into.add(
                 "agents",
                 "the local snapshot does not hold the agents that the manifest places there",

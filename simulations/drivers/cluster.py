@@ -204,6 +204,15 @@ class RuntimeCluster(SimulatedCluster):
         life.enter(life.stop)
         return True
 
+    def deploy(self, name: str, back_ns: int) -> bool:
+        """See `SimulatedCluster`."""
+        life = self.participant(name)
+        if life is None or not life.ghost.session or life.deploying or not self.options.deploys:
+            return False
+        self.back_after[name], life.deploying = back_ns, True
+        life.enter(life.leave)
+        return True
+
     def _stop_coordinator(self, name: str) -> bool:
         wanted = self.log.lives.get(name) if name else self.log.leader
         life = next((each for each in self.coordinators() if each is wanted), None)

@@ -7,11 +7,13 @@ from typing import TYPE_CHECKING, Any, cast
 from participant.effects.parked import Parked
 from participant.logs.segment import CorruptLog
 from participant.machine.events import (
+    AnnounceEarly,
     AnnounceEpoch,
     AnnounceRepeated,
     ChannelsRecorded,
     ControlArrived,
     DeliverToAgents,
+    EndSuspended,
     EnterTopology,
     FrameArrived,
     HaltAgents,
@@ -23,6 +25,7 @@ from participant.machine.events import (
     MessageIngested,
     RecordLocal,
     RestoreLocal,
+    ResumeAgents,
     TurnCommitted,
 )
 from participant.runtime.epochs.loader import Loaded
@@ -74,6 +77,9 @@ class ParticipantObserver:
             KeepLocal: self._kept,
             RecordLocal: self._recorded,
             RestoreLocal: self._restore_begins,
+            ResumeAgents: self._resumed,
+            AnnounceEarly: lambda effect: self._judged(life.ghost.came_early, effect),
+            EndSuspended: lambda _: self._judged(life.cluster.handovers.ended, life),
         }
 
     def _judged(self, tell: Callable[..., None], *arguments: Any) -> None:  # noqa: ANN401 - the call's own
@@ -191,6 +197,11 @@ class ParticipantObserver:
         del effect
         self._life.member = False
         self._judged(self._life.ghost.halted)
+
+    def _resumed(self, effect: ResumeAgents) -> None:
+        life = self._life
+        assert life.driver is not None, "it has loaded agents"
+        self._judged(life.cluster.handovers.resumed, life, effect, life.driver.arrival.loaded)
 
     def _restore_begins(self, effect: RestoreLocal) -> None:
         self._restoring = effect.order

@@ -285,9 +285,13 @@ class RuntimeParticipantLife(ParticipantLife):
 
     async def _leave(self, *, drain: bool) -> None:
         try:
-            await self.participant.leave(timeout=LEAVE_SECONDS, drain=drain)
+            # With little time, turns are cut short.
+            seconds = self.control_random.pick((3.0, LEAVE_SECONDS)) if self.deploying else LEAVE_SECONDS
+            await self.participant.leave(timeout=seconds, drain=drain, keep_agents=self.deploying)
         except (TimeoutError, SnapshotError) as error:
             self.note("LeaveFailed", str(error))
+            if self.deploying and isinstance(error, TimeoutError):
+                self.leave()
 
     def stop(self) -> None:
         """The program is told to end, as by Ctrl-C."""

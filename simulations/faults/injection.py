@@ -13,6 +13,7 @@ from coordinator.leader.events import AbortRequested, EpochTriggered, RestoreReq
 from participant.runtime.turns.log_file import LOG_NAME
 from protocol.epochs.digests import manifest_key
 from protocol.ids import Epoch
+from simulations.faults.deploys import deploy
 from simulations.nodes.control import PATIENCE_NS
 from simulations.operators.forking import take_fork
 from simulations.operators.operator import REASON
@@ -882,6 +883,7 @@ KINDS: Final[dict[str, tuple[_Begin, _End | None]]] = {
     "queued-orders": (_queued_orders, _end_queued_orders),
     "crash-together": (_crash_together, None),
     "disk-lost": (_lose_disk, None),
+    "deploy": (deploy, None),
     "local-lost": (_lose_local, None),
     "local-rot": (_rot_local, None),
     "local-fails": (_fail_local, None),

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from participant.snapshots.packing import PIECE_BYTES
 from protocol.limits import KIB, PACK_TARGET_BYTES, SEGMENT_TARGET_BYTES
+from simulations.faults.deploys import with_deploys
 from simulations.faults.injection import (
     DRIVERS_ONLY,
     KINDS,
@@ -112,6 +113,8 @@ SPOILING: Final = (
     "store-rot-upload",
 )
 """Kinds after which there may be no epoch to go back to."""
+DEPLOYS_ONE_OF: Final = 20
+"""One of so many worlds has deploys."""
 FORK_ONE_OF: Final = 8
 """One of so many worlds with recovery has a fork, if agents do not go elsewhere there."""
 LOSSES_ONE_OF: Final = 4
@@ -381,6 +384,7 @@ def _exists(kind: str, options: Options) -> bool:
         or (not options.recovery and kind in RECOVERING_ONLY)
         or (not options.turns and kind in TURNS_ONLY)
         or (not options.losses and kind in LOSSES_ONLY)
+        or (not options.deploys and kind == "deploy")
         or (options.workload == "orders" and kind == "leave")
         or (kind in ELSEWHERE_ONLY and not options.elsewhere)
         or (kind in TAKING_ONLY and not options.takeover_ns)
@@ -423,6 +427,7 @@ def draw_run(
     workload: str | None = None,
     turns: bool | None = None,
     elsewhere: bool | None = None,
+    deploys: bool | None = None,
 ) -> Run:
     """A world with its faults.
 
@@ -434,7 +439,16 @@ def draw_run(
         recovery: Whether lost participants come back with rollbacks; None: the seed says. Some of these worlds have an outside world, and
             are then in the second mode.
         elsewhere: Whether agents go elsewhere, in a world with recovery; None: the seed says.
+        deploys: Whether participants leave in order and come back, which needs recovery and the second mode; None: the seed
+            says, if nothing else is asked for.
     """
+    if deploys is None and (recovery, workload, turns, elsewhere) == (None, None, None, None):
+        deploys = bool(stream(seed, "has deploys").chance(1, DEPLOYS_ONE_OF))
+    if deploys:
+        turns = bool(stream(seed, "deploys with turns").chance(1, 2)) if turns is None else turns
+        run = draw_run(seed, runtimes=True, recovery=True, workload=workload, turns=turns, elsewhere=elsewhere)
+        run.options.deploys, run.options.namesake = True, False
+        return Run(options=run.options, faults=with_deploys(run.options, run.faults))
     options = draw_options(seed)
     recovers = recovery or (recovery is None and stream(seed, "recovers").chance(1, 3))
     if recovery is None and recovers and workload is None and stream(seed, "outside").chance(1, OUTSIDE_ONE_OF):
@@ -521,7 +535,7 @@ def _draw(kind: str, options: Options, random: Prng) -> Fault:
         # Usually long enough for its successor to have begun.
         fault.who = who
         fault.for_ns = options.lease_ns + random.below(6 * SECOND)
-    elif kind in {"crash", "pause", "leave", "cut-control"}:
+    elif kind in {"crash", "pause", "leave", "deploy", "cut-control"}:
         fault.who = who
     elif kind in ELSEWHERE_ONLY:
         _draw_wish(fault, options, random, who)

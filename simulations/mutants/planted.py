@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from simulations.mutants import drivers as at_drivers
+from simulations.mutants import handovers as at_handovers
 from simulations.mutants import outside as at_outside
 from simulations.mutants import placement as at_elsewhere
 from simulations.mutants import rollbacks as at_recovery
@@ -92,6 +93,8 @@ class Mutant:
     """A bug in the drivers, which only the second mode has."""
     turns: bool = False
     """A bug in logs of turns, which only worlds that log turns have."""
+    deploys: bool = False
+    """A bug in handovers, which only worlds with `Options.deploys` have."""
     workload: str | None = None
     """The only workload that finds the bug; None: any that the seed draws."""
 
@@ -919,6 +922,29 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="everybody goes back, and who is lost has its log",
         patch=at_turns.hasty_rollback,
         **_TURNS,
+    ),
+    "works-on": Mutant(
+        what="agents go on after their participant has asked to leave", patch=at_handovers.works_on, deploys=True
+    ),
+    "leaves-in-flight": Mutant(
+        what="a participant leaves while messages are on their way to it",
+        patch=at_handovers.leaves_in_flight,
+        deploys=True,
+    ),
+    "suspended-unlisted": Mutant(
+        what="later epochs do not name suspended agents", patch=at_handovers.suspended_unlisted, deploys=True
+    ),
+    "suspended-forgotten": Mutant(
+        what="a rollback forgets suspended agents", patch=at_handovers.suspended_forgotten, deploys=True
+    ),
+    "held-sent-twice": Mutant(
+        what="a rollback sends messages of agents that stay suspended", patch=at_handovers.held_sent_twice, deploys=True
+    ),
+    "arrival-unlogged": Mutant(
+        what="the log of turns does not say that agents have come",
+        patch=at_handovers.arrival_unlogged,
+        deploys=True,
+        turns=True,
     ),
     "unheard-report": Mutant(
         what="the uploader reports before the store has answered", patch=at_drivers.unheard_report, runtimes=True

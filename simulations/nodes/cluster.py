@@ -20,8 +20,10 @@ from simulations.nodes.coordinator import CoordinatorLife
 from simulations.nodes.participant import ParticipantLife
 from simulations.operators.forking import FORK_NAME, FORK_SECRET
 from simulations.operators.operator import Operator
+from simulations.options import PATIENT_NS
 from simulations.oracles.ghost import GhostLog
 from simulations.oracles.judges import Oracles
+from simulations.oracles.recovery.handovers import Handovers
 from simulations.oracles.recovery.placement import Placements
 from simulations.oracles.stored.durability import check_all_committed
 from simulations.storage.local_disk import LocalDisk
@@ -38,6 +40,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from contextlib import AbstractContextManager
 
+    from coordinator.ledger import LedgerState
     from participant.agents.agent import Agent
     from protocol.control.messages import ToParticipant
     from simulations.operators.forking import Forked
@@ -103,6 +106,7 @@ class SimulatedCluster:
         self.ghost = GhostLog()
         self.operator = Operator(self)
         self.placements = Placements(self)
+        self.handovers = Handovers(self)
         self.oracles = Oracles(self)
         self.ghost.oracles = self.oracles
         self.ghost.outputs.cluster = self
@@ -129,6 +133,8 @@ class SimulatedCluster:
         self.lasting: dict[str, None] = {}
         """Participants that do not come back in the healed world either."""
         self.lasting.update(self.absent)
+        self.back_after: dict[str, int] = {}
+        """Participants that are being deployed -> time from their end to their next start."""
         self.healing = False
         self.rotten_reads: set[int] = set()
         """Epochs of which an assembler was given wrong bytes, so it may refuse them."""
@@ -186,6 +192,10 @@ class SimulatedCluster:
 
     def stop_in_order(self, name: str) -> bool:
         """Tell a driver to end ("": the leader's); returns whether there is one."""
+        return False
+
+    def deploy(self, name: str, back_ns: int) -> bool:
+        """Tell a participant to hand its agents over, and start it again later; returns whether this mode can do it."""
         return False
 
     def demand_drivers(self) -> None:
@@ -255,10 +265,11 @@ class SimulatedCluster:
             self.probes.hit("twin.ended")
             self._over(life, "closed")
             return
-        if life.ended == "left":
+        if life.ended == "left" and not self.options.deploys:
             self.have_left[life.name] = None
         self._gone(life, "closed")
-        self.world.after(20 * MS + self._random.below(500 * MS), self._random, self.start_participant, life.name)
+        back_ns = self.back_after.pop(life.name, 20 * MS + self._random.below(500 * MS))
+        self.world.after(back_ns, self._random, self.start_participant, life.name)
 
     def _gone(self, life: ParticipantLife, reason: str) -> None:
         self.participant_deaths += 1
@@ -519,6 +530,8 @@ class SimulatedCluster:
             return False
         if not leader.ledger.state.incarnation_begun:
             return False
+        if self.options.deploys and self._deploy_goes_on(leader.ledger.state):
+            return False
         for member in topology.members:
             life = self.lives.get(member.id)
             if life is None or not life.alive or life.machine.session != member.session:
@@ -528,6 +541,15 @@ class SimulatedCluster:
             if life.machine.topology is None or life.machine.topology.version != topology.version:
                 return False
         return True
+
+    def _deploy_goes_on(self, state: LedgerState) -> bool:
+        """Whether a participant is about to leave, or suspended agents can have a host."""
+        live = [record for record in state.participants.values() if record.live]
+        declared = {agent for record in live for agent in record.declared}
+        taken = 0 < self.options.takeover_ns < PATIENT_NS
+        return any(life.alive and life.deploying for life in self.lives.values()) or any(
+            taken or not declared.isdisjoint(part.agents) for part in state.suspended
+        )
 
     def idle(self) -> bool:
         """Nothing is on its way and nobody has anything to do."""

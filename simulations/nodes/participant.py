@@ -113,6 +113,8 @@ class ParticipantLife(Process):
         self.boot_id = f"{cluster.name}-{name}-{number}"
         self.peers: dict[str, str] = {}
         self.member = False
+        self.deploying = False
+        """It was told to hand its agents over."""
         self.visited = False
         """Customers and a person use this process already."""
         self._ingested = 0

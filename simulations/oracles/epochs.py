@@ -92,6 +92,7 @@ class EpochHistory:
             self.term = term
         if self._cluster.options.turns:
             self._cluster.ghost.turns.entry_applied(coordinator, command)
+        self._cluster.handovers.entry_applied(coordinator.ledger, command, result)
         if command["kind"] == "forsake":
             self._forsaken(coordinator, int(command["epoch"]))
         if command["kind"] in {"start", "seal", "commit", "abort"}:

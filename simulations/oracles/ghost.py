@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
     from participant.agents.host import AgentHost
     from participant.machine.events import (
+        AnnounceEarly,
         AnnounceEpoch,
         AnnounceRepeated,
         DeliverToAgents,
@@ -134,6 +135,10 @@ class GhostLife:
         """Ids of outside input with tokens that its agents have been given."""
         self.opening: int | None = None
         """Part of the workload's total that its agents had when they were restored; None: they began fresh."""
+        self.arrived = 0
+        """Part of the workload's total that suspended agents have brought here since."""
+        self.resumed = ""
+        """Ticket of the order by which the last of them came."""
         self._obeyed = 0
         """Incarnation of its newest restore order."""
         self.is_restored = False
@@ -183,7 +188,7 @@ class GhostLife:
         self.incarnation, self.opening, self.kept = before.incarnation, before.opening, before.kept
         self.outgoing_ever, self.incoming_ever = before.outgoing_ever, before.incoming_ever
         self.unrouted, self.clock, self.had = list(moment.unrouted), moment.clock, set(moment.had)
-        self.is_restored = before.is_restored
+        self.is_restored, self.arrived, self.resumed = before.is_restored, before.arrived, moment.resumed
 
     # --- messages -----------------------------------------------------------------------------------------------------
 
@@ -247,6 +252,16 @@ class GhostLife:
         if message.id not in self.had:
             at = self._ahead(stream, data, at + 1)  # the first of the two still has to be delivered
         stream.passed_over[at] = None
+        self._pass(stream)
+
+    def came_early(self, effect: AnnounceEarly) -> None:
+        """A message came before its agent, and waits here."""
+        if self.superseded:
+            return
+        (message, data), stream = effect.message, self.incoming[effect.source]
+        self._life.cluster.probes.hit("handover.message_early")
+        self.unrouted.append((message.target, data))
+        stream.passed_over[self._ahead(stream, data, stream.delivered)] = None
         self._pass(stream)
 
     @staticmethod
@@ -335,7 +350,9 @@ class GhostLife:
         self.incoming_ever += [stream for stream in incoming.values() if stream not in self.incoming_ever]
         self.outgoing, self.incoming = out, incoming
         self.routes, self.hosts = {}, {}
-        if self.opening is None and self._life.cluster.options.elsewhere:
+        options = self._life.cluster.options
+        leaving = {member.id for member in topology.members if member.leaving}
+        if self.opening is None and (options.elsewhere or options.deploys):
             mine = [agent for agent in topology.agents() if topology.host_of(agent) == me]
             self.opening = sum(map(self._life.cluster.workload.brings, mine))
         for agent in topology.agents():
@@ -345,7 +362,7 @@ class GhostLife:
             if host == self.name:
                 self.routes[agent] = None
             else:
-                self.routes[agent] = out.get(host, _NO_WAY) if host is not None else _NOWHERE
+                self.routes[agent] = out.get(host, _NO_WAY) if host is not None and host not in leaving else _NOWHERE
         unrouted, self.unrouted = self.unrouted, []
         if unrouted:
             clock = self.clock
@@ -370,7 +387,7 @@ class GhostLife:
         outputs.entered = max(outputs.entered, self.incarnation)
         self._obeyed = self.incarnation
         self.is_restored = False
-        self.had = set()
+        self.had, self.arrived, self.resumed = set(), 0, ""
         self.routes, self.outgoing, self.incoming = {}, {}, {}
         self.outgoing_ever, self.incoming_ever, self.unrouted = [], [], []
         # Its knowledge of others belongs to the old incarnation. Its own clock continues.

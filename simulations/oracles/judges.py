@@ -14,6 +14,7 @@ module              invariants (`docs/design/invariants.md`)
 `rollbacks`         I22 to I28: fences, sessions, the epoch, and what each participant was given back
 `placement`         I35 each agent of an epoch has one host, under its name; I36 what is refused has no effect
 `turns`             I17, I22, I24, I30, I31 with logs of turns: a crash undoes nothing that anybody has seen, and nobody else goes back
+`handovers`         I40 a participant that leaves in order takes nothing with it
 `parked`            I25 messages of a newer incarnation are kept, and delivered when their receiver is in it
 `liveness`          L1, L2, L3 in the healed world; L8 where the newest epoch was damaged
 `transcripts`       I5 for conversations: both sides' transcripts, and what is on its way between them
@@ -44,6 +45,7 @@ from simulations.oracles.cuts.reachability import check_reachable
 from simulations.oracles.cuts.vector_clocks import check_vector_clocks
 from simulations.oracles.epochs import EpochHistory
 from simulations.oracles.judgement import Judgement, SeenObjects
+from simulations.oracles.recovery.handovers import running
 from simulations.oracles.stored.durability import VERIFIED_EVERY, check_durable, check_verified
 from simulations.world.violations import Violation
 
@@ -84,12 +86,15 @@ class Oracles:
 
     def _judge(self, epoch: int, key: str, data: bytes) -> None:
         cluster = self._cluster
-        manifest = decode_manifest(data, name=key)
+        whole = decode_manifest(data, name=key)
+        manifest = running(whole)
         reader = Judgement(self._view, manifest, self._seen)
         check_membership(self.history.started[epoch], manifest)
         self.recorded_messages += check_channel_states(cluster.ghost, reader, cluster.workload.forms)
         check_vector_clocks(cluster.ghost, manifest)
         check_conservation(cluster, reader)
+        if cluster.options.deploys:
+            cluster.handovers.judge(whole)
         if self.judged & (self.judged - 1) == 0:
             # It goes over the whole past, so it runs only for the 1st, 2nd, 4th, 8th manifest and so on.
             check_reachable(cluster, reader)

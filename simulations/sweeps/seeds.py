@@ -85,7 +85,16 @@ def drawn(seed: int, mutant: str = "", *, runtimes: bool = False) -> Run:
     workload = None if planted is None else planted.workload
     elsewhere = True if planted is not None and planted.elsewhere else None
     turns = True if planted is not None and planted.turns else None
-    what = draw_run(seed, runtimes=of_drivers, recovery=recovery, workload=workload, turns=turns, elsewhere=elsewhere)
+    deploys = None if planted is None else planted.deploys
+    what = draw_run(
+        seed,
+        runtimes=of_drivers,
+        recovery=recovery,
+        workload=workload,
+        turns=turns,
+        elsewhere=elsewhere,
+        deploys=deploys,
+    )
     what.options.mutant = mutant
     return what
 

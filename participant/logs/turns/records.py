@@ -25,6 +25,7 @@ from typing import TypeAlias
 import msgspec
 
 from participant.state.changes import Change
+from protocol.control.messages import Resume
 from protocol.epochs.journal import FinishedStep
 from protocol.epochs.letters import Letter
 from protocol.epochs.manifest import StopCause
@@ -189,8 +190,20 @@ class ResumedRecord(msgspec.Struct, array_like=True, tag=14, gc=False):
     agent: str
 
 
+class ArrivedRecord(msgspec.Struct, array_like=True, tag=15):
+    """Suspended agents are here from now on. The store has their state."""
+
+    order: Resume
+    versions: dict[str, int]
+    """Agent -> state version of its class."""
+    at: int
+    uptime: int
+    """The clocks when the order came (`protocol.uptime`)."""
+
+
 Record: TypeAlias = (
     TurnRecord
+    | ArrivedRecord
     | EndedRecord
     | ReceivedRecord
     | PositionRecord

@@ -26,6 +26,7 @@ from participant.agents.messages import RESERVED_PREFIX
 from participant.logs.inputs import NO_DIGEST, came_with_token, digests_with, message_digest
 from participant.logs.turns.records import (
     AcknowledgedRecord,
+    ArrivedRecord,
     DecidedRecord,
     DeliveredRecord,
     EndedRecord,
@@ -54,11 +55,17 @@ if TYPE_CHECKING:
     from participant.logs.inputs import TokenPair
     from participant.logs.turns.records import EmittedOutput, Send
     from participant.state.serializers import PickleAllowed
+    from protocol.control.messages import Resume
 
 
 Unacknowledged: TypeAlias = tuple[int, bytes, bool]
 """Something that is sent again unless its receiver has it: its number, its bytes, and whether a turn sent it. The bytes
 are an encoded envelope if a turn sent it, otherwise an encoded item. A plain tuple, since there may be many."""
+
+
+LoadResumed: TypeAlias = "Callable[[Resume, Clocks], tuple[list[AgentHost], list[bytes], list[TokenPair]]]"
+"""Loads the agents of an order that came at that time. Returns them, the messages that their former host held for others,
+and all outside input with tokens that the log's base and these agents have received."""
 
 
 class Replayed(NamedTuple):
@@ -119,6 +126,7 @@ class Replay:
         unrouted: Encoded envelopes to agents that nobody hosted at the epoch's cut.
         allowed: The right to unpickle, where an agent keeps its state with cloudpickle.
         boot: Identifies the boot of the computer on which the first records were written (`protocol.uptime`).
+        load_resumed: Loads agents that came after the epoch.
     """
 
     def __init__(
@@ -131,7 +139,9 @@ class Replay:
         unrouted: Iterable[bytes] = (),
         allowed: PickleAllowed | None = None,
         boot: str = "",
+        load_resumed: LoadResumed | None = None,
     ) -> None:
+        self._load_resumed = load_resumed
         self._lines = dict(lines or {})
         self._hosts = {agent: _Host(host) for agent, host in hosts.items()}
         self._allowed = allowed
@@ -384,10 +394,23 @@ class Replay:
                     self._lines[record.peer] = record.line
                     for positions in (self._received, self._sent, self._flying, self._acknowledged):
                         positions.pop(record.peer, None)
+            case ArrivedRecord() if self._load_resumed is not None:
+                self._resumed(*self._load_resumed(record.order, Clocks(record.at, record.uptime, self._boot)))
+                self._check_versions(record.versions)
             case LifeRecord():
                 self._begun(record)
             case _:
                 raise RecoveryError(f"the log holds a {type(record).__name__}, and it is not known what that is")
+
+    def _resumed(self, hosts: list[AgentHost], unrouted: list[bytes], tokens: list[TokenPair]) -> None:
+        """Add agents, and give them the messages that waited here, as the router did."""
+        self._hosts.update((host.id, _Host(host)) for host in hosts)
+        had = dict(tokens)
+        waited, self._unrouted = [*unrouted, *self._still_waiting()], []
+        for data in waited:
+            message = decode_envelope(data)
+            if not (message.target in self._hosts and (message.id in had or message.id in self._inputs)):
+                self._deliver(data)
 
     def _leaves(self, identity: bytes) -> None:
         """Remove a message that waited for a route and has left."""
@@ -454,7 +477,10 @@ class Replay:
     def _begun(self, record: LifeRecord) -> None:
         self._last = record
         self._boot = record.boot
-        for name, version in record.versions.items():
+        self._check_versions(record.versions)
+
+    def _check_versions(self, versions: Mapping[str, int]) -> None:
+        for name, version in versions.items():
             agent = self._hosts.get(name)
             if agent is not None and agent.host.agent.state_version != version:
                 raise RecoveryError(

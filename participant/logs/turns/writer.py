@@ -19,12 +19,14 @@ import msgspec
 
 from participant.logs.turns.records import (
     AcknowledgedRecord,
+    ArrivedRecord,
     DeliveredRecord,
     EndedRecord,
     FailedRecord,
     LifeRecord,
     PositionRecord,
     ReceivedRecord,
+    ResumedRecord,
     SentRecord,
     StreamRecord,
     TakenRecord,
@@ -78,6 +80,10 @@ class TurnLogWriter:
     def life(self, incarnation: int, session: int, versions: Mapping[str, int], build: str, boot: str = "") -> None:
         """Begin the records of this process. `boot` identifies the boot of the computer (`protocol.uptime`)."""
         self._waiting.append(encode_record(LifeRecord(incarnation, session, dict(versions), build, boot)))
+
+    def arrived(self, record: ArrivedRecord) -> None:
+        """Suspended agents have come here."""
+        self._waiting.append(encode_record(record))
 
     def received(self, source: str, number: int, envelope: Envelope, data: bytes) -> None:
         """A message came over a channel, and is in its agent's mailbox."""

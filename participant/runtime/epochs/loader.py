@@ -31,6 +31,7 @@ from participant.snapshots.takeover import (
 )
 from participant.state.fields import CutClock
 from participant.state.serializers import allow_own_pickle, allow_pickle
+from protocol.control.messages import Restore
 from protocol.epochs.contents import decode_envelope, decode_tokens
 from protocol.epochs.digests import manifest_key, snapshot_key
 from protocol.epochs.documents import decode_local_snapshot, decode_manifest
@@ -41,6 +42,7 @@ from protocol.ids import ClusterName, Epoch
 from protocol.limits import CONTENT_BYTES_MAX, KIB, MANIFEST_BYTES_MAX, RESTORE_RETRY_NS, SNAPSHOT_OBJECT_BYTES_MAX
 from protocol.restore.ancestry import identity_of
 from protocol.restore.renames import renamed_envelope
+from protocol.restore.suspension import kept_with
 from protocol.storage.memory import MemoryStore
 
 if TYPE_CHECKING:
@@ -52,7 +54,7 @@ if TYPE_CHECKING:
     from participant.runtime.base.clock import Clock
     from participant.snapshots.loading import SavedAgent
     from participant.state.serializers import PickleAllowed
-    from protocol.control.messages import Restore
+    from protocol.control.messages import Resume
     from protocol.epochs.journal import OpenQuestion
     from protocol.epochs.manifest import AgentSnapshot, ChunkRef, LocalSnapshot, Manifest
     from protocol.ids import ParticipantId
@@ -105,6 +107,10 @@ class _Sources(NamedTuple):
     allowed: PickleAllowed | None
     tokens: list[TokenPair]
     renames: Mapping[str, str]
+    older: Mapping[str, int]
+    """Snapshots of suspended agents -> ns by which they are older than the epoch."""
+    session: int = 0
+    """See `Restoration.session`."""
 
 
 class Beginning:
@@ -205,10 +211,22 @@ class EpochLoader:
             StoreError: The store does not answer.
         """
         with collector_off():
-            return await self._load(order)
+            return await self._load(order, await self._retried(lambda: self._read_sources(order)))
 
-    async def _load(self, order: Restore) -> Loaded:
-        sources = await self._retried(lambda: self._read_sources(order))
+    async def load_suspended(self, order: Resume) -> Loaded:
+        """Load suspended agents. Raises as `load`."""
+        return await self._load(_as_restore(order), await self._retried(lambda: self._read_suspended(order)))
+
+    def load_suspended_now(self, order: Resume) -> Loaded:
+        """As `load_suspended`, for the thread that replays a log of turns. Blocks."""
+        sources, reader, restore = self._read_suspended(order), ChunkReader(self._store), _as_restore(order)
+        hosts = {agent: self._host_of(agent) for agent in order.agents}
+        for batch in _batches(sources):
+            for (source, snapshot), saved in zip(batch, _read_batch(batch, reader), strict=True):
+                self._load_one(hosts[snapshot.id], source, snapshot, saved, sources, restore)
+        return Loaded(list(hosts.values()), "", tuple(sources.unrouted), None, sources.tokens)
+
+    async def _load(self, order: Restore, sources: _Sources) -> Loaded:
         state = StateHash()
         renames = sources.renames
         hosts = {
@@ -309,7 +327,8 @@ class EpochLoader:
         flying = sources.flying.get(snapshot.id, [])
         renames = sources.renames
         mailbox, letters = saved.mailbox, saved.letters
-        timers = [(left - order.elapsed_ns, data) for left, data in saved.timers]
+        elapsed_ns = order.elapsed_ns + sources.older.get(source, 0)
+        timers = [(left - elapsed_ns, data) for left, data in saved.timers]
         if renames:
             where = f"messages of {snapshot.id}"
             mailbox = [renamed_bytes(data, renames, where) for data in mailbox]
@@ -327,7 +346,7 @@ class EpochLoader:
             timers=timers,
             outputs=saved.outputs,
             journal=saved.journal,
-            questions=[_aged(question, order.elapsed_ns) for question in saved.questions],
+            questions=[_aged(question, elapsed_ns) for question in saved.questions],
             letters=letters,
             stop_cause=snapshot.stop_cause,
             dead=snapshot.dead,
@@ -337,7 +356,8 @@ class EpochLoader:
         what = Restoration(
             epoch=order.epoch,
             incarnation=order.incarnation,
-            host=source,
+            host=sources.snapshots[source].participant,
+            session=sources.session,
             running=snapshot.running,
             waiting=snapshot.mailbox_count,
             in_flight=len(flying),
@@ -370,8 +390,14 @@ class EpochLoader:
                 allowed = allow_pickle(data, self._keys, allow_cloudpickle=True)
         renames = dict(order.renames)
         wanted = plan(self._participant, order.members, manifest, renames)
-        named = {} if manifest is None else {member.participant: member.snapshot for member in manifest.members}
-        snapshots = {source: self._read_snapshot(named[source]) for source in wanted.sources()}
+        rows = {} if manifest is None else {member.participant: member for member in manifest.members}
+        snapshots = {source: self._read_snapshot(rows[source].snapshot) for source in wanted.sources()}
+        stay = {part.snapshot: part.agents for part in order.suspended}
+        older = {
+            name: order.ages.get(row.left.epoch, max(0, manifest.started_at - row.left.started_at))
+            for name, row in rows.items()
+            if row.left and manifest is not None
+        }
         placed = {agent: str(member.id) for member in order.members for agent in member.agents}
         flying: dict[str, list[Delivery]] = {}
         unrouted: list[Delivery] = []
@@ -382,10 +408,8 @@ class EpochLoader:
             tokens += read
             had = HadInputs(read, self._digests)
             heir = source in wanted.inherits
-            name = f"unrouted messages of {source}"
-            held = split_envelopes(_join(reader, snapshot.unrouted), name)
             unrouted += goes_on_here(
-                [(decode_envelope(data, name), data) for data in held],
+                _released(snapshot, reader, rows[source].agents, stay.get(rows[source].snapshot)),
                 self._participant,
                 {agent.id: placed.get(renames.get(agent.id, agent.id), "") for agent in snapshot.agents},
                 heir=heir,
@@ -412,7 +436,30 @@ class EpochLoader:
             tokens = [(message, NO_DIGEST) for message, _ in tokens]
             flying = {agent: [renamed_delivery(each, renames) for each in held] for agent, held in flying.items()}
             unrouted = [renamed_delivery(each, renames) for each in unrouted]
-        return _Sources(wanted, manifest, snapshots, flying, unrouted, allowed, tokens, renames)
+        return _Sources(wanted, manifest, snapshots, flying, unrouted, allowed, tokens, renames, older)
+
+    def _read_suspended(self, order: Resume) -> _Sources:
+        part, allowed = order.part, None
+        if self._allow_cloudpickle:
+            key = manifest_key(Epoch(part.epoch))
+            data = self._store.get(key, size_max=MANIFEST_BYTES_MAX)
+            allowed = allow_pickle(data, self._keys, allow_cloudpickle=True)
+            if all(member.snapshot != part.snapshot for member in decode_manifest(data, name=key).members):
+                raise ObjectCorrupt("get", key, f"it does not name the last local snapshot of {part.participant}")
+        snapshot, reader = self._read_snapshot(part.snapshot), ChunkReader(self._store)
+        rest = part.without(order.agents)
+        return _Sources(
+            plan=Plan({part.participant: order.agents}, (), ()),
+            manifest=None,
+            snapshots={part.participant: snapshot},
+            flying={},
+            unrouted=_released(snapshot, reader, part.agents, None if rest is None else rest.agents),
+            allowed=allowed,
+            tokens=_read_tokens(snapshot, reader),
+            renames={},
+            older={},
+            session=order.session,
+        )
 
     def _read_snapshot(self, named: str) -> LocalSnapshot:
         key = snapshot_key(named)
@@ -431,6 +478,32 @@ class EpochLoader:
                 if self._clock.now() >= give_up:
                     raise
                 await self._sleep(backoff.next())
+
+
+def _as_restore(order: Resume) -> Restore:
+    """To resume agents is to restore them from their last epoch, without any other agent."""
+    return Restore(
+        term=order.term,
+        session=order.session,
+        incarnation=order.incarnation,
+        epoch=order.part.epoch,
+        manifest="",
+        newest_epoch=order.part.epoch,
+        elapsed_ns=order.elapsed_ns,
+        version=0,
+        members=(),
+        ancestry=order.ancestry,
+    )
+
+
+def _released(
+    snapshot: LocalSnapshot, reader: ChunkReader, before: Sequence[str], after: Sequence[str] | None
+) -> list[Delivery]:
+    """The unrouted messages that are sent on when a snapshot counted for the agents `before`, and `after` stay suspended."""
+    name = f"unrouted messages of {snapshot.participant}"
+    held = ((decode_envelope(data, name), data) for data in split_envelopes(_join(reader, snapshot.unrouted), name))
+    waited, waits = kept_with(snapshot, before), kept_with(snapshot, after)
+    return [delivery for delivery in held if waited(delivery[0]) and not waits(delivery[0])]
 
 
 def _aged(question: OpenQuestion, elapsed_ns: int) -> OpenQuestion:

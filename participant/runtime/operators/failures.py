@@ -58,10 +58,15 @@ class Failures(Part):
         """Dead letters since this process began."""
 
     def begin(self) -> None:
-        """The agents start. Stopped ones go on if their code is not the one that failed."""
-        self._hosts = {host.id: host for host in self._driver.hosts}
+        """The agents start."""
+        self._hosts = {}
         self._running = True
-        for host in self._driver.hosts:
+        self.add_hosts(self._driver.hosts)
+
+    def add_hosts(self, hosts: Iterable[AgentHost]) -> None:
+        """These agents run here from now on. Stopped ones go on if their code is not the one that failed."""
+        for host in hosts:
+            self._hosts[host.id] = host
             if not host.dead:
                 continue
             cause = host.stop_cause
@@ -233,7 +238,7 @@ class Failures(Part):
             raise Refused("not-running", f"the agents of {self._driver.id} do not run at the moment")
 
     def _demand_staying(self) -> None:
-        if self._driver.machine.leaving:
+        if self._driver.machine.leaving or self._driver.machine.suspending:
             raise Refused("not-running", f"{self._driver.id} is leaving the cluster")
 
     # --- until it is durable ------------------------------------------------------------------------------------------

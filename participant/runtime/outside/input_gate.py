@@ -46,6 +46,10 @@ class InputGate:
     def __init__(self, driver: Driver, folder: LocalFolder | None, *, boot_id: str) -> None:
         self._driver = driver
         self._boot_id = boot_id
+        self.closed = False
+        """The participant is leaving, and takes no new input."""
+        self.taking = 0
+        """Inputs that were let in, and wait for the log."""
         self._minted = 0
         """How many ids were made for inputs without a token."""
         self.renames: Mapping[str, str] = {}
@@ -117,7 +121,12 @@ class InputGate:
         refusal = driver.machine.refusal(target, len(body))
         if refusal is not None:
             raise refusal
-        taken = await self.log.add(target, name, version, body, token=token)
+        self.taking += 1
+        try:
+            taken = await self.log.add(target, name, version, body, token=token)
+        finally:
+            self.taking -= 1
+            driver.departure.look()
         driver.lifetime.check()
         if taken.duplicate and (sentence := driver.failures.about(target, taken.id)):
             log.warning("input with token %a: %s", token, sentence)
@@ -130,7 +139,7 @@ class InputGate:
         driver = self._driver
         driver.lifetime.check()
         machine = driver.machine
-        if driver.lifetime.ended.is_set() or machine.leaving:
+        if driver.lifetime.ended.is_set() or machine.leaving or machine.suspending or self.closed:
             raise Refused("leaving", f"{driver.id} is leaving the cluster and takes no input")
         in_flight = machine.outgoing_bytes + machine.unrouted_bytes + driver.scheduler.mailbox_bytes
         most = driver.config.in_flight_bytes_max

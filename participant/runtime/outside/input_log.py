@@ -256,6 +256,8 @@ class InputLog(Part):
         self.halt()
         self._cuts.clear()
         self._index.enter(self._of())
+        if began is None and epoch is not None and self._index.began_after(epoch):
+            position = None
         self.position = self._begins_at(epoch, ancestry) if position is None else position
         self._goes_on = began is not None
         self._membership_from = self.position if began is None else began

@@ -189,7 +189,12 @@ class OutputDelivery(Part):
         self.check(hosts)
         self._hosts = {host.id: host for host in hosts}
         self._step(OutboxReset())
+        self.add_hosts(hosts, epoch=epoch)
+
+    def add_hosts(self, hosts: Iterable[AgentHost], *, epoch: int) -> None:
+        """Release the outputs that these agents have brought from a committed epoch."""
         for host in hosts:
+            self._hosts[host.id] = host
             host.sinks = self._sinks
             held, host.outputs = tuple(host.outputs.values()), {}
             self._step(OutputsRestored(agent=host.id, outputs=held, through=epoch))

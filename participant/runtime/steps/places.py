@@ -40,7 +40,11 @@ class Places:
     def rolled_back(self) -> dict[AgentHost, UndoneEffects]:
         """Prepare for turns that run again and may come to new places. Run `learn` next, in the task `learning`."""
         self._unsaid.clear()
-        undone = {host: UndoneEffects() for host in self._hosts}
+        return self.expect(self._hosts)
+
+    def expect(self, hosts: Iterable[AgentHost]) -> dict[AgentHost, UndoneEffects]:
+        """As `rolled_back`, for these agents alone."""
+        undone = {host: UndoneEffects() for host in hosts}
         for host, each in undone.items():
             host.undone = each
         return undone

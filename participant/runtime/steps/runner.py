@@ -197,13 +197,14 @@ class StepRunner(Part):
         """Number of running turns that only wait, for an answer or for time to pass."""
         return len(self._waiting)
 
-    def rolled_back(self, base: int, ancestry: Ancestry | None = None) -> None:
+    def rolled_back(self, base: int, ancestry: Ancestry | None = None, line: int = 0) -> None:
         """The cluster was rolled back to this epoch. Steps of later turns may be made again.
 
         Args:
             base: The epoch. For a process that continues from its log of turns, the epoch from which the log was
                 replayed.
             ancestry: The incarnation's ancestry. None: not known; then a step is found only at its own place.
+            line: See `History.line`.
         """
         if self._unheard is not None:
             base = min(base, self._unheard[0])
@@ -215,8 +216,22 @@ class StepRunner(Part):
         fence = self._fence()
         history = History(ancestry)
         if self.logged is not None:
-            history = History(ancestry, fence.participant, fence.session, base, self.logged)
+            history = History(ancestry, fence.participant, fence.session, base, self.logged, line)
         self._places.learning = self._begun(self._learn(history, self._places.rolled_back()))
+
+    def resumed(self, hosts: Iterable[AgentHost], ancestry: Ancestry, *, logged: bool) -> None:
+        """Suspended agents have come here. They may not have repeated all turns yet that a crash had undone."""
+        if not hasattr(self.backend, "place") or (ancestry.incarnation == 1 and not logged):
+            return
+        history = History(ancestry, self._fence().participant if logged else "")
+        earlier, undone = self._places.learning, self._places.expect(hosts)
+
+        async def learn() -> None:
+            if earlier is not None:
+                await earlier
+            await self._learn(history, undone)
+
+        self._places.learning = self._begun(learn())
 
     def stay(self, agents: Container[str]) -> None:
         """Only these agents stay here in the next incarnation. Others may soon run at another participant.

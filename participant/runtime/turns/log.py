@@ -27,6 +27,7 @@ import msgspec
 
 from participant.agents.host import decode_envelope
 from participant.logs.segment import CorruptLog
+from participant.logs.turns.records import ArrivedRecord, ResumedRecord
 from participant.machine.peers import ResumedStreams
 from participant.runtime.base.part import Part
 from participant.runtime.disk.folder import Life
@@ -47,7 +48,7 @@ if TYPE_CHECKING:
     from participant.agents.failure import RetryAfter, Stopped
     from participant.agents.host import AgentHost
     from participant.logs.inputs import TokenPair
-    from participant.logs.turns.records import DecidedRecord, ResumedRecord, UndeliveredRecord
+    from participant.logs.turns.records import DecidedRecord, UndeliveredRecord
     from participant.logs.turns.replay import Replayed
     from participant.logs.turns.writer import Committed
     from participant.machine.events import Delivery, LogReceived, LogSent
@@ -58,7 +59,7 @@ if TYPE_CHECKING:
     from participant.runtime.observer import TurnLogObserver
     from participant.runtime.outside.output_delivery import OutputDelivery
     from participant.state.serializers import PickleAllowed
-    from protocol.control.messages import Restore
+    from protocol.control.messages import Restore, Resume
     from protocol.envelope import Envelope
     from protocol.epochs.journal import FinishedStep
     from protocol.epochs.letters import Letter
@@ -88,6 +89,10 @@ class Recovered(NamedTuple):
     """Outside input with tokens that the agents have received."""
     stepped: frozenset[tuple[int, bytes]]
     """See `Replayed.stepped`."""
+    agents: tuple[str, ...]
+    """The agents of the base, and those that were resumed here since; sorted."""
+    resumed: str
+    """See `protocol.members.Member.resumed`."""
 
 
 class _Cut(NamedTuple):
@@ -95,6 +100,8 @@ class _Cut(NamedTuple):
     clocks: Clocks
     lines: dict[str, int]
     snapshot: str
+    agents: tuple[str, ...]
+    resumed: str
 
 
 class TurnLogListener(Protocol):
@@ -138,6 +145,10 @@ class TurnLog(Part):
         self._logger = self._open()
         self._base: TurnBase | None = None
         self._life: Life | None = None
+        self._agents: tuple[str, ...] = ()
+        self._resumed = ""
+        """See `Recovered`."""
+        self._ordered: Clocks | None = None
         self._writing = asyncio.Lock()
         self.disturbed = False
         """Whether a recovery has begun to change agents. If it then fails, their state does not count."""
@@ -194,6 +205,11 @@ class TurnLog(Part):
                 self._nothing_recovered()
                 return None
             self._check(base)
+            if base.left:
+                await asyncio.to_thread(self._logger.read, base.position)
+                self._base = base
+                self._nothing_recovered()
+                return None
             hosts = {agent: host_of(agent) for agent in base.agents}
             life = await asyncio.to_thread(self._take_over, base)
             self.disturbed = True
@@ -236,7 +252,7 @@ class TurnLog(Part):
     async def _replay(
         self,
         base: TurnBase,
-        hosts: Mapping[str, AgentHost],
+        hosts: dict[str, AgentHost],
         loader: EpochLoader,
         load: Callable[[Restore], Awaitable[Loaded]],
         start_fresh: Callable[[AgentHost, ClusterIdentity, int], None],
@@ -263,6 +279,16 @@ class TurnLog(Part):
                 host.descend(base.was.get(host.id, host.id))
                 cluster = ClusterIdentity(base.identity or base.cluster)
                 start_fresh(host, cluster, base.fresh_of.get(host.id, base.fresh))
+        self._resumed = base.resumed
+
+        def load_resumed(order: Resume, came: Clocks) -> tuple[list[AgentHost], list[bytes], list[TokenPair]]:
+            aged = msgspec.structs.replace(order, elapsed_ns=order.elapsed_ns + read_clocks().since(came))
+            found = loader.load_suspended_now(aged)
+            hosts.update((host.id, host) for host in found.hosts)
+            tokens.extend(found.input_tokens)
+            self._resumed = order.ticket
+            return found.hosts, [data for _, data in found.unrouted], tokens
+
         fp("turns.before_replay")
         replayed = await asyncio.to_thread(
             self._logger.recover,
@@ -274,6 +300,7 @@ class TurnLog(Part):
             unrouted=[data for _, data in unrouted],
             allowed=allowed,
             boot=base.boot,
+            load_resumed=load_resumed,
             now=now(),
         )
         for agent, (identity, sink, payload) in replayed.outputs:
@@ -281,6 +308,7 @@ class TurnLog(Part):
             held[max(held, default=0) + 1] = Output(identity, AgentId(agent), sink, payload, base.epoch)
         self._base = base
         self._lines = dict(replayed.lines)
+        self._agents = tuple(sorted(hosts))
         log.info("%s: %d turns of the log applied, session %d", self._participant, replayed.turns, base.session)
         return Recovered(
             base=base,
@@ -290,6 +318,8 @@ class TurnLog(Part):
             input_position=max(input_position, replayed.input_position),
             input_tokens=[*tokens, *replayed.inputs],
             stepped=replayed.stepped,
+            agents=self._agents,
+            resumed=self._resumed,
         )
 
     def _put_aside(self) -> None:
@@ -328,6 +358,7 @@ class TurnLog(Part):
     ) -> None:
         """Begin the log anew, with agents that are fresh or come from an epoch. Older records do not count any more."""
         hosts = list(hosts)
+        self._agents, self._resumed = tuple(sorted(host.id for host in hosts)), ""
         life, clocks = Life(incarnation, session), read_clocks()
         self._logger.hold()
         position = self._logger.start_over(life, hosts)
@@ -344,7 +375,7 @@ class TurnLog(Part):
                 at=clocks.wall,
                 uptime=clocks.uptime,
                 boot=clocks.boot,
-                agents=tuple(sorted(host.id for host in hosts)),
+                agents=self._agents,
                 identity=identity,
                 fresh=fresh,
                 fresh_of=dict(fresh_of),
@@ -452,6 +483,30 @@ class TurnLog(Part):
         """A message has failed, and is handled again later."""
         self._logger.writer.failed(message, reason=one_line(outcome.reason, REASON_CHARS_MAX), at=read_clocks().wall)
 
+    def resume_ordered(self) -> None:
+        """An order to load suspended agents has come. It says how old their timers are at this moment."""
+        self._ordered = read_clocks()
+
+    def resumed(self, order: Resume, hosts: Sequence[AgentHost]) -> None:
+        """The agents of that order are here from now on."""
+        came = self._ordered
+        assert came is not None, "the order came before"
+        for host in hosts:
+            host.state.logged = True
+        versions: dict[str, int] = {host.id: host.agent.state_version for host in hosts}
+        self._logger.writer.arrived(ArrivedRecord(order, versions, came.wall, came.uptime))
+        self._agents, self._resumed = tuple(sorted((*self._agents, *order.agents))), order.ticket
+
+    async def left(self) -> None:
+        """The agents are handed over. The next process need not replay this log, which its code may not even fit."""
+        assert self._base is not None, "it was a member"
+        self._active = False
+        self._base = msgspec.structs.replace(self._base, left=True)
+        try:
+            await self._write_base()
+        except (StoreError, FencedError) as error:
+            log.warning("%s: the next start replays the log of turns without need: %s", self._participant, error)
+
     def received(self, effect: LogReceived) -> None:
         """Messages came over a channel."""
         received, source = self._logger.writer.received, effect.source
@@ -536,7 +591,9 @@ class TurnLog(Part):
         """The agents' state is being frozen for this epoch. It has the effect of all records so far, and of none after them."""
         if self._active:
             self._flush()
-            self._cuts[epoch] = _Cut(self._logger.position, read_clocks(), dict(self._lines), "")
+            self._cuts[epoch] = _Cut(
+                self._logger.position, read_clocks(), dict(self._lines), "", self._agents, self._resumed
+            )
             if self._observer is not None:
                 self._observer.log_cut(epoch, self._logger.position)
 
@@ -575,7 +632,8 @@ class TurnLog(Part):
             at=cut.clocks.wall,
             uptime=cut.clocks.uptime,
             boot=cut.clocks.boot,
-            agents=base.agents,
+            agents=cut.agents,
+            resumed=cut.resumed,
             identity=base.identity,
             input_from=base.input_from,
             epoch=epoch,

@@ -60,6 +60,10 @@ class TurnBase(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     ledgers: tuple[str, ...] = ()
     """Effect ledgers that this participant has had since then (`participant.effects.reach`), without the one in the
     local snapshot. There are several if a ledger was lost and the log of turns was not."""
+    resumed: str = ""
+    """`protocol.members.Member.resumed` at that position."""
+    left: bool = False
+    """The participant has handed its agents over, so the log is not replayed."""
 
     @property
     def clocks(self) -> Clocks:

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
     from participant.agents.host import AgentHost
-    from participant.logs.turns.replay import Replayed
+    from participant.logs.turns.replay import LoadResumed, Replayed
     from participant.runtime.disk.durable_log import Job
     from participant.runtime.disk.folder import Life, LogFiles, Owner
     from participant.state.serializers import PickleAllowed
@@ -92,6 +92,7 @@ class TurnLogFile:
         unrouted: Iterable[bytes] = (),
         allowed: PickleAllowed | None = None,
         boot: str = "",
+        load_resumed: LoadResumed | None = None,
         now: int,
     ) -> Replayed:
         """Apply the records after an epoch to its agents. Blocks.
@@ -105,6 +106,7 @@ class TurnLogFile:
             unrouted: Encoded envelopes to agents that nobody hosted.
             allowed: The right to unpickle.
             boot: Identifies the computer's boot at the epoch's cut (`protocol.uptime`).
+            load_resumed: Loads agents that came after the epoch.
             now: Driver time.
 
         Raises:
@@ -112,7 +114,16 @@ class TurnLogFile:
             RecoveryError: A record does not fit these agents.
             StoreError: The log belongs to somebody else, or cannot be read.
         """
-        replay = Replay(hosts, received=received, sent=sent, lines=lines, unrouted=unrouted, allowed=allowed, boot=boot)
+        replay = Replay(
+            hosts,
+            received=received,
+            sent=sent,
+            lines=lines,
+            unrouted=unrouted,
+            allowed=allowed,
+            boot=boot,
+            load_resumed=load_resumed,
+        )
         for batch in self.log.recover(after=after):
             replay.batch(batch.body, batch.first, after=after)
         return replay.finish(now, read_clocks())
@@ -142,14 +153,14 @@ class TurnLogFile:
         self.log.begin(life)
         self._begin(life, hosts)
 
-    def read(self) -> None:
+    def read(self, after: int = 0) -> None:
         """Find where the log ends, without applying its records. Blocks.
 
         Raises:
             CorruptLog: The log is damaged.
             StoreError: The log belongs to somebody else, or cannot be read.
         """
-        for _ in self.log.recover():
+        for _ in self.log.recover(after=after):
             pass
 
     def hold(self) -> None:

@@ -116,6 +116,8 @@ class TurnScheduler(Part):
         self._steps = steps
         self._running = False
         self._threads = BlockingTurns(tasks, self._thread_ended)
+        self.paused = False
+        """No turn begins. Running ones go on."""
         self.set_hosts(hosts)
         self._clock = clock
         self._stopwatch = clock.stopwatch
@@ -150,7 +152,7 @@ class TurnScheduler(Part):
     def active(self) -> bool:
         """As `busy`, but without turns that only wait, for an answer or for time to pass."""
         waiting = 0 if self._steps is None else self._steps.turns_waiting
-        return bool(self._ready or self._threads.left_over) or len(self._busy) > waiting
+        return bool((self._ready and not self.paused) or self._threads.left_over) or len(self._busy) > waiting
 
     @property
     def waiting(self) -> int:
@@ -194,7 +196,7 @@ class TurnScheduler(Part):
         Returns:
             Whether there is more to run at once.
         """
-        if not self._running:
+        if not self._running or self.paused:
             return False
         ready = self._ready
         stopwatch = self._stopwatch
@@ -261,6 +263,15 @@ class TurnScheduler(Part):
         for runner in self._runners.values():
             if runner.host.turn is not None:
                 runner.host.turn.abandon()
+
+    def add_hosts(self, hosts: Iterable[AgentHost]) -> None:
+        """These agents are here from now on, too."""
+        for host in hosts:
+            runner = self._runners[host.id] = _Runner(host)
+            host.steps = self._steps
+            self.mailbox_bytes += sum(len(data) for _, data in host.unhandled())
+            self._note_wake(runner)
+            self._enqueue(runner)
 
     def set_hosts(self, hosts: Iterable[AgentHost]) -> None:
         """Set the agents that are here from now on. Call this after `halt`."""

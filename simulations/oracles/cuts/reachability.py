@@ -63,8 +63,8 @@ def check_reachable(cluster: SimulatedCluster, reader: EpochReader) -> None:
 
 
 def beginning(cluster: SimulatedCluster, life: GhostLife) -> int:
-    """The part of the total that a process had when its incarnation began."""
-    return cluster.workload.share(life.name) if life.opening is None else life.opening
+    """The part of the total that a process had when its incarnation began, and that resumed agents have brought."""
+    return cluster.workload.share(life.name) if life.opening is None else life.opening + life.arrived
 
 
 def _apply(

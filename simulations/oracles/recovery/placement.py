@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from coordinator.ledger import Ledger
     from protocol.snapshot.topology import Topology
     from simulations.nodes.cluster import SimulatedCluster
-    from simulations.oracles.ghost import GhostCut
 
 _decode = msgspec.msgpack.Decoder(Envelope).decode
 
@@ -80,7 +79,8 @@ class Placements:
         where = f"incarnation {incarnation} from epoch {epoch} ({command['cause'][:60]})"
         if asked is not None and asked[0].kind == "wrong":
             raise Violation("I36", f"{where} begins, though it was asked for what cannot be: {request}")
-        held = self._held(epoch)
+        cuts = cluster.handovers.restored_cuts(epoch, incarnation)
+        held = {agent: name for name, cut in cuts.items() for agent in cut.states}
         if epoch:
             self._check_names(where, renames, request, held, command, before)
         if request is not None and request.allow_unclaimed:
@@ -118,12 +118,6 @@ class Placements:
                 cluster.probes.hit(f"restore.{name}")
         if epoch and any(hosts.get(renames.get(agent, agent), [name]) != [name] for agent, name in held.items()):
             cluster.probes.hit("restore.elsewhere")
-
-    def _held(self, epoch: int) -> dict[str, str]:
-        if not epoch:
-            return {}
-        agents = self._cluster.oracles.history.started[epoch].agents
-        return {agent: name for name, placed in agents.items() for agent in placed}
 
     def _check_names(
         self,
@@ -177,7 +171,7 @@ class Placements:
         if not beginning.epoch:
             return
         wanted: Counter[bytes] = Counter()
-        for cut in self._cuts(beginning.epoch).values():
+        for cut in cluster.handovers.restored_cuts(beginning.epoch, incarnation).values():
             wanted.update(renamed(data, beginning.renames) for data in cut.unrouted)
         found: Counter[bytes] = Counter()
         for member in topology.members:
@@ -188,11 +182,6 @@ class Placements:
                 f"incarnation {incarnation}: {found.total()} messages wait for agents, {wanted.total()} did at the cut of epoch "
                 f"{beginning.epoch}, or they are others",
             )
-
-    def _cuts(self, epoch: int) -> dict[str, GhostCut]:
-        ghost = self._cluster.ghost
-        sessions = self._cluster.oracles.history.started[epoch].sessions
-        return {name: ghost.cuts[session, epoch] for name, session in sessions.items()}
 
 
 def renamed(data: bytes, renames: dict[str, str]) -> bytes:

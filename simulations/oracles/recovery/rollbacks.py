@@ -46,6 +46,8 @@ class Rollbacks:
         """(participant, incarnation) -> session that entered it by a restore order."""
         self._members: dict[int, frozenset[str]] = {}
         """Incarnation -> participants that are restored into it."""
+        self._agents: dict[int, dict[str, tuple[str, ...]]] = {}
+        """Incarnation -> the agents that each of them restores."""
         self._begun: set[int] = set()
         """Incarnations in which agents run."""
 
@@ -69,6 +71,7 @@ class Rollbacks:
             self.count += 1
         base = self._bases.setdefault(order.incarnation, order.epoch)
         self._members[order.incarnation] = frozenset(member.id for member in order.members)
+        self._agents[order.incarnation] = {member.id: member.agents for member in order.members}
         if base != order.epoch:
             raise Violation("I28", f"incarnation {order.incarnation} begins from epoch {base} and from {order.epoch}")
         if order.epoch and cluster.oracles.history.states.get(order.epoch) != "committed":
@@ -109,7 +112,7 @@ class Rollbacks:
         epoch = self._bases[incarnation]
         if epoch and epoch not in self.totals:
             return  # its manifest was not judged, because a process died just when it became visible
-        total = 0
+        total = cluster.handovers.worth(cluster.handovers.staying(incarnation))
         here: list[str] = []
         for member in topology.members:
             if member.id not in self._members[incarnation]:
@@ -120,7 +123,7 @@ class Rollbacks:
                     "I28", f"{life.name} runs in incarnation {incarnation}, and {member.id} is not restored"
                 )
             total += other.opening or 0
-            here += member.agents if cluster.options.elsewhere else [member.id]
+            here += self._agents[incarnation][member.id] if _by_agent(cluster) else [member.id]
         cluster.placements.check_heirs(topology, incarnation)
         fresh = self._fresh(cluster, incarnation, here)
         if fresh is None:
@@ -136,13 +139,13 @@ class Rollbacks:
         """Change of the total by agents that begin anew, and by those that were given up; None: not known, because a turn is running."""
         beginning = cluster.placements.beginning(incarnation)
         epoch = beginning.epoch
-        held = cluster.oracles.history.started[epoch].agents if epoch else {}
+        cuts = cluster.handovers.restored_cuts(epoch, incarnation)
+        held = {name: tuple(cut.states) for name, cut in cuts.items()}
         workload = cluster.workload
-        if not cluster.options.elsewhere:
+        if not _by_agent(cluster):
             return sum(workload.share(name) for name in here if name not in held)
         known = {beginning.renames.get(agent, agent) for agents in held.values() for agent in agents}
         fresh = sum(workload.brings(agent) for agent in here if agent not in known)
-        cuts = self._cuts(cluster, epoch)
         for agent in sorted(agent for agents in held.values() for agent in agents):
             if beginning.renames.get(agent, agent) in beginning.dropped:
                 cut = next(cut for cut in cuts.values() if agent in cut.states)
@@ -167,7 +170,7 @@ class Rollbacks:
             raise Violation(
                 "I26", f"{life.name} is to host {sorted(placed)}, and has {[host.id for host in loaded.hosts]}"
             )
-        cuts = self._cuts(cluster, order.epoch)
+        cuts = cluster.handovers.restored_cuts(order.epoch, order.incarnation)
         renames = cluster.placements.beginning(order.incarnation).renames
         firsts = {new: old for old, new in renames.items()}
         forms = cluster.workload.forms
@@ -199,21 +202,14 @@ class Rollbacks:
                 raise Violation(
                     "I26", f"{life.name}: {host.id} has {len(host.timers)} timers of {len(cut.timers[was])}"
                 )
-            if not renames and self._age_is_known(cluster, order.epoch):  # new names are in the messages, too
+            if not renames and all(self._age_is_known(cluster, each) for each in (order.epoch, *order.ages)):
+                # New names are in the messages, too.
                 check_due(f"{life.name}, {host.id}", timers_of(host), cut.timers[was])
 
     @staticmethod
     def _age_is_known(cluster: SimulatedCluster, epoch: int) -> bool:
         """Whether each leader can tell how old an epoch is without a wall clock: it was there when the epoch started."""
         return len(cluster.oracles.history.heard.get(epoch, ())) == len(cluster.log.names)
-
-    @staticmethod
-    def _cuts(cluster: SimulatedCluster, epoch: int) -> dict[str, GhostCut]:
-        """Participant -> its cut of an epoch; empty for the start."""
-        if not epoch:
-            return {}
-        sessions = cluster.oracles.history.started[epoch].sessions
-        return {name: cluster.ghost.cuts[session, epoch] for name, session in sessions.items()}
 
     @staticmethod
     def _waiting(
@@ -239,6 +235,11 @@ class Rollbacks:
                         had.add(message.id)
                     found.append(data)
         return found
+
+
+def _by_agent(cluster: SimulatedCluster) -> bool:
+    """Whether a participant may have other agents than its program declares."""
+    return cluster.options.elsewhere or cluster.options.deploys
 
 
 def _incarnation(cluster: SimulatedCluster, epoch: int) -> int:

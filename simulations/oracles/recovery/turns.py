@@ -52,7 +52,19 @@ _decode = msgspec.msgpack.Decoder(Envelope).decode
 class Moment:
     """The state of a participant behind a group of records in its log."""
 
-    __slots__ = ("agents", "clock", "delivered", "events", "had", "number", "outputs", "passed", "sent", "unrouted")
+    __slots__ = (
+        "agents",
+        "clock",
+        "delivered",
+        "events",
+        "had",
+        "number",
+        "outputs",
+        "passed",
+        "resumed",
+        "sent",
+        "unrouted",
+    )
 
     def __init__(self, number: int, life: GhostLife, events: int, outputs: int) -> None:
         self.number = number
@@ -63,6 +75,7 @@ class Moment:
         self.passed = {stream: dict(stream.passed_over) for stream in life.incoming_ever if stream.passed_over}
         self.had = frozenset(life.had)
         self.unrouted = list(life.unrouted)
+        self.resumed = life.resumed
         self.clock = life.clock
         self.events = events
         """Events of its line in the ghost log."""
@@ -418,6 +431,9 @@ class Turns:
         """Whether other participants have agents of a line by now, or will have them."""
         line = self._lines.get(key)
         agents = () if line is None else line.moments[-1].agents
+        member = next(each for each in ledger.state.topology.members if each.id == key[0])
+        if line is not None and member.resumed != line.moments[-1].resumed:
+            return True  # it died before its log had the agents that it was given
         return any(
             agent in self._adopting or ledger.participants.host_of(agent) not in {None, key[0]} for agent in agents
         )

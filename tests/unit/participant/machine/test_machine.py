@@ -223,7 +223,7 @@ def test_accepted_messages_to_nobody_all_wait_and_more_are_refused(monkeypatch: 
     assert not world["a"].dead
     assert machine.router.backlogs["agent/c"].senders == {"agent/a": 3}
     assert "wait already" in str(machine.refusal("agent/c", 1))
-    machine.router.parked = frozenset({"agent/c"})
+    machine.router.suspended = frozenset({"agent/c"})
     assert machine.refusal("agent/c", 1) is None
 
 

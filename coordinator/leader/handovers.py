@@ -1,0 +1,229 @@
+"""The leader's work on handovers (`coordinator.ledger.handovers`): it lets members leave, and finds hosts for their agents.
+
+Suspended agents go at once to a member that declares them, or to the participant that had adopted them. After
+`takeover_after` they go to the member with the fewest agents that takes their kind.
+
+The member loads them first, and the ledger places them afterwards. So code that does not fit their state costs nothing:
+they stay suspended, and the status says why.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from coordinator.leader.ages import epoch_started
+from coordinator.ledger.commands import ResumeCommand, SuspendCommand, sentence
+from coordinator.ledger.handovers import share_of
+from coordinator.ledger.records import MEMBER
+from protocol.control.messages import Left, Resume
+from protocol.ids import Instant
+from protocol.limits import RESUME_RETRY_NS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from coordinator.leader.context import LeaderContext
+    from coordinator.leader.leases import Lease
+    from coordinator.ledger import ParticipantRecord
+    from protocol.control.messages import ResumeReady, Suspend
+    from protocol.restore.suspension import SuspendedPart
+
+
+@dataclass(slots=True)
+class _Attempt:
+    """An order to one member."""
+
+    order: Resume
+    adopt: bool
+    loaded: bool = False
+
+
+class Handovers:
+    """Handovers of one leader. Part of `Leader`; acts only while it leads."""
+
+    def __init__(self, context: LeaderContext) -> None:
+        self._context = context
+        self._tickets = 0
+        self.begin()
+
+    def begin(self) -> None:
+        """This leader's own entry is applied."""
+        self._asked: dict[int, Suspend] = {}
+        """By session: requests to leave that are not proposed yet."""
+        self._attempts: dict[int, _Attempt] = {}
+        """By the member's session. A member has one at a time, and so has a part."""
+        self._failures: dict[tuple[int, int], tuple[Instant, str]] = {}
+        """Sessions of part and member -> when it is tried again, and why it failed."""
+        self._since: dict[tuple[int, int], Instant] = {}
+        """Sessions of part and member -> since when both are there."""
+        self._awaited: set[int] = set()
+        """Sessions that get an order when they have accepted the topology."""
+        self._planned = -1
+        """The ledger's `membership` for which hosts were looked for."""
+        self._plan_at: Instant | None = None
+
+    # --- reading ------------------------------------------------------------------------------------------------------
+
+    @property
+    def waits(self) -> bool:
+        """Agents are loaded, and wait for the end of open epochs. No further epoch starts meanwhile."""
+        return bool(self._attempts) and any(attempt.loaded for attempt in self._attempts.values())
+
+    def trouble(self, part: SuspendedPart) -> str:
+        """Why a member could not load agents of this part; "" if none has failed."""
+        return next((cause for (each, _), (_, cause) in self._failures.items() if each == part.session), "")
+
+    def next_instant(self) -> Iterator[Instant]:
+        """When something here is due without any event."""
+        if self._plan_at is not None:
+            yield self._plan_at
+
+    # --- messages and results -----------------------------------------------------------------------------------------
+
+    def suspend(self, lease: Lease, message: Suspend) -> None:
+        """A member has stopped its agents, and wants to leave."""
+        if message.incarnation == self._context.ledger.state.incarnation:
+            self._asked[lease.session] = message
+
+    def ready(self, lease: Lease, message: ResumeReady, now: Instant) -> None:
+        """A member has loaded agents, or says why it cannot."""
+        attempt = self._attempts.get(lease.session)
+        if attempt is None or attempt.order.ticket != message.ticket or attempt.loaded:
+            return
+        pair = attempt.order.part.session, lease.session
+        if message.failure:
+            cause = sentence(f"{lease.participant} cannot load them: {message.failure}")
+            self._failures[pair] = Instant(now + RESUME_RETRY_NS), cause
+            self.ended(lease.session)
+        else:
+            self._failures.pop(pair, None)
+            attempt.loaded = True
+
+    def ended(self, session: int) -> None:
+        """This member's attempt is over."""
+        self._attempts.pop(session, None)
+        self._planned = -1
+
+    def accepted(self, session: int) -> None:
+        """A member has accepted a topology."""
+        if session in self._awaited:
+            self._planned = -1
+
+    def brief(self, session: int) -> None:
+        """Repeat the order of a session that has just registered."""
+        if session in self._attempts:
+            self._context.send(session, self._attempts[session].order)
+
+    # --- the level ----------------------------------------------------------------------------------------------------
+
+    def keep(self, now: Instant) -> None:
+        """Do what is missing. The members must have been sent the current topology."""
+        context = self._context
+        state = context.ledger.state
+        if self._asked:
+            self._propose_suspensions()
+        if not (state.suspended or self._attempts) or any(self._proposed(each) for each in self._attempts):
+            return
+        for session, attempt in list(self._attempts.items()):
+            order = attempt.order
+            if order.incarnation != state.incarnation or self._able(session) is None:
+                self.ended(session)
+            elif attempt.loaded and not context.ledger.epochs.open() and not context.proposals.busy("start"):
+                command = ResumeCommand(
+                    session=session,
+                    incarnation=order.incarnation,
+                    ticket=order.ticket,
+                    part=order.part.session,
+                    suspended=len(order.part.agents),
+                    adopt=attempt.adopt,
+                )
+                context.propose(("resume", str(session)), command)
+        due = self._plan_at is not None and now >= self._plan_at
+        if state.incarnation_begun and (due or self._planned != state.membership):
+            self._plan(now)
+
+    def _proposed(self, session: int) -> bool:
+        return self._context.proposals.busy("resume", str(session))
+
+    def _propose_suspensions(self) -> None:
+        context = self._context
+        live = [record for record in context.ledger.participants.all() if record.live]
+        if any(record.session not in context.knows_handovers for record in live):
+            return  # it has not registered with this leader yet
+        older = next((record.id for record in live if not context.knows_handovers[record.session]), "")
+        for session, asked in list(self._asked.items()):
+            if context.proposals.busy("suspend", str(session)) or context.proposals.full:
+                continue
+            del self._asked[session]
+            if older:
+                # It would go on sending to the agents, and these messages would be lost.
+                why = f"{older} has an older version of Cleancut"
+                context.send(session, Left(term=context.term, session=session, no_handover=why))
+            else:
+                command = SuspendCommand(
+                    session=session, incarnation=asked.incarnation, holds_messages=asked.holds_messages
+                )
+                context.propose(("suspend", str(session)), command)
+
+    def _able(self, session: int) -> ParticipantRecord | None:
+        """The record of a member that stays; None: it does not."""
+        record = self._context.ledger.participants.by_session(session)
+        return record if record is not None and record.state == MEMBER and not record.hands_over else None
+
+    def _plan(self, now: Instant) -> None:
+        state = self._context.ledger.state
+        members = [record for each in state.topology.members if (record := self._able(each.session)) is not None]
+        members.sort(key=lambda record: (len(record.agents), record.id))
+        pairs = [(part.session, record.session) for part in state.suspended for record in members]
+        self._since = {pair: self._since.get(pair, now) for pair in pairs}
+        self._failures = {pair: failure for pair, failure in self._failures.items() if pair in self._since}
+        loading = {attempt.order.part.session for attempt in self._attempts.values()}
+        not_ready = frozenset(self._context.leases.not_ready())
+        self._awaited.clear()
+        for part in state.suspended:
+            host = None if part.session in loading else next(self._hosts(part, members, now), None)
+            if host is None or host[0].session in self._attempts:
+                continue
+            if host[0].session in not_ready:
+                self._awaited.add(host[0].session)  # its own agents may not have begun yet
+            else:
+                self._order(part, host[0], now, adopt=host[1])
+        takeover_ns = state.policy_in_force.takeover_after_ns
+        instants = [Instant(since + takeover_ns) for since in self._since.values()]
+        instants += [at for at, _ in self._failures.values()]
+        self._planned, self._plan_at = state.membership, min((at for at in instants if at > now), default=None)
+
+    def _hosts(
+        self, part: SuspendedPart, members: list[ParticipantRecord], now: Instant
+    ) -> Iterator[tuple[ParticipantRecord, bool]]:
+        """Members that can have agents of a part now, best first, and whether they adopt them."""
+        able = [each for each in members if self._failures.get((part.session, each.session), (now, ""))[0] <= now]
+        yield from ((record, False) for record in able if share_of(part, record, adopt=False))
+        takeover_ns = self._context.ledger.policy.takeover_after_ns
+        for record in sorted(able, key=lambda record: record.id != part.participant):
+            # The wait begins when the member is there, too. Otherwise the first one of a cluster that starts would take all.
+            waited = bool(takeover_ns) and now >= self._since[part.session, record.session] + takeover_ns
+            own = record.id == part.participant
+            if not part.agents:
+                # The part has only messages. Any member that reaches all others can send them on.
+                if own or record.targets is None:
+                    yield record, True
+            elif (own or waited) and share_of(part, record, adopt=True):
+                yield record, True
+
+    def _order(self, part: SuspendedPart, record: ParticipantRecord, now: Instant, *, adopt: bool) -> None:
+        context = self._context
+        self._tickets += 1
+        order = Resume(
+            term=context.term,
+            session=record.session,
+            incarnation=context.ledger.state.incarnation,
+            ticket=f"{context.term}.{self._tickets}",
+            part=part,
+            agents=share_of(part, record, adopt=adopt),
+            elapsed_ns=context.ages.of(epoch_started(part.epoch), now) or 0,
+            ancestry=context.ledger.lineage.ancestry,
+        )
+        self._attempts[record.session] = _Attempt(order, adopt)
+        context.send(record.session, order)

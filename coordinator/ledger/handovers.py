@@ -1,0 +1,153 @@
+"""Handovers in the ledger: a participant leaves in order, and its agents go on elsewhere or later. Nobody is rolled back.
+
+1. The participant has stopped its agents. `suspend` marks it as leaving. From the next topology on, the others hold their
+   messages for its agents.
+2. An epoch of that topology commits. If nothing was on its way to the participant, the same entry ends its session and
+   suspends its agents (`protocol.restore.suspension`). Otherwise the next epoch does.
+3. A member has loaded some of these agents. `resume` places them there.
+
+Steps 2 and 3 change the topology in their own entries, while no epoch is open. So each epoch holds each agent once (I40).
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from coordinator.ledger.records import MEMBER
+from coordinator.ledger.results import Result, no, yes
+from protocol.limits import AGENTS_PER_PARTICIPANT_MAX
+from protocol.restore.former_hosts import note_arrival
+from protocol.restore.suspension import SuspendedPart
+
+if TYPE_CHECKING:
+    from coordinator.ledger.commands import ResumeCommand, RollbackCommand, SuspendCommand
+    from coordinator.ledger.lineage import Lineage
+    from coordinator.ledger.participants import Participants
+    from coordinator.ledger.records import EpochRecord, LedgerState, ParticipantRecord
+
+
+def share_of(part: SuspendedPart, record: ParticipantRecord, *, adopt: bool) -> tuple[str, ...]:
+    """The agents of a part that a participant declares. With `adopt`, also those whose kind it takes."""
+    declared, kinds = frozenset(record.declared), frozenset(record.kinds if adopt else ())
+    found = tuple(agent for agent in part.agents if agent in declared or agent.partition("/")[0] in kinds)
+    return found[: max(0, AGENTS_PER_PARTICIPANT_MAX - len(record.agents))]
+
+
+class Handovers:
+    """Suspends and resumes agents."""
+
+    def __init__(self, state: LedgerState, participants: Participants, lineage: Lineage) -> None:
+        self._state = state
+        self._participants = participants
+        self._lineage = lineage
+
+    def suspend(self, command: SuspendCommand) -> Result:
+        """Mark a member as leaving."""
+        record = self._member(command.session, command.incarnation)
+        if isinstance(record, dict):
+            return record
+        record.hands_over, record.holds_messages = True, command.holds_messages
+        self._participants.membership_changed()
+        return yes(participant=record.id)
+
+    def committed(self, epoch: EpochRecord) -> list[int]:
+        """Let the members leave for which this was the last epoch. Returns their sessions."""
+        left = []
+        for member in self._state.topology.members:
+            record = self._participants.by_session(member.session) if member.leaving else None
+            if record is None or record.state != MEMBER or epoch.members[member.id].in_flight:
+                continue
+            left.append(record)
+            if member.agents or record.holds_messages:
+                epoch.suspends = True
+                part = SuspendedPart(
+                    participant=member.id,
+                    session=member.session,
+                    epoch=epoch.epoch,
+                    started_at=epoch.started_at,
+                    snapshot=epoch.members[member.id].snapshot,
+                    agents=member.agents,
+                    fresh=member.fresh,
+                    fresh_of=member.fresh_of,
+                )
+                self._state.suspended = (*self._state.suspended, part)
+        if left:
+            self._participants.remove_members(left, epoch.ended_at)
+        return [record.session for record in left]
+
+    def resume(self, command: ResumeCommand) -> Result:
+        """Place suspended agents on the member that has loaded them. No epoch may be open."""
+        state = self._state
+        record = self._member(command.session, command.incarnation)
+        if isinstance(record, dict):
+            return record
+        part = next((each for each in state.suspended if each.session == command.part), None)
+        if part is None or len(part.agents) != command.suspended or record.hands_over:
+            return no("membership-changed", f"other agents are suspended by now, or {record.id} is leaving")
+        agents = share_of(part, record, adopt=command.adopt)
+        rest = (each if each is not part else part.without(agents) for each in state.suspended)
+        state.suspended = tuple(each for each in rest if each is not None)
+        _keep_numbers(part, record, agents)
+        record.adopted = tuple(sorted({*record.adopted, *{*agents}.difference(record.declared)}))
+        record.resumed = command.ticket
+        self._participants.place(record, tuple(sorted((*record.agents, *agents))))
+        self._participants.update_member(record)
+        if record.id != part.participant:
+            note_arrival(state.stays, agents, record.id, state.incarnation)
+        return yes(participant=record.id, agents=len(agents), former=part.participant)
+
+    def _member(self, session: int, incarnation: int) -> ParticipantRecord | Result:
+        state = self._state
+        record = self._participants.live_session(session)
+        if isinstance(record, dict):
+            return record
+        if incarnation != state.incarnation or not state.incarnation_begun:
+            return no("incarnation-changed", f"the cluster is in incarnation {state.incarnation}")
+        if record.state != MEMBER or all(member.session != session for member in state.topology.members):
+            return no("topology-stale", f"{record.id} is no member of topology {state.topology.version}")
+        return record
+
+    # --- rollbacks ----------------------------------------------------------------------------------------------------
+
+    def surviving(self, epoch: int) -> tuple[SuspendedPart, ...]:
+        """The parts that an epoch holds as they are. A rollback to it needs no host for their agents."""
+        record, state = self._state.epochs.get(epoch), self._state
+        if record is None or not state.suspended:
+            return ()
+        counts_until = {state.incarnation: epoch, **dict(self._lineage.ancestry.through)}
+        if epoch > counts_until.get(record.incarnation, 0):
+            return ()
+        return tuple(part for part in state.suspended if part.epoch <= epoch)
+
+    def roll_back(self, command: RollbackCommand) -> None:
+        """Keep what stays suspended in a rollback. Call this when the agents are placed, before the incarnation changes."""
+        state, participants = self._state, self._participants
+        # Messages in a part have the old names, so renames need all agents.
+        surviving = {part.session for part in (() if command.renames else self.surviving(command.epoch))}
+        kept = []
+        for part in state.suspended:
+            placed: dict[str, list[str]] = {}
+            for agent in part.agents:
+                if (host := participants.host_of(agent)) is not None:
+                    placed.setdefault(host, []).append(agent)
+            for host, agents in placed.items():
+                _keep_numbers(part, state.participants[host], tuple(agents))
+            over = {*command.dropped}.union(*placed.values())
+            rest = part.without(over) if part.agents else part
+            if rest is not None and part.session in surviving:
+                kept.append(rest)
+        state.suspended = tuple(kept)
+        for record in participants.all():
+            if record.live:
+                # Its agents run again. It asks to leave once more when it has stopped them.
+                record.hands_over, record.resumed = False, ""
+
+
+def _keep_numbers(part: SuspendedPart, record: ParticipantRecord, agents: tuple[str, ...]) -> None:
+    """If a rollback lets these agents begin again, their first messages must have the same ids as before."""
+    own = dict(part.fresh_of)
+    by_number: dict[int, list[str]] = {}
+    for agent in agents:
+        by_number.setdefault(own.get(agent, part.fresh), []).append(agent)
+    for number, named in by_number.items():
+        record.name_fresh(named, number)

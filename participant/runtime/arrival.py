@@ -1,0 +1,81 @@
+"""Loads suspended agents into a running participant, as `participant.machine.arrivals` orders."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING
+
+from participant.machine.events import SuspendedLoaded
+from participant.runtime.base.part import Part
+from protocol.errors import SnapshotError
+
+if TYPE_CHECKING:
+    import asyncio
+
+    from participant.agents.host import AgentHost
+    from participant.machine.events import AnnounceEarly, LoadSuspended, ResumeAgents
+    from participant.runtime.driver import Driver
+    from protocol.control.messages import Resume
+
+log = logging.getLogger("cleancut.participant")
+
+
+class Arrival(Part):
+    """The agents that are on their way to one participant."""
+
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
+        self._loading: asyncio.Task[None] | None = None
+        self._failure = ""
+        self.loaded: list[AgentHost] = []
+        """Agents that wait for the topology that places them here."""
+
+    def load(self, effect: LoadSuspended) -> None:
+        """Load the agents of an order, then tell the machine."""
+        self.halt()
+        if self._driver.turn_log is not None:
+            self._driver.turn_log.resume_ordered()
+        self._loading = self._driver.tasks.spawn(self._load(effect.order), name="load suspended agents")
+
+    def halt(self) -> None:
+        """Give up the last order."""
+        self.loaded = []
+        if self._loading is not None:
+            self._loading.cancel()
+
+    async def _load(self, order: Resume) -> None:
+        driver = self._driver
+        try:
+            loaded = await driver.restorer.load_suspended(order)
+        except Exception as error:  # an agent's own restore() may raise anything
+            ours = isinstance(error, SnapshotError)
+            failure = str(error) if ours else f"{type(error).__name__}: {error}"
+            log.log(
+                logging.INFO if failure == self._failure else logging.ERROR,
+                "%s cannot load the agents that %s has left. They are kept, and it is tried again: %s",
+                driver.id,
+                order.part.participant,
+                failure,
+                exc_info=None if ours else error,
+            )
+            self._failure = failure
+            driver.feed(SuspendedLoaded(ticket=order.ticket, failure=failure))
+        else:
+            self.loaded = loaded.hosts
+            driver.feed(SuspendedLoaded(ticket=order.ticket, unrouted=loaded.unrouted, inputs=loaded.input_tokens))
+
+    def resume(self, effect: ResumeAgents) -> None:
+        """Let the loaded agents run."""
+        driver, order = self._driver, effect.order
+        hosts, self.loaded = self.loaded, []
+        if driver.turn_log is not None:
+            driver.turn_log.resumed(order, hosts)
+        if driver.steps is not None:
+            driver.steps.resumed(hosts, order.ancestry, logged=driver.turn_log is not None)
+        driver.restorer.add(hosts, epoch=order.part.epoch)
+        driver.failures.add_hosts(hosts)
+        log.info("%s goes on with %d agents that %s has left", driver.id, len(hosts), order.part.participant)
+
+    def early(self, effect: AnnounceEarly) -> None:
+        """A message has come before its agent."""
+        log.debug("a message of %s waits until %s is here", effect.source, effect.message[0].target)

@@ -1,0 +1,153 @@
+"""Lets a participant leave in order: brings its agents to rest, then has the machine hand them over.
+
+Work that is not finished in time is not lost. The last epoch holds it, and it goes on where the agents do.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from participant.machine.events import EpochWanted, LeaveRequested, SuspendRequested
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from participant.machine.events import EndSuspended
+    from participant.runtime.driver import Driver
+
+log = logging.getLogger("cleancut.participant")
+
+# Shares of the caller's time after which each wait ends. The rest is for the last epoch.
+_MESSAGES_UNTIL: Final = 1 / 3
+_TURNS_UNTIL: Final = 2 / 3
+_OUTPUTS_UNTIL: Final = 5 / 6
+_FOLLOW_UP_SECONDS: Final = 1.0
+"""Messages that come after the call are handled for so long. Under load they never end."""
+_LOOK_SECONDS: Final = 0.1
+"""A turn that begins to wait for an answer wakes nobody, so conditions are also looked at this often."""
+
+
+class Departure:
+    """The orderly end of one participant."""
+
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
+        self._news = asyncio.Event()
+        self._one_caller = asyncio.Lock()
+        self.waits = False
+        """Whether `look` is of use."""
+        self.over = False
+        """The coordinators have let the participant go."""
+
+    def look(self) -> None:
+        """Something has happened that the departure may wait for."""
+        self._news.set()
+
+    async def discard(self, *, seconds: float, drain: bool) -> None:
+        """Leave, and take the agents out of the cluster. See `Participant.leave`."""
+        driver = self._driver
+        async with asyncio.timeout(seconds), self._one_caller:
+            if not driver.machine.suspending:
+                if drain:
+                    await driver.wait_idle(retries=True)
+                    await driver.wait_outputs()
+                driver.feed(LeaveRequested())
+            await driver.lifetime.wait(driver.lifetime.ended)
+
+    async def hand_over(self, *, seconds: float, drain: bool) -> None:
+        """Leave, and have the agents kept. See `Participant.leave`."""
+        driver = self._driver
+        began = asyncio.get_running_loop().time()
+        try:
+            async with asyncio.timeout(seconds), self._one_caller:
+                await self._hand_over(lambda share: began + share * seconds, drain=drain)
+        except TimeoutError:
+            missing = "it is no member" if driver.machine.topology is None else "no epoch has taken its agents"
+            raise TimeoutError(
+                f"{driver.id} has not left within {seconds:g} s: {missing}; `cleancut doctor` says why. "
+                "If it ends now, it is recovered as after a crash"
+            ) from None
+        driver.lifetime.check()
+
+    async def _hand_over(self, after: Callable[[float], float], *, drain: bool) -> None:
+        driver, machine = self._driver, self._driver.machine
+        driver.input.closed = self.waits = True
+        try:
+            # A rollback starts the agents again. Then they are brought to rest once more.
+            while await self._until(lambda: self._settled() and not machine.suspending):
+                incarnation = machine.incarnation
+                if drain and not driver.scheduler.paused:
+                    await self._drain(after(_MESSAGES_UNTIL))
+                driver.scheduler.paused = True
+                await self._until(lambda: not driver.scheduler.active, after(_TURNS_UNTIL))
+                await self._release_outputs(after(_OUTPUTS_UNTIL))
+                if machine.incarnation == incarnation and not driver.lifetime.ended.is_set():
+                    self._suspend()
+        finally:
+            # Once the agents are suspended, the halted scheduler and the machine keep them so.
+            driver.input.closed = driver.scheduler.paused = self.waits = False
+            driver.wake()
+
+    def _settled(self) -> bool:
+        """Whether this is a member, and all input that it has accepted has entered."""
+        gate = self._driver.input
+        return self._driver.machine.topology is not None and not gate.taking and not (gate.log and gate.log.busy)
+
+    async def _drain(self, end: float) -> None:
+        scheduler = self._driver.scheduler
+        goal = scheduler.turns + sum(len(host.mailbox) for host in self._driver.hosts)
+        soon = asyncio.get_running_loop().time() + _FOLLOW_UP_SECONDS
+        await self._until(lambda: not scheduler.active or scheduler.turns >= goal, end)
+        await self._until(lambda: not scheduler.active, min(soon, end))
+
+    async def _release_outputs(self, end: float) -> None:
+        """Outputs would otherwise wait until their agents have a host again."""
+        driver, outputs = self._driver, self._driver.output_delivery
+        if outputs.waiting and driver.turn_log is None:
+            driver.feed(EpochWanted(reason=f"{driver.id} leaves, and {outputs.waiting} outputs are to be released"))
+        await self._until(lambda: not outputs.waiting, end)
+
+    def _suspend(self) -> None:
+        driver = self._driver
+        if driver.scheduler.active:
+            running = [host.id for host in driver.hosts if host.turn is not None]
+            log.warning(
+                "%s leaves, and %d turns have not ended (%s). They run again from their start; a longer timeout lets them end",
+                driver.id,
+                len(running),
+                ", ".join(running[:5]),
+            )
+        driver.scheduler.halt()
+        if driver.steps is not None:
+            driver.steps.stay(())
+        driver.feed(SuspendRequested())
+
+    async def _until(self, condition: Callable[[], bool], end: float = float("inf")) -> bool:
+        """Wait for a condition. Returns False if the loop's time has reached `end` before, or the participant has ended."""
+        loop = asyncio.get_running_loop()
+        while not self._driver.lifetime.ended.is_set():
+            if condition():
+                return True
+            if loop.time() >= end:
+                break
+            self._news.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_LOOK_SECONDS):
+                    await self._news.wait()
+        return False
+
+    def end(self, effect: EndSuspended) -> None:
+        """The coordinators have answered, so the participant ends."""
+        self.over = True
+        self._driver.tasks.spawn(self._end(effect.no_handover), name="end in order")
+
+    async def _end(self, no_handover: str) -> None:
+        driver = self._driver
+        if no_handover:
+            log.warning("%s cannot hand its agents over, and is recovered as after a crash: %s", driver.id, no_handover)
+        elif driver.turn_log is not None:
+            await driver.turn_log.left()
+        driver.end(None)

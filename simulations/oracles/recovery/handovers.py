@@ -1,0 +1,189 @@
+"""I40: a participant that leaves in order takes nothing with it, and costs no rollback.
+
+* After its last cut it runs no turn, and nothing is on its way to it.
+* Each later epoch holds each of its agents once, and the workload's total is what all agents began with.
+* Whoever resumes an agent has its state, mailbox and timers of that cut. Each message that it held for others goes on once.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from copy import copy
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from participant.agents.restoration import RESTORED_TYPE
+from protocol.envelope import Envelope
+from protocol.offline.reader import EpochReader
+from simulations.oracles.recovery.timers import check_due, timers_of
+from simulations.world.violations import Violation
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable
+
+    from coordinator.ledger import Ledger
+    from participant.agents.host import AgentHost
+    from participant.machine.events import ResumeAgents
+    from protocol.epochs.manifest import Manifest
+    from protocol.restore.suspension import SuspendedPart
+    from simulations.nodes.cluster import SimulatedCluster
+    from simulations.nodes.participant import ParticipantLife
+    from simulations.oracles.ghost import GhostCut
+
+_decode = msgspec.msgpack.Decoder(Envelope).decode
+
+
+def running(manifest: Manifest) -> Manifest:
+    """A manifest without its suspended agents, for the judges of cuts."""
+    return msgspec.structs.replace(manifest, members=tuple(each for each in manifest.members if not each.left))
+
+
+class Handovers:
+    """The judge of handovers, for one run."""
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self._cluster = cluster
+        self._last: dict[int, GhostCut] = {}
+        """Session that has left -> its last cut."""
+        self._in_epoch: dict[int, tuple[SuspendedPart, ...]] = {}
+        self._stay: dict[int, tuple[SuspendedPart, ...]] = {}
+        """Incarnation -> what was suspended when it began."""
+        self._known: dict[int, set[str]] = {}
+        """Incarnation -> agents that its epochs have held."""
+
+    def entry_applied(self, ledger: Ledger, command: dict[str, Any], result: dict[str, Any]) -> None:
+        """An entry was applied for the first time."""
+        if command["kind"] == "start":
+            self._in_epoch[result["epoch"]] = ledger.state.suspended
+        elif command["kind"] == "rollback":
+            self._stay.setdefault(ledger.state.incarnation, ledger.state.suspended)
+            if ledger.state.suspended:
+                self._cluster.probes.hit("handover.suspended_over_rollback")
+        elif command["kind"] == "commit":
+            for session in result.get("left", ()):
+                self._last[session] = self._cluster.ghost.cuts[session, command["epoch"]]
+                self._check_channels(session)
+                if any(member.session == session for member in ledger.participants.lost_members()):
+                    raise Violation("I40", f"session {session} has left in order, and counts as lost")
+
+    def _check_channels(self, session: int) -> None:
+        cut, life = self._last[session], self._cluster.ghost.lives[session]
+        for streams, counts in ((life.incoming, cut.received), (life.outgoing, cut.sent)):
+            for stream in streams.values():
+                if len(stream.sent) != counts[stream]:
+                    raise Violation(
+                        "I40", f"{life.name} leaves with {counts[stream]} of {len(stream.sent)} messages of {stream}"
+                    )
+
+    def ended(self, life: ParticipantLife) -> None:
+        """A process was told that it has left."""
+        cut = self._last.get(life.ghost.session)
+        if cut is None:
+            raise Violation("I40", f"{life.name} is let go, and no epoch has taken its agents")
+        self._check_channels(life.ghost.session)
+        self._compare(f"{life.name} ends", life.hosts, cut)
+        self._cluster.ghost.turns.left(life.ghost)
+        self._cluster.probes.hit("handover.left")
+
+    def resumed(self, life: ParticipantLife, effect: ResumeAgents, hosts: list[AgentHost]) -> None:
+        """Suspended agents begin to run at a participant."""
+        cluster, ghost, part = self._cluster, life.ghost, effect.order.part
+        rest = [agent for agent in part.agents if agent not in effect.order.agents]
+        cut = _taken(self._last[part.session], part.agents, rest or None)
+        where = f"{life.name} resumes agents of {part.participant}"
+        self._compare(where, hosts, cut)
+        if len(cluster.oracles.history.heard.get(part.epoch, ())) == len(cluster.log.names):
+            for host in hosts:
+                check_due(f"{where}, {host.id}", timers_of(host), cut.timers[host.id])
+        if [data for _, data in effect.unrouted] != cut.unrouted:
+            raise Violation("I40", f"{where} with {len(effect.unrouted)} of {len(cut.unrouted)} messages for others")
+        ghost.unrouted[:0] = [(envelope.target, data) for envelope, data in effect.unrouted]
+        ghost.had |= cut.had
+        ghost.arrived += self.worth([cut])
+        ghost.resumed = effect.order.ticket
+        cluster.probes.hit("handover.resumed" if life.name == part.participant else "handover.taken")
+        if cut.unrouted:
+            cluster.probes.hit("handover.messages_held")
+
+    def _compare(self, where: str, hosts: Collection[AgentHost], cut: GhostCut) -> None:
+        if {host.id for host in hosts} != cut.states.keys():
+            raise Violation("I40", f"{where} with {[host.id for host in hosts]}, not {list(cut.states)}")
+        for host in hosts:
+            for what, found, kept in (
+                ("state", self._cluster.workload.forms.at_cut(host), cut.states[host.id]),
+                ("mailbox", _work(data for _, data in host.unhandled()), _work(cut.mailboxes[host.id])),
+                ("timers", timers_of(host).keys(), cut.timers[host.id].keys()),
+            ):
+                if found != kept:
+                    raise Violation("I40", f"{where}, and {host.id} has not the {what} of its last cut")
+
+    def judge(self, manifest: Manifest) -> None:
+        """Judge a manifest, after the judges of its cut."""
+        cluster, workload = self._cluster, self._cluster.workload
+        held = Counter(agent for member in manifest.members for agent in member.agents)
+        stay = (agent for part in self._stay.get(manifest.incarnation, ()) for agent in part.agents)
+        known = self._known.setdefault(manifest.incarnation, set(stay))
+        known.update(held)
+        for agent in sorted(known):
+            if held[agent] != 1:
+                raise Violation("I40", f"epoch {manifest.epoch} holds {agent} {held[agent]} times")
+        reader, total = EpochReader(cluster.store.meant, manifest), cluster.ghost.rollbacks.totals[manifest.epoch]
+        for member in manifest.members:
+            if member.left:
+                cluster.probes.hit("handover.in_epoch")
+                total += sum(map(workload.carried, reader.unrouted(member.participant)))
+                for agent in member.agents:
+                    total += workload.held(reader.state(agent).fields)
+                    total += sum(map(workload.carried, reader.mailbox(agent)))
+        cluster.ghost.rollbacks.totals[manifest.epoch] = total
+        given_up = any(each.dropped for each in cluster.placements.begun.values())
+        if not given_up and total != (brought := sum(map(workload.brings, held))):
+            raise Violation("I40", f"epoch {manifest.epoch} holds {total}; its agents began with {brought}")
+
+    # --- for the judges of rollbacks ----------------------------------------------------------------------------------
+
+    def restored_cuts(self, epoch: int, incarnation: int) -> dict[str, GhostCut]:
+        """Participant -> what an incarnation must get back of its cut. Agents that stay suspended are left out."""
+        if not epoch:
+            return {}
+        ghost, stay = self._cluster.ghost, {part.session: part.agents for part in self._stay.get(incarnation, ())}
+        found = {}
+        for name, session in self._cluster.oracles.history.started[epoch].sessions.items():
+            cut = ghost.cuts[session, epoch]
+            found[name] = _taken(cut, cut.states, stay[session]) if session in stay else cut
+        for part in self._in_epoch.get(epoch, ()):
+            found[part.row().participant] = _taken(self._last[part.session], part.agents, stay.get(part.session))
+        return found
+
+    def staying(self, incarnation: int) -> list[GhostCut]:
+        """What stayed suspended when an incarnation began."""
+        return [_taken(self._last[part.session], part.agents, None) for part in self._stay.get(incarnation, ())]
+
+    def worth(self, cuts: Iterable[GhostCut]) -> int:
+        """The part of the workload's total in these last cuts."""
+        workload, total = self._cluster.workload, 0
+        for cut in cuts:
+            total += sum(map(workload.carried_bytes, cut.unrouted))
+            for agent, state in cut.states.items():
+                total += workload.held(dict(msgspec.msgpack.decode(state)))
+                total += sum(map(workload.carried_bytes, cut.mailboxes[agent]))
+        return total
+
+
+def _taken(cut: GhostCut, before: Collection[str], after: Collection[str] | None) -> GhostCut:
+    """The part of a last cut that goes on when the agents `before` were suspended, and `after` stay; None: nothing stays."""
+    found = copy(cut)
+    found.states = {agent: cut.states[agent] for agent in before if agent not in (after or ())}
+    first = len(before) == len(cut.states) and (after is None or len(after) < len(before))
+    senders = [_decode(data).source for data in cut.unrouted]
+    found.unrouted = [
+        data
+        for data, sender in zip(cut.unrouted, senders, strict=True)
+        if sender in found.states or (first and sender not in cut.states)
+    ]
+    return found
+
+
+def _work(mailbox: Iterable[bytes]) -> list[bytes]:
+    return [data for data in mailbox if _decode(data).type != RESTORED_TYPE]
