@@ -12,6 +12,7 @@ import json
 import os
 from typing import TYPE_CHECKING, Final
 
+from protocol.descriptors import keep_from_children
 from protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -42,6 +43,7 @@ class DataDir:
             self._lock = os.open(path / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
             raise _unusable(path, error) from None
+        keep_from_children(self._lock)
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:

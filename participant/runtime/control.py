@@ -23,6 +23,7 @@ from urllib.parse import urlsplit
 from participant.runtime.base.backoff import Backoff
 from participant.runtime.base.late_trust import aiohttp
 from participant.runtime.base.pings import pings_of, stream_of
+from participant.runtime.base.sockets import private_socket
 from participant.runtime.base.tasks import TaskSet
 from protocol.control.messages import (
     Consulted,
@@ -166,7 +167,9 @@ class WebSocketDialer:
     async def __aenter__(self) -> None:
         """Get ready."""
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_SECONDS)
-        self._session = aiohttp.ClientSession(timeout=timeout)
+        self._session = aiohttp.ClientSession(
+            timeout=timeout, connector=aiohttp.TCPConnector(socket_factory=private_socket)
+        )
 
     async def __aexit__(self, *error: object) -> None:
         """Let go of all that is open."""

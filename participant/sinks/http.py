@@ -21,6 +21,7 @@ A service that does not know these headers gets outputs at least once.
 
 from __future__ import annotations
 
+import socket
 import ssl
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
@@ -30,6 +31,7 @@ import msgspec
 
 from participant.machine.outbox import DELIVERED, DUPLICATE, Outcome, Receipt
 from participant.sinks.base import SinkError, SinkOutput, sink_name
+from protocol.descriptors import keep_from_children
 from protocol.errors import ConfigError, printable
 from protocol.outputs.output import FencingToken, OlderIncarnation
 
@@ -158,7 +160,9 @@ class HttpSink:
             self._session = aiohttp.ClientSession(
                 timeout=self._timeout,
                 cookie_jar=aiohttp.DummyCookieJar(),
-                connector=aiohttp.TCPConnector(ssl=self._tls if self._tls is not None else True),
+                connector=aiohttp.TCPConnector(
+                    ssl=self._tls if self._tls is not None else True, socket_factory=_private_socket
+                ),
                 trust_env=False,
             )
         return self._session
@@ -168,3 +172,9 @@ async def _text(answer: aiohttp.ClientResponse) -> str:
     """The beginning of an answer's body, safe for logs."""
     data = await answer.content.read(_SHOWN_BYTES)
     return printable(data.decode("utf-8", "replace"))
+
+
+def _private_socket(address: aiohttp.AddrInfoType) -> socket.socket:
+    made = socket.socket(*address[:3])
+    keep_from_children(made.fileno())
+    return made

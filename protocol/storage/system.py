@@ -6,6 +6,8 @@ import fcntl
 import os
 import secrets
 
+from protocol.descriptors import keep_from_children
+
 
 class SystemCalls:
     """The kernel, one method per call. Every method raises `OSError` as `os` does.
@@ -62,6 +64,7 @@ class SystemCalls:
 
     def lock(self, descriptor: int) -> None:
         """Wait for the folder's lock; closing the descriptor gives it back."""
+        keep_from_children(descriptor)
         fcntl.flock(descriptor, fcntl.LOCK_EX)
 
     def unlink(self, name: str, folder: int) -> None:

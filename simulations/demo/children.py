@@ -11,7 +11,7 @@ from collections import deque
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Awaitable, Callable, Mapping
     from pathlib import Path
 
 PR_SET_PDEATHSIG = 1
@@ -32,7 +32,14 @@ class Child:
         tail: Last lines of its standard error.
     """
 
-    def __init__(self, name: str, process: asyncio.subprocess.Process, log: Path) -> None:
+    def __init__(
+        self,
+        name: str,
+        process: asyncio.subprocess.Process,
+        log: Path,
+        spawn: Callable[[], Awaitable[asyncio.subprocess.Process]],
+    ) -> None:
+        self._spawn = spawn
         self.name = name
         self.log = log
         self._process = process
@@ -87,6 +94,17 @@ class Child:
             self._process.kill()
             await self._process.wait()
 
+    async def start_again(self) -> None:
+        """Start the same program, after the process has ended."""
+        self.close_input()
+        self._process = await self._spawn()
+        self.ended_on_purpose = False
+
+    def close_input(self) -> None:
+        """End its standard input."""
+        assert self._process.stdin is not None
+        self._process.stdin.close()
+
     async def wait(self) -> int:
         """Wait until the process has ended."""
         return await self._process.wait()
@@ -120,15 +138,18 @@ async def start(
     environment = {**os.environ, "PYTHONUNBUFFERED": "1", **(variables or {})}
     # Installed packages have compiled bytecode. Without it each start would also measure Python's compiler.
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
-    with log.open("ab") as errors:
-        process = await asyncio.create_subprocess_exec(
-            *arguments,
-            stdin=asyncio.subprocess.PIPE,
-            stdout=asyncio.subprocess.PIPE,
-            stderr=errors,
-            preexec_fn=before,
-            start_new_session=True,
-            limit=1 << 22,
-            env=environment,
-        )
-    return Child(name, process, log)
+
+    async def spawn() -> asyncio.subprocess.Process:
+        with log.open("ab") as errors:
+            return await asyncio.create_subprocess_exec(
+                *arguments,
+                stdin=asyncio.subprocess.PIPE,
+                stdout=asyncio.subprocess.PIPE,
+                stderr=errors,
+                preexec_fn=before,
+                start_new_session=True,
+                limit=1 << 22,
+                env=environment,
+            )
+
+    return Child(name, await spawn(), log, spawn)

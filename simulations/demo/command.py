@@ -47,7 +47,11 @@ if TYPE_CHECKING:
     default=None,
     help="Where everything is put, and stays. Must be new or empty. Without it: a temporary folder, removed at the end.",
 )
-@click.option("--keep", is_flag=True, help="Leave the cluster running until Ctrl-C, and say how to look at it.")
+@click.option(
+    "--keep",
+    is_flag=True,
+    help="Leave the cluster running until Ctrl-C, start processes again that end, and say how to look at it.",
+)
 @click.option(
     "--topology", type=click.Path(dir_okay=False, path_type=Path), help="Run this .top file instead of the bank."
 )
@@ -135,6 +139,7 @@ async def _whole(
     from simulations.demo import bank, charges, scripted
     from simulations.demo.broker import start_broker
     from simulations.demo.cluster import LocalCluster
+    from simulations.demo.restarts import keep_running
 
     layout = scripted.read_topology(topology) if topology is not None else None
     script = scripted.read_script(events, layout) if events is not None and layout is not None else []
@@ -144,6 +149,8 @@ async def _whole(
         say(f"a cluster in {folder}")
         # A scripted run kills no process.
         policy = {**scripted.POLICY, "durability": "epoch" if layout is not None else durability}
+        if keep:
+            policy["max_rollbacks"] = 0  # however long a disk is full, the cluster comes back afterwards
         await asyncio.to_thread(cluster.prepare, policy)
         setting = "websocket"
         if transport == "mqtt":
@@ -171,7 +178,8 @@ async def _whole(
             code = _tell_bank(result, say, as_json=as_json)
         if keep:
             _tell_keep(folder, say)
-            await asyncio.Event().wait()
+            coordinators = [each.child for each in cluster.coordinators if each.child is not None]
+            await keep_running([*cluster.participants.values(), *coordinators], say)
     except asyncio.CancelledError:
         say("ending: every process that the demo started is stopped")
         code = 0 if keep else 130
@@ -258,4 +266,4 @@ def _tell_keep(folder: Path, say: Callable[[str], None]) -> None:
         "epoch state latest account/a1",
     ):
         say(f"  cleancut {command}")
-    say("Ctrl-C ends it")
+    say("a participant or coordinator that ends is started again; Ctrl-C ends it")

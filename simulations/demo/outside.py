@@ -1,6 +1,6 @@
 """The bank outside of the cluster: a process that charges cards and keeps a ledger of its own.
 
-``python -m simulations.demo.outside LEDGER.jsonl [ANSWER_MS]`` prints ``{"url": ...}`` and serves until its standard input ends.
+``python -m simulations.demo.outside LEDGER.jsonl [ANSWER_MS]`` prints ``{"url": ...}`` and serves until its standard input ends, or SIGTERM.
 
 This bank has no idempotency: each request that reaches it is one more charge. It writes the charge to the ledger on its disk before
 it answers. So the ledger shows what was charged twice or never.
@@ -13,8 +13,10 @@ it answers. So the ledger shows what was charged twice or never.
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import os
+import signal
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -60,7 +62,11 @@ class OutsideBank:
     def charge(self, token: str, order: str, cents: int) -> str:
         """Make one more charge, whatever was charged before. Returns the receipt."""
         charge = Charge(receipt=f"r{len(self.charges) + 1}", token=token, order=order, cents=cents)
-        os.write(self._file, msgspec.json.encode(charge) + b"\n")
+        line = msgspec.json.encode(charge) + b"\n"
+        written = os.write(self._file, line)
+        if written < len(line):
+            os.ftruncate(self._file, os.fstat(self._file).st_size - written)
+            raise OSError(errno.ENOSPC, "the ledger's disk is full")
         os.fsync(self._file)
         self.charges.append(charge)
         self._receipts.setdefault(token, charge.receipt)
@@ -159,6 +165,7 @@ async def serve(ledger: Path, answer_seconds: float) -> int:
     sys.stdout.flush()
     reader = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, reader.feed_eof)
     await reader.read()
     await runner.cleanup()
     bank.close()

@@ -6,12 +6,13 @@ import signal
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from tests.conformance.cos418_runner import OTHERS, script_file
-from tests.prerequisites import program
+from tests.prerequisites import program, small_disk
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
@@ -198,3 +199,30 @@ def test_a_folder_that_is_not_empty_is_refused_and_untouched(tmp_path):
     assert done.returncode == 2
     assert (tmp_path / "mine.txt").read_text() == "keep"
     assert [path.name for path in tmp_path.iterdir()] == ["mine.txt"]
+
+
+def test_a_demo_that_is_kept_starts_its_processes_again_after_a_full_disk(tmp_path):
+    output = tmp_path / "output"
+    with small_disk(tmp_path / "disk", "96m") as disk, output.open("w") as file:
+        folder = disk / "demo"
+        options = ("--keep", "--seconds", "2", "--participants", "2", "--coordinators", "1", "--dir", str(folder))
+        demo = subprocess.Popen(demo_command(*options), stdout=file, stderr=file)
+
+        def commits() -> bool:
+            command = [sys.executable, "-m", "coordinator.cli", "epoch", "trigger", "--dir", str(folder)]
+            return subprocess.run(command, capture_output=True, check=False).returncode == 0
+
+        try:
+            wait_until(lambda: "Ctrl-C ends it" in output.read_text(), 100, "the demo is through")
+            with suppress(OSError), (disk / "ballast").open("wb", buffering=0) as ballast:
+                while True:
+                    ballast.write(bytes(1 << 20))
+            wait_until(lambda: output.read_text().count("starts again in") >= 3, 60, "processes end")
+            (disk / "ballast").unlink()
+            wait_until(commits, 60, "an epoch commits again")
+            demo.terminate()
+            assert demo.wait(60) == 0
+        finally:
+            demo.kill()
+            demo.wait()
+        assert not processes_naming(str(folder))

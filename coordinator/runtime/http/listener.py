@@ -10,6 +10,7 @@ import stat
 from typing import TYPE_CHECKING, Final
 
 from coordinator.config import Address
+from protocol.descriptors import keep_from_children
 from protocol.errors import ConfigError
 from protocol.limits import PARTICIPANTS_MAX
 
@@ -116,6 +117,8 @@ class Listener:
             )
         except OSError as error:
             raise ConfigError("http", f"cannot listen on {self._wanted}: {_why(error)}") from None
+        for listening in self._server.sockets:
+            keep_from_children(listening.fileno())
         port = self._server.sockets[0].getsockname()[1]
         return Address(self._wanted.host, port)
 

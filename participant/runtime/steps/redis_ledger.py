@@ -33,6 +33,7 @@ from participant.effects.backend import by_time
 from participant.effects.entries import Entry, Kind, Place, State
 from participant.effects.ledger import Claimed, Known
 from participant.effects.reach import SHARED, covered_by_shared
+from protocol.descriptors import keep_from_children
 from protocol.errors import ConfigError, FencedError, LimitExceeded, Refused, StoreError, Unreachable, printable
 from protocol.limits import EFFECTS_MAX
 
@@ -157,6 +158,11 @@ _BYTES: Final = frozenset({"message_id", "intent", "payload", "claim_id", "resul
 _decode_places: Final = msgspec.msgpack.Decoder(tuple[Place, ...]).decode
 
 
+async def _connected(connection: Any) -> None:  # noqa: ANN401 - redis is imported late
+    keep_from_children(connection._writer.get_extra_info("socket").fileno())  # noqa: SLF001 - redis does not show it
+    await connection.on_connect()
+
+
 class RedisEffects:
     """`EffectBackend` on a Redis server.
 
@@ -186,7 +192,11 @@ class RedisEffects:
         clean = urlunsplit((parts.scheme, parts.netloc, parts.path, urlencode(options), ""))
         try:
             self._redis = Redis.from_url(
-                clean, socket_timeout=_TIMEOUT_SECONDS, socket_connect_timeout=_TIMEOUT_SECONDS, decode_responses=False
+                clean,
+                socket_timeout=_TIMEOUT_SECONDS,
+                socket_connect_timeout=_TIMEOUT_SECONDS,
+                decode_responses=False,
+                redis_connect_func=_connected,
             )
         except ValueError as error:
             raise ConfigError("effects", f"{self._shown}: {error}") from None

@@ -30,6 +30,7 @@ import msgspec
 from participant.runtime.base.backoff import Backoff
 from participant.runtime.base.pings import Pings
 from participant.runtime.base.tasks import TaskSet
+from protocol.descriptors import keep_from_children
 from protocol.errors import ConfigError
 from protocol.ids import NAME_PATTERN, ClusterName, ParticipantId
 from protocol.keys import trust
@@ -259,6 +260,9 @@ class MqttTransport:
 
     async def _carry(self, client: aiomqtt.Client) -> None:
         self._client = client
+        connection = client._client.socket()  # noqa: SLF001 - aiomqtt does not show it
+        if connection is not None:
+            keep_from_children(connection.fileno())
         self._counts["connections"] += 1
         if self._started is not None and not self._started.done():
             self._started.set_result(None)

@@ -29,8 +29,10 @@ from aiohttp import web
 
 from participant.runtime.base.backoff import Backoff
 from participant.runtime.base.pings import Pings, pings_of, stream_of
+from participant.runtime.base.sockets import private_socket
 from participant.runtime.base.tasks import TaskSet
 from participant.runtime.transports import handshake
+from protocol.descriptors import keep_from_children
 from protocol.errors import ConfigError, WireError
 from protocol.failpoints import is_loopback
 from protocol.ids import ChannelId, ClusterName, ParticipantId
@@ -162,17 +164,21 @@ class WebSocketTransport:
         """
         self._sink = sink
         self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=0), timeout=aiohttp.ClientTimeout(total=None, sock_connect=5)
+            connector=aiohttp.TCPConnector(limit=0, socket_factory=private_socket),
+            timeout=aiohttp.ClientTimeout(total=None, sock_connect=5),
         )
         application = web.Application()
         application.router.add_get(PATH, self._accept)
         self._runner = web.AppRunner(application, access_log=None, shutdown_timeout=CLOSE_SECONDS)
         await self._runner.setup()
+        site = web.TCPSite(self._runner, self._host, self._port)
         try:
-            await web.TCPSite(self._runner, self._host, self._port).start()
+            await site.start()
         except OSError as error:
             await self.close()
             raise ConfigError("listen", _bind_problem(f"{self._host}:{self._port}", error)) from None
+        for listening in getattr(site._server, "sockets", ()):  # noqa: SLF001 - aiohttp shows only the addresses
+            keep_from_children(listening.fileno())
         self._port = self._runner.addresses[0][1]
         if not is_loopback(self._host):
             log.warning(
