@@ -760,8 +760,10 @@ class StepRunner(Part):
         """Move a step of an agent's beginning to the first round in which it can succeed. Returns that round's token."""
         while True:
             known = host.journals.get(context.message_id, {}).get(call.position)
-            if known is None and (entry := await self.entry(call.place)) is not None:
-                known = finished_of(entry)
+            entry = await self.entry(call.place) if known is None else None
+            if entry is not None and entry.state is not State.RELEASED:
+                # A call without an end may have happened, so it counts as done.
+                known = finished_of(entry if entry.ended else msgspec.structs.replace(entry, state=State.DONE))
             if known is None or context.closed or not in_the_way(known, call):
                 return call.place
             self._next_round(host, context, calls, call, known)
