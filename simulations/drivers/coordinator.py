@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from coordinator.leader.leader import Leader
     from coordinator.runtime.participants.probes import Found
     from coordinator.runtime.raft import RaftGroup
+    from protocol.control.busy import Busy
     from simulations.drivers.cluster import RuntimeCluster
     from simulations.drivers.lines import RuntimeLine
     from simulations.nodes.control import ControlLine
@@ -296,6 +297,11 @@ class RuntimeCoordinatorLife(CoordinatorLife):
         if socket is not None:
             socket.arrived(data)
             check_one_connection(self.name, self.driver.hub)
+
+    def told_busy(self, session: int, message: Busy) -> None:
+        """See `CoordinatorLife`. The hub learns of it, too, as from the API."""
+        self.loop.call_soon(self.driver.hub.busy, session, message)
+        super().told_busy(session, message)
 
     def disconnected(self, line: ControlLine, reason: str) -> None:
         """A connection is gone."""

@@ -13,6 +13,7 @@ from coordinator.leader.events import AbortRequested, EpochTriggered, RestoreReq
 from participant.runtime.turns.log_file import LOG_NAME
 from protocol.epochs.digests import manifest_key
 from protocol.ids import Epoch
+from simulations.faults.blocked_loops import block_loop
 from simulations.faults.deploys import deploy
 from simulations.nodes.control import PATIENCE_NS
 from simulations.operators.forking import take_fork
@@ -244,6 +245,10 @@ def _pause(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
     life.suspend()
     cluster.world.after(fault.for_ns, injector._random, life.resume)  # noqa: SLF001 - one module
     return True
+
+
+def _block_loop(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
+    return _now_or_at(cluster, fault, injector, lambda _: block_loop(cluster, fault))
 
 
 def _pause_coordinator(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
@@ -831,6 +836,7 @@ KINDS: Final[dict[str, tuple[_Begin, _End | None]]] = {
     "abort": (_abort, None),
     "trigger": (_trigger, None),
     "pause": (_pause, None),
+    "block-loop": (_block_loop, None),
     "pause-coordinator": (_pause_coordinator, None),
     "leave": (_leave, None),
     "cut": (_cut, None),

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from participant.snapshots.packing import PIECE_BYTES
 from protocol.limits import KIB, PACK_TARGET_BYTES, SEGMENT_TARGET_BYTES
+from simulations.faults.blocked_loops import BLOCKED_ONE_OF, add_blocked_loop
 from simulations.faults.deploys import with_deploys
 from simulations.faults.injection import (
     DRIVERS_ONLY,
@@ -299,7 +300,7 @@ def draw_faults(options: Options, kinds: Sequence[str] | None = None, *, force: 
     """
     chooser = stream(options.seed, "swarm")
     draw = chooser.below(100)
-    special = (*DRIVERS_ONLY, *ELSEWHERE_ONLY, *TURNS_ONLY, *LOSSES_ONLY, "fork")
+    special = (*DRIVERS_ONLY, *ELSEWHERE_ONLY, *TURNS_ONLY, *LOSSES_ONLY, "block-loop", "fork")
     every = [kind for kind in sorted(KINDS) if kind not in special and _exists(kind, options)]
     if kinds is not None:
         on = list(kinds)
@@ -474,7 +475,10 @@ def draw_run(
         options.losses = bool(stream(seed, "losses").chance(1, LOSSES_ONE_OF))
         options.namesake = bool(stream(seed, "namesake").chance(1, NAMESAKE_ONE_OF))
     slow_down(options)  # options that were drawn since may need it
-    return Run(options=options, faults=draw_faults(options))
+    run = Run(options=options, faults=draw_faults(options))
+    if recovery is None and run.faults and stream(seed, "blocked").chance(1, BLOCKED_ONE_OF):
+        add_blocked_loop(run)
+    return run
 
 
 def _draw_wish(fault: Fault, options: Options, random: Prng, who: str) -> None:
@@ -535,7 +539,7 @@ def _draw(kind: str, options: Options, random: Prng) -> Fault:
         # Usually long enough for its successor to have begun.
         fault.who = who
         fault.for_ns = options.lease_ns + random.below(6 * SECOND)
-    elif kind in {"crash", "pause", "leave", "deploy", "cut-control"}:
+    elif kind in {"crash", "pause", "block-loop", "leave", "deploy", "cut-control"}:
         fault.who = who
     elif kind in ELSEWHERE_ONLY:
         _draw_wish(fault, options, random, who)

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from simulations.mutants import busy as at_busy
 from simulations.mutants import drivers as at_drivers
 from simulations.mutants import handovers as at_handovers
 from simulations.mutants import outside as at_outside
@@ -95,6 +96,8 @@ class Mutant:
     """A bug in logs of turns, which only worlds that log turns have."""
     deploys: bool = False
     """A bug in handovers, which only worlds with `Options.deploys` have."""
+    blocked: bool = False
+    """A bug that only worlds with a blocked event loop have."""
     workload: str | None = None
     """The only workload that finds the bug; None: any that the seed draws."""
 
@@ -974,6 +977,16 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "lost-unsaid": Mutant(
         what="the hub does not tell of connections that are lost", patch=at_drivers.lost_unsaid, runtimes=True
+    ),
+    "busy-unheard": Mutant(what="the leader ignores watchdogs", patch=at_busy.unheard, blocked=True),
+    "busy-needs-connection": Mutant(
+        what="a watchdog counts only while its participant is connected", patch=at_busy.needs_connection, blocked=True
+    ),
+    "busy-newcomer-hurried": Mutant(
+        what="a busy newcomer gets no more time to accept its topology", patch=at_busy.newcomer_hurried, blocked=True
+    ),
+    "busy-for-ever": Mutant(
+        what="one word of a watchdog keeps the lease for good", patch=at_busy.for_ever, blocked=True
     ),
 }
 """All mutants by name, in the order of the table in ``docs/design/simulator.md``."""

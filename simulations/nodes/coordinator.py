@@ -32,6 +32,7 @@ from coordinator.leader.events import (
     ManifestRefused,
     ManifestStored,
     MessageArrived,
+    ParticipantBusy,
     ParticipantConnected,
     Probe,
     Probed,
@@ -59,6 +60,7 @@ from simulations.world.prng import stream
 
 if TYPE_CHECKING:
     from coordinator.leader.events import Effect, Event
+    from protocol.control.busy import Busy
     from protocol.errors import StoreError
     from simulations.nodes.cluster import SimulatedCluster
     from simulations.nodes.control import ControlLine
@@ -252,6 +254,10 @@ class CoordinatorLife(Process):
         if isinstance(message, Register) and self.leads_in is None:
             self.feed(LeaderKnown(leader=_url(self.cluster.log.hint(self))))
         self.feed(MessageArrived(connection=line.number, message=message))
+
+    def told_busy(self, session: int, message: Busy) -> None:
+        """A watchdog has spoken for a session."""
+        self.feed(ParticipantBusy(session=session))
 
     def disconnected(self, line: ControlLine, reason: str) -> None:
         """A connection is gone."""

@@ -38,6 +38,7 @@ from protocol.epochs.digests import EPOCHS_PREFIX, epoch_of_key
 from protocol.epochs.documents import decode_manifest
 from protocol.epochs.tombstones import decode_tombstone
 from protocol.errors import StoreError
+from simulations.oracles.busy import BusyOracle
 from simulations.oracles.cuts.channel_states import check_channel_states
 from simulations.oracles.cuts.conservation import check_conservation
 from simulations.oracles.cuts.membership import check_membership
@@ -60,6 +61,7 @@ class Oracles:
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
         self.history = EpochHistory(cluster)
+        self.busy = BusyOracle(cluster)
         self._view = cluster.store.meant
         self._seen = SeenObjects(self._view)
         self.judged = 0

@@ -109,6 +109,8 @@ WANTED_PROBES: Final = (
     "wire.refused",
     *POINTS,
     *SEALED_POINTS,
+    "busy.beyond_its_lease",
+    "busy.frozen_found",
     *(f"fault.{kind}" for kind in KINDS if kind not in (*DRIVERS_ONLY, *TURNS_ONLY, *LOSSES_ONLY)),
     *(f"fault.crash-at {point}" for point in (*POINTS, *SEALED_POINTS)),
 )

@@ -11,6 +11,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
+from simulations.faults.blocked_loops import add_blocked_loop
 from simulations.faults.swarm import draw_run
 from simulations.mutants.planted import MUTANTS
 from simulations.run import CRASH, Outcome, run
@@ -95,6 +96,8 @@ def drawn(seed: int, mutant: str = "", *, runtimes: bool = False) -> Run:
         elsewhere=elsewhere,
         deploys=deploys,
     )
+    if planted is not None and planted.blocked:
+        add_blocked_loop(what)
     what.options.mutant = mutant
     return what
 

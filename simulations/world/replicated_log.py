@@ -112,6 +112,7 @@ class ReplicatedLog:
 
     def submit(self, life: CoordinatorLife, text: str, identity: tuple[str, int]) -> None:
         """Propose a command with this id. The coordinator gets the answer as an event, or none."""
+        life.cluster.oracles.busy.proposed(life, text)
         world, random = self._world, self._random
         if self.isolated.get(life.name):
             self._give_up_later(life, identity)

@@ -1,0 +1,115 @@
+"""The fault ``block-loop``: user code holds a participant's event loop, and its watchdog speaks for it.
+
+No event of the process runs meanwhile. `Fault.other` may be ``joining`` (it begins as soon as the process has a session)
+or ``freezes`` (afterwards the process is stopped, so its watchdog falls silent).
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from participant.runtime.liveness.watchdog import SILENT_SECONDS, TELL_SECONDS
+from protocol.control.busy import Busy
+from simulations.options import Fault
+from simulations.oracles.busy import FOUND_NS
+from simulations.world.event_queue import MS, SECOND
+from simulations.world.prng import log_uniform, stream
+from simulations.world.topologies import names_of
+
+if TYPE_CHECKING:
+    from simulations.nodes.cluster import SimulatedCluster
+    from simulations.nodes.coordinator import CoordinatorLife
+    from simulations.nodes.participant import ParticipantLife
+    from simulations.options import Run
+
+BLOCKED_ONE_OF: Final = 10
+"""One of so many worlds has a blocked loop."""
+_TELL_NS: Final = round(TELL_SECONDS * SECOND)
+_FIRST_NS: Final = round(SILENT_SECONDS * SECOND)
+_LOOK_NS: Final = 20 * MS
+
+
+def add_blocked_loop(run: Run) -> None:
+    """Add a blocked loop to a run, with something that happens meanwhile. The phase of faults grows to hold it."""
+    options = run.options
+    random = stream(options.seed, "blocked loop")
+    who = random.pick(names_of(options))
+    at = random.between(SECOND, 4 * SECOND)
+    length = 60 * SECOND if random.chance(1, 30) else log_uniform(random, 2 * SECOND, 14 * SECOND)
+    block = Fault(kind="block-loop", at_ns=at, for_ns=length, who=who)
+    during = at + random.below(length // 2)
+    faults = [block]
+    match random.pick(("epoch", "leader", "connection", "neighbour", "restore", "joining", "freezes")):
+        case "epoch":
+            block.point = "order.sent"
+        case "leader":
+            faults.append(Fault(kind="crash-leader", at_ns=during, for_ns=SECOND))
+        case "connection":
+            faults.append(Fault(kind="cut-control", at_ns=during, who=who))
+        case "joining":
+            block.other, block.at_ns, block.for_ns = "joining", 300 * MS, max(length, 12 * SECOND)
+        case "freezes":
+            block.other, block.for_ns = "freezes", min(length, 3 * SECOND)
+        case meanwhile:
+            other = random.pick([name for name in names_of(options) if name != who])
+            faults.append(Fault(kind="crash", at_ns=during, for_ns=200 * MS, who=other))
+            if meanwhile == "restore" and options.recovery:
+                block.point = "restore.sent"
+    end = block.at_ns + block.for_ns + (FOUND_NS if block.other == "freezes" else 0)
+    options.faults_ns = max(options.faults_ns, end + SECOND)
+    run.faults = sorted([*run.faults, *faults], key=lambda fault: (fault.at_ns, fault.kind))
+
+
+def block_loop(cluster: SimulatedCluster, fault: Fault) -> bool:
+    """Begin the fault; returns whether there is a process for it."""
+    life = cluster.lives.get(fault.who)
+    if life is None or not life.alive or life.asleep is not None:
+        return False
+    _BlockedLoop(cluster, life, fault).begin()
+    return True
+
+
+class _BlockedLoop:
+    """One fault, with the watchdog of its process."""
+
+    def __init__(self, cluster: SimulatedCluster, life: ParticipantLife, fault: Fault) -> None:
+        self._cluster = cluster
+        self._life = life
+        self._fault = fault
+        self._random = stream(cluster.options.seed, f"watchdog:{life.name}:{fault.at_ns}")
+
+    def begin(self) -> None:
+        """Hold the loop, now or when the process has registered."""
+        cluster, life, world = self._cluster, self._life, self._cluster.world
+        if cluster.healing or not life.alive or life.asleep is not None:
+            return
+        if self._fault.other == "joining" and not self._session_at(cluster.log.leader):
+            world.after(_LOOK_NS, self._random, self.begin)
+            return
+        life.suspend()
+        world.after(_FIRST_NS, self._random, self._tell, world.now + self._fault.for_ns)
+
+    def _session_at(self, coordinator: CoordinatorLife | None) -> int:
+        record = None if coordinator is None else coordinator.ledger.state.participants.get(self._life.name)
+        return record.session if record is not None and record.live and record.boot_id == self._life.boot_id else 0
+
+    def _tell(self, end: int) -> None:
+        cluster, life, world = self._cluster, self._life, self._cluster.world
+        if life.asleep is None:
+            return  # it has died, or the world is healed
+        for name, coordinator in cluster.log.lives.items():
+            if not cluster.control_blocked(life.name, name):
+                world.after(cluster.options.latency_ns, self._random, coordinator.enter, self._arrives, coordinator)
+        if world.now < end:
+            world.after(_TELL_NS, self._random, self._tell, end)
+        elif self._fault.other == "freezes":
+            cluster.oracles.busy.frozen(life, self._session_at(cluster.log.leader))
+            world.after(FOUND_NS + _TELL_NS, self._random, life.resume)
+        else:
+            life.resume()
+
+    def _arrives(self, coordinator: CoordinatorLife) -> None:
+        session = self._session_at(coordinator)
+        if session and coordinator.machine.leading:
+            self._cluster.oracles.busy.told(coordinator, session)
+            coordinator.told_busy(session, Busy(participant=self._life.name, boot_id=self._life.boot_id))
