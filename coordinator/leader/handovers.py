@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from coordinator.leader.leases import Lease
     from coordinator.ledger import ParticipantRecord
     from protocol.control.messages import ResumeReady, Suspend
-    from protocol.restore.suspension import SuspendedPart
+    from protocol.epochs.suspension import SuspendedPart
 
 
 @dataclass(slots=True)

@@ -100,8 +100,8 @@ if TYPE_CHECKING:
 
     from coordinator.leader.ages import Ages
     from protocol.control.messages import ToCoordinator
+    from protocol.epochs.suspension import SuspendedPart
     from protocol.restore.forks import Fork
-    from protocol.restore.suspension import SuspendedPart
 
 _MS: Final = 1_000_000
 _RETRY_PAUSE_NS: Final = 200 * _MS

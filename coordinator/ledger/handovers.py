@@ -3,7 +3,7 @@
 1. The participant has stopped its agents. `suspend` marks it as leaving. From the next topology on, the others hold their
    messages for its agents.
 2. An epoch of that topology commits. If nothing was on its way to the participant, the same entry ends its session and
-   suspends its agents (`protocol.restore.suspension`). Otherwise the next epoch does.
+   suspends its agents (`protocol.epochs.suspension`). Otherwise the next epoch does.
 3. A member has loaded some of these agents. `resume` places them there.
 
 Steps 2 and 3 change the topology in their own entries, while no epoch is open. So each epoch holds each agent once (I40).
@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING
 
 from coordinator.ledger.records import MEMBER
 from coordinator.ledger.results import Result, no, yes
+from protocol.epochs.suspension import SuspendedPart
 from protocol.limits import AGENTS_PER_PARTICIPANT_MAX
 from protocol.restore.former_hosts import note_arrival
-from protocol.restore.suspension import SuspendedPart
 
 if TYPE_CHECKING:
     from coordinator.ledger.commands import ResumeCommand, RollbackCommand, SuspendCommand

@@ -12,8 +12,8 @@ import msgspec
 
 from coordinator.ledger.commands import WaitingNote
 from coordinator.policy import PolicySettings
+from protocol.epochs.suspension import SuspendedPart
 from protocol.members import Member, StreamEnd
-from protocol.restore.suspension import SuspendedPart
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

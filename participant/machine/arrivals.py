@@ -1,4 +1,4 @@
-"""How suspended agents (`protocol.restore.suspension`) come to a running participant. Pure.
+"""How suspended agents (`protocol.epochs.suspension`) come to a running participant. Pure.
 
 Steps: `Resume` → `LoadSuspended` → `SuspendedLoaded` → `ResumeReady` → a topology with the order's ticket → `ResumeAgents`.
 Until that topology the loaded agents are in no cut and run no turn, since the leader may still give them to another member.

@@ -18,12 +18,12 @@ import msgspec
 from protocol.channels.resumption import Resumption
 from protocol.control.alerts import Alerts
 from protocol.control.operator_requests import ConsultRequest
+from protocol.epochs.suspension import SuspendedPart
 from protocol.errors import MalformedFrame, printable
 from protocol.limits import CONTROL_BYTES_MAX
 from protocol.members import Member
 from protocol.restore.ancestry import Ancestry
 from protocol.restore.plan import AgentCode, Outside
-from protocol.restore.suspension import SuspendedPart
 
 PROTOCOL_VERSION = 1
 

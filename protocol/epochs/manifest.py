@@ -187,7 +187,7 @@ class LeftAt(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ManifestMember(msgspec.Struct, frozen=True, kw_only=True):
-    """One member in a manifest, or the suspended agents of a former one (`protocol.restore.suspension`)."""
+    """One member in a manifest, or the suspended agents of a former one (`protocol.epochs.suspension`)."""
 
     participant: Name
     session: Number

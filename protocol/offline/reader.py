@@ -31,9 +31,9 @@ from protocol.epochs.contents import (
 from protocol.epochs.digests import manifest_key, snapshot_key
 from protocol.epochs.documents import decode_local_snapshot, decode_manifest
 from protocol.epochs.packs import ChunkReader
+from protocol.epochs.suspension import kept_with
 from protocol.errors import ObjectCorrupt, UnknownAgent
 from protocol.limits import CONTENT_BYTES_MAX, MANIFEST_BYTES_MAX, NESTING_MAX, SNAPSHOT_OBJECT_BYTES_MAX
-from protocol.restore.suspension import kept_with
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

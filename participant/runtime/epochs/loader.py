@@ -36,13 +36,13 @@ from protocol.epochs.contents import decode_envelope, decode_tokens
 from protocol.epochs.digests import manifest_key, snapshot_key
 from protocol.epochs.documents import decode_local_snapshot, decode_manifest
 from protocol.epochs.packs import ChunkReader
+from protocol.epochs.suspension import kept_with
 from protocol.errors import ObjectCorrupt, ObjectMissing, RecoveryError, StoreError
 from protocol.failpoints import fp_store
 from protocol.ids import ClusterName, Epoch
 from protocol.limits import CONTENT_BYTES_MAX, KIB, MANIFEST_BYTES_MAX, RESTORE_RETRY_NS, SNAPSHOT_OBJECT_BYTES_MAX
 from protocol.restore.ancestry import identity_of
 from protocol.restore.renames import renamed_envelope
-from protocol.restore.suspension import kept_with
 from protocol.storage.memory import MemoryStore
 
 if TYPE_CHECKING:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from participant.agents.host import AgentHost
     from participant.machine.events import ResumeAgents
     from protocol.epochs.manifest import Manifest
-    from protocol.restore.suspension import SuspendedPart
+    from protocol.epochs.suspension import SuspendedPart
     from simulations.nodes.cluster import SimulatedCluster
     from simulations.nodes.participant import ParticipantLife
     from simulations.oracles.ghost import GhostCut
