@@ -176,6 +176,14 @@ SERIES_INTERVAL_NS_MIN: Final = 500_000_000
 """A series of crashes shortens the time between epochs down to this. To find a crash and to restore take about as long."""
 SERIES_QUIET_EPOCHS: Final = 16
 """That time is at least the time since the last rollback divided by this. So it is the policy's again after so many intervals."""
+RELAY_NOTE_NS: Final = 100_000_000
+"""A participant without agents notes this often how far its input has arrived. Each note may cost an fsync."""
+RELAY_WAITING_NOTE_NS: Final = 1_000_000_000
+"""The same while input waits for a host, because then each note lists that input."""
+RELAY_END_SECONDS: Final = 2.0
+"""When it stops, it waits this long for its input to arrive. The rest stays on its disk until it is back."""
+SAME_SIGNAL_SECONDS: Final = 0.05
+"""Signals within this long count as one: a wrapper such as ``timeout`` passes on a signal that the whole group has got."""
 EPOCH_FIRST_NS: Final = 5_000_000_000
 """Participants without agents that come and go wait at most this long for an epoch that they have held up."""
 TOPOLOGY_SETTLE_NS: Final = 50_000_000

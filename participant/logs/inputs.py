@@ -92,6 +92,18 @@ class JoinRecord(msgspec.Struct, array_like=True, frozen=True, tag="join"):
     """Identity of the cluster; "": it has only a name."""
 
 
+class Passed(msgspec.Struct, array_like=True, frozen=True):
+    """How far the input of a participant without agents has reached the agents' hosts."""
+
+    position: int
+    waiting: tuple[bytes, ...] = ()
+    """Ids of inputs up to this position that have not, because their agents have no host."""
+
+
+NO_RELAY: Final = Passed(-1)
+"""The participant declares agents, so a rollback or its log of turns follows its crash."""
+
+
 class TokensRecord(msgspec.Struct, array_like=True, frozen=True, tag="tokens"):
     """Tokens of inputs that may have been deleted from the log: hash, digest, position."""
 
@@ -100,6 +112,8 @@ class TokensRecord(msgspec.Struct, array_like=True, frozen=True, tag="tokens"):
     """Set in a record without tokens: an epoch, which may never commit, and the position up to which it holds the
     input. It has no record of its own, because older versions could not skip one. They read this as a record without
     tokens."""
+    passed: Passed | None = None
+    """Set in a record without tokens, for the same reason."""
 
 
 LogRecord: TypeAlias = InputRecord | MarkRecord | JoinRecord | TokensRecord
@@ -260,6 +274,7 @@ class InputIndex:
         """The same memberships: number of the record, and incarnation."""
         self._cuts: dict[int, int] = {}
         """Oldest first."""
+        self.passed = NO_RELAY
 
     def apply(self, position: int, record: LogRecord) -> None:
         """Apply one record of the log. Records come in order.
@@ -278,11 +293,13 @@ class InputIndex:
             case JoinRecord():
                 self.enter(record.cluster)
                 self._joins.append(record)
+                self.passed = Passed(min(self.passed.position, record.position), self.passed.waiting)
                 self._begun.append((position, record.incarnation))
                 del self._joins[:-JOINS_KEPT], self._begun[:-JOINS_KEPT]
             case TokensRecord():
                 for token, digest, known in record.tokens:
                     self._tokens.setdefault(token, Known(digest, known))
+                self.passed = record.passed or self.passed
                 if record.cut is not None:
                     epoch, at = record.cut
                     self._cuts[epoch] = at
@@ -298,6 +315,7 @@ class InputIndex:
         if cluster != self._cluster and self._joins:
             for known in (self._tokens, self._marks, self._joins, self._begun, self._cuts):
                 known.clear()
+            self.passed = NO_RELAY
         self._cluster = cluster
 
     def keep(self, savepoints: Iterable[int]) -> None:

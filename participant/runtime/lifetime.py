@@ -37,6 +37,12 @@ class Lifetime:
         Raises:
             SnapshotError: The participant has ended instead.
         """
+        await self.wait_or_end(wanted)
+        if not wanted.is_set():
+            raise Refused("ended", f"{self._participant} has ended")
+
+    async def wait_or_end(self, wanted: asyncio.Event) -> None:
+        """As `wait`, but an end without an error raises nothing."""
         if not wanted.is_set() and not self.ended.is_set():
             waits = [asyncio.ensure_future(event.wait()) for event in (wanted, self.ended)]
             try:
@@ -45,5 +51,3 @@ class Lifetime:
                 for wait in waits:
                     wait.cancel()
         self.check()
-        if not wanted.is_set():
-            raise Refused("ended", f"{self._participant} has ended")

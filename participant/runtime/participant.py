@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext
 from typing import TYPE_CHECKING, Final, Self
 
 from participant.config import ParticipantConfig, check_interpreter
@@ -14,6 +14,7 @@ from participant.runtime.event_stream import EventStream
 from participant.runtime.lifetime import Lifetime
 from participant.runtime.operators.failures import Decided, dead_lettered, stop_reason
 from participant.runtime.program import Program
+from participant.runtime.signals import SIGNALS
 from participant.runtime.steps.settlement import AnswerResult, Question, Settlement, answer, settle
 from protocol.errors import ConfigError, Refused
 from protocol.limits import (
@@ -188,10 +189,13 @@ class Participant:
         self._lifetime = Lifetime(id)
         self._events = EventStream()
         self._entered = False
+        self._closed = False
         self._driver: Driver | None = None
 
     async def __aenter__(self) -> Self:
         """Open the ports and the store. Connecting goes on in the background; agents run once this is a member.
+
+        If the program has no handler for SIGTERM, that signal makes the participant `leave`, and then ends the process.
 
         Raises:
             ConfigError: A port is taken, or the store or the secret cannot be used.
@@ -223,6 +227,8 @@ class Participant:
         except BaseException:
             await self._driver.close()
             raise
+        if self._control is None and self._clock is None:
+            SIGNALS.started(self, self._terminate)
         return self
 
     async def __aexit__(
@@ -234,9 +240,49 @@ class Participant:
             SnapshotError: The participant had ended before with this error, such as `FencedError`, and the body raised
                 nothing.
         """
-        await self._running().close()
+        try:
+            await SIGNALS.stops(self)
+        finally:
+            await self._close()
         if error is None:
             self._lifetime.check()
+
+    async def _close(self) -> None:
+        driver = self._running()
+        if self._closed:
+            return
+        self._closed = True
+        try:
+            await driver.input.finish()
+        finally:
+            await driver.close()
+
+    async def run(self, *, timeout: float = LEAVE_SECONDS) -> None:
+        """Serve until SIGTERM or SIGINT, then `leave`: ``asyncio.run(participant.run())``.
+
+        This starts and stops the participant, unless ``async with`` does. A second signal ends the process at once.
+
+        Args:
+            timeout: Seconds for leaving.
+
+        Raises:
+            TimeoutError: Leaving took longer. The cluster then recovers as from a crash.
+            SnapshotError: The participant could not start, or has ended with this error.
+        """
+        with SIGNALS.caught(self) as stop:
+            async with nullcontext() if self._entered else self:
+                await self._lifetime.wait_or_end(stop)
+                await self._leave_if_there(timeout)
+
+    async def _leave_if_there(self, seconds: float) -> None:
+        if self.session and not self._lifetime.ended.is_set():
+            await self.leave(timeout=seconds)
+
+    async def _terminate(self) -> None:
+        try:
+            await self._leave_if_there(LEAVE_SECONDS)
+        finally:
+            await self._close()
 
     def _running(self) -> Driver:
         if self._driver is None:

@@ -9,6 +9,7 @@ import click
 from coordinator.cli.alerts import alerts_line, print_alerts
 from coordinator.cli.output import field, items, listed, plural, print_json, print_pairs, print_table, say, span
 from coordinator.cli.settings import looks_at_cluster
+from protocol.ids import participant_id
 
 if TYPE_CHECKING:
     from coordinator.cli.settings import Session
@@ -75,11 +76,15 @@ def status(session: Session, *, fresh: bool, incarnations: bool) -> None:
         )
 
 
-@click.command()
+@click.group(invoke_without_command=True)
 @_fresh_option
 @looks_at_cluster
 def participants(session: Session, *, fresh: bool) -> None:
     """The participants and what they are doing."""
+    context = click.get_current_context()
+    if context.invoked_subcommand is not None:
+        context.obj = session.given
+        return
     document = session.client.read("participants", strict=fresh)
     if session.as_json:
         print_json(document)
@@ -105,6 +110,22 @@ def participants(session: Session, *, fresh: bool) -> None:
         ],
         numbers=("SESSION",),
     )
+
+
+@participants.command()
+@click.argument("name")
+@looks_at_cluster
+def forget(session: Session, *, name: str) -> None:
+    """Take a participant off the lists that has left or was given up.
+
+    No epoch and no file is deleted. It is listed again if it comes back.
+    """
+    # Not repeated if the answer is lost: the second answer would say that there is no such participant.
+    document = session.client.call("DELETE", "participants", participant_id(name), repeatable=False)
+    if session.as_json:
+        print_json(document)
+    else:
+        say(f"{name} is off the lists")
 
 
 @click.command()

@@ -348,7 +348,7 @@ class Api:
 
     def _participants_check(self) -> dict[str, Any]:
         ledger, live = self._service.ledger, self._service.live
-        known = ledger.participants.all()
+        known = ledger.participants.listed()
         members = len(ledger.state.topology.members)
         silent = [each.id for each in known if each.live and live is not None and not live.connected(each.session)]
         lost = [each.id for each in known if each.state == LOST]
@@ -413,7 +413,7 @@ class Api:
             out.gauge("epoch_new_bytes", "Bytes written for it.", newest.new_bytes)
             out.gauge("epoch_in_flight", "In-flight messages recorded in it.", newest.in_flight)
         by_state = {"joining": 0, "member": 0, "leaving": 0, "lost": 0, "left": 0}
-        for record in ledger.participants.all():
+        for record in ledger.participants.listed():
             by_state[record.state] = by_state.get(record.state, 0) + 1
         out.gauges("participants", "Participants by state.", "state", by_state)
         add_alert_metrics(out, heard["alerts"])

@@ -284,7 +284,7 @@ class OperatorRequests:
         live = [record for record in ledger.participants.all() if record.live]
         gone = [
             Asked(record.id, None, f"it is lost: {record.cause}" if record.cause else "it is lost")
-            for record in ledger.participants.all()
+            for record in ledger.participants.listed()
             # A lost participant without agents does not matter: others have taken them over.
             if record.state == LOST and (agent in record.agents if agent else record.agents)
         ]

@@ -115,12 +115,18 @@ class RestoreChecks:
         return await self._service.driver.in_thread(read, READ_SECONDS_MAX)
 
 
+def _hosts(live: Sequence[ParticipantRecord]) -> dict[str, str]:
+    """Agent -> who has it, else who declares it: an operator's restore does not wait for its lost host."""
+    declared = {agent: record.id for record in reversed(live) for agent in record.declared}
+    return declared | {agent: record.id for record in live for agent in record.agents}
+
+
 def _shares(
     agents: Sequence[str], live: Sequence[ParticipantRecord], renames: Mapping[str, str]
 ) -> dict[str, list[str]]:
     """Which participant decodes which of an epoch's agents: who has it, else one who would take it."""
     shares: dict[str, list[str]] = {record.id: [] for record in live}
-    hosts = {agent: record.id for record in live for agent in record.agents}
+    hosts = _hosts(live)
     takers: dict[str, list[str]] = {}
     for record in live:
         for kind in record.kinds:
@@ -137,7 +143,7 @@ class _Gathered:
     """The answers of all participants, put together."""
 
     def __init__(self, live: Sequence[ParticipantRecord], answers: Sequence[Inspected | str]) -> None:
-        self.here: dict[str, str] = {}
+        self.here = _hosts(live)
         self.takes: set[str] = set()
         self.notes: list[str] = []
         self.outputs: list[Outside] | None = None
@@ -147,7 +153,6 @@ class _Gathered:
         self._codes: dict[str, AgentCode] = {}
         self._seen: set[tuple[str, str]] = set()
         for record, answer in zip(live, answers, strict=True):
-            self.here.update(dict.fromkeys(record.agents, record.id))
             self.takes.update(record.kinds)
             if isinstance(answer, str):
                 self.notes.append(f"{record.id}: {answer}; of its code only what it registered with is known")

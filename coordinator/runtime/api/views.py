@@ -213,7 +213,7 @@ def participant(record: ParticipantRecord, live: LiveView | None) -> dict[str, A
 
 def participants(ledger: Ledger, live: LiveView | None) -> dict[str, Any]:
     """All participants that are remembered, by id."""
-    return {"participants": [participant(record, live) for record in ledger.participants.all()]}
+    return {"participants": [participant(record, live) for record in ledger.participants.listed()]}
 
 
 def topology(ledger: Ledger) -> dict[str, Any]:

@@ -6,20 +6,23 @@ at once, and is lost when its work is rolled back. In both cases the machine get
 
 from __future__ import annotations
 
+import asyncio
 import logging
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from participant.agents.context import encode_envelope, too_long
-from participant.logs.inputs import digests_with, process_message_id
+from participant.logs.inputs import digests_with, process_message_id, token_message_id
 from participant.machine.events import MessageIngested
 from participant.runtime.disk.folder import Life
 from participant.runtime.outside.input_log import InputLog, Taken, TakenInVain, refusal_code
+from participant.runtime.outside.relay import Relay
 from participant.snapshots.takeover import renamed_delivery
 from protocol.control.messages import Ingested
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.errors import Overloaded, RecoveryError, Refused, SnapshotError
 from protocol.ids import agent_id
-from protocol.limits import MESSAGE_BYTES_MAX
+from protocol.limits import MESSAGE_BYTES_MAX, RELAY_END_SECONDS
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Mapping
@@ -56,6 +59,7 @@ class InputGate:
         """Agents that the last rollback has renamed -> their new names."""
         config = driver.config
         self.log: InputLog | None = None
+        self._relay: Relay | None = None
         if folder is not None:
             self.log = InputLog(
                 folder,
@@ -69,7 +73,10 @@ class InputGate:
                 failed=driver.end,
                 bytes_max=config.input_log_bytes_max,
                 allow_lost=config.allow_lost_input,
+                relays=not driver.program.declared,
             )
+            if not driver.program.declared:
+                self._relay = Relay(driver, self.log)
 
     # --- from users and coordinators ----------------------------------------------------------------------------------
 
@@ -169,7 +176,8 @@ class InputGate:
     def _mint(self) -> MessageId:
         """Make the id of the message for an input without a token."""
         self._minted += 1
-        return process_message_id(self._boot_id, self._minted)
+        identity = process_message_id(self._boot_id, self._minted)
+        return identity if self._relay is None else token_message_id(identity)
 
     def _enters(self, delivery: Delivery, taken_in: int) -> None:
         """Give a durable input to the machine. If it enters again after a rollback, its agent may have another name by now."""
@@ -184,6 +192,20 @@ class InputGate:
         if driver.turn_log is not None and not driver.machine.has_had(delivery[0]):
             driver.turn_log.taken(self.position, delivery[1])
         driver.feed(MessageIngested(delivery))
+        if self._relay is not None:
+            self._relay.look_soon()
+
+    async def finish(self) -> None:
+        """Give the input of a participant without agents a moment to arrive, before the participant stops."""
+        driver = self._driver
+        if not driver.program.declared and not driver.hosts and not driver.lifetime.ended.is_set():
+            with suppress(TimeoutError):
+                await asyncio.wait_for(driver.wait_idle(), RELAY_END_SECONDS)
+            if driver.machine.outgoing_bytes or driver.machine.unrouted_bytes:
+                fate = "is lost" if self.log is None else "is sent when it starts again"
+                log.warning("%s stops without leave() before all its input has arrived; the rest %s", driver.id, fate)
+        if self._relay is not None:
+            self._relay.close()
 
     def _had(self, message: MessageId) -> bytes | None:
         """Digest of an input that an agent here has received; None: no agent here has received it."""

@@ -24,12 +24,14 @@ from participant.agents.host import decode_envelope
 from participant.logs.inputs import (
     MARKS_KEPT,
     MARKS_KEPT_TIGHT,
+    NO_RELAY,
     InputIndex,
     InputRecord,
     InputsMissing,
     JoinRecord,
     Known,
     MarkRecord,
+    Passed,
     TokensRecord,
     check_same,
     check_token,
@@ -121,6 +123,7 @@ class InputLog(Part):
         failed: Called once when nothing can be written any more.
         bytes_max: Limit for the size of the log.
         allow_lost: Let a restore go on although input is missing that should enter again.
+        relays: The participant declares no agents (`participant.runtime.outside.relay`).
     """
 
     def __init__(
@@ -137,6 +140,7 @@ class InputLog(Part):
         failed: Callable[[StoreError | FencedError], None],
         bytes_max: int = INPUT_LOG_BYTES_MAX,
         allow_lost: bool = False,
+        relays: bool = False,
     ) -> None:
         self._folder = folder
         self._cluster = identity
@@ -153,6 +157,7 @@ class InputLog(Part):
         self._had = had
         self._digests = digests
         self._allow_lost = allow_lost
+        self._relays = relays
         self._waiting: deque[tuple[int, InputRecord, Delivery]] = deque()
         """Inputs that were written, and have not entered. They may not be durable yet."""
         self._waiting_bytes = 0
@@ -358,10 +363,52 @@ class InputLog(Part):
             self._index.apply(number, record)
             await self._group.wait_durable(number)
             self._demand(ticket)
+        await self._write_unpassed(first, ticket)
         self._writable.set()
         count = await self._replay(ticket)
         self._let_go(ticket)
         return count
+
+    async def _write_unpassed(self, first: int, ticket: int) -> None:
+        """Write input again that an earlier process without agents may not have passed on. It then enters like any other."""
+        passed, end = self.passed, self.position
+        if passed != NO_RELAY and (passed.waiting or passed.position < end):
+            waiting, written = set(passed.waiting), set[bytes]()
+            after = first - 1 if waiting else max(passed.position, first - 1)
+            batches = DurableLog(self._files, self._identity).recover(after=after, only_read=True)
+            again = []
+            while (batch := await asyncio.to_thread(next, batches, None)) is not None:
+                for number, record in inputs_of(batch.first, decode_records(bytes(batch.body), self._files.where)):
+                    message = decode_envelope(record.envelope).id
+                    if (number > passed.position or message in waiting) and message not in written:
+                        written.add(message)
+                        if number <= end:
+                            again.append(record)
+            self._demand(ticket)
+            for record in again:
+                self._group.append(encode_record(InputRecord(b"", record.digest, record.envelope)))
+            if gone := len(waiting - written):
+                log.warning("%s: %d inputs that waited for a host had to make room in the log", self._files.where, gone)
+        self.note_passed(Passed(end) if self._relays else NO_RELAY)
+        if self.passed != passed:
+            await self._group.wait_durable(self._log.next - 1)
+            self._demand(ticket)
+
+    @property
+    def passed(self) -> Passed:
+        """The newest note of `note_passed`."""
+        return self._index.passed
+
+    @property
+    def takes_input(self) -> bool:
+        """Whether all older input has entered, and records can be written."""
+        return not self._held and self._log.failure is None
+
+    def note_passed(self, passed: Passed) -> None:
+        """Note how far input has reached its agents' hosts. If a crash loses the note, more is sent again."""
+        if passed != self.passed:
+            record = TokensRecord((), passed=passed)
+            self._index.apply(self._group.append(encode_record(record)), record)
 
     async def _begin(self, life: Life, ticket: int) -> None:
         """Wait for the disk, then write as this process in the new incarnation."""
@@ -571,6 +618,8 @@ class InputLog(Part):
         first = await asyncio.to_thread(self._first)
         # New input is more important than input for a restore to an old savepoint.
         before = self._index.deletable(keep=keep, first=None if full or tight else first)
+        if self._relays:
+            before = first if self.passed.waiting and not tight else min(before, self.passed.position + 1)
         if before <= first:
             return
         if before > self._index.deletable(keep=keep, first=first):

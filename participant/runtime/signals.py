@@ -1,0 +1,150 @@
+"""SIGTERM and SIGINT: the participants of this process leave in order. A second signal ends the process at once.
+
+The handlers are Python's own and not the event loop's, so that the second signal also works while a handler blocks the loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+import sys
+import threading
+import time
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final
+
+from protocol.limits import SAME_SIGNAL_SECONDS
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterator
+
+log = logging.getLogger("cleancut.participant")
+
+_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
+
+
+class Signals:
+    """The signals of this process. Only its main thread gets them."""
+
+    def __init__(self) -> None:
+        self._masks = threading.local()
+        self._before: dict[int, Any] = {}
+        """Signal -> the handler that ours has replaced."""
+        self._forget()
+        os.register_at_fork(before=self._block, after_in_parent=self._unblock, after_in_child=self._forked)
+
+    def _forget(self) -> None:
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._ends: dict[object, Callable[[], Awaitable[None]]] = {}
+        """Started participant -> what makes it leave and stop."""
+        self._runs: dict[object, asyncio.Event] = {}
+        """Participant in `Participant.run` -> what tells it to leave."""
+        self._first_at: float | None = None
+        self._exit: asyncio.Task[None] | None = None
+
+    def started(self, participant: object, end: Callable[[], Awaitable[None]]) -> None:
+        """If SIGTERM would kill the process, let it call `end` first."""
+        if threading.current_thread() is threading.main_thread():
+            self._ends[participant] = end
+            self._loop = asyncio.get_running_loop()
+            if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+                self._take(signal.SIGTERM)
+
+    async def stops(self, participant: object) -> None:
+        """The program is done with a participant. If SIGTERM makes that one leave, this waits for the end of the process."""
+        if participant not in self._ends:
+            return
+        try:
+            if self._exit is not None:
+                await asyncio.wait({self._exit})
+        finally:
+            del self._ends[participant]
+            self._give_back()
+
+    @contextmanager
+    def caught(self, participant: object) -> Iterator[asyncio.Event]:
+        """Meanwhile both signals set an event, and the process does not end because of this participant."""
+        stop = asyncio.Event()
+        if threading.current_thread() is not threading.main_thread():
+            yield stop
+            return
+        self._runs[participant] = stop
+        self._loop = asyncio.get_running_loop()
+        for number in _SIGNALS:
+            self._take(number)
+        try:
+            yield stop
+        finally:
+            self._runs.pop(participant, None)
+            self._give_back()
+
+    def _take(self, number: int) -> None:
+        if signal.getsignal(number) != self._arrived:
+            self._before[number] = signal.signal(number, self._arrived) or signal.SIG_DFL
+
+    @property
+    def _would_kill(self) -> bool:
+        return self._before.get(signal.SIGTERM) is signal.SIG_DFL
+
+    def _give_back(self) -> None:
+        if self._runs:
+            return
+        for number in list(self._before):
+            if not (number == signal.SIGTERM and self._ends and self._would_kill):
+                before = self._before.pop(number)
+                # The program may have set a handler of its own since.
+                if signal.getsignal(number) == self._arrived:
+                    signal.signal(number, before)
+        if not self._ends:
+            self._forget()
+
+    def _arrived(self, number: int, _frame: object) -> None:
+        if signal.getsignal(number) != self._arrived:
+            return  # the program's own handler has called the one before it: the program decides
+        now, loop = time.monotonic(), self._loop
+        if self._first_at is None and loop is not None and loop.is_running():
+            self._first_at = now
+            loop.call_soon_threadsafe(self._leave, number)
+        elif self._first_at is None or now - self._first_at > SAME_SIGNAL_SECONDS:
+            os._exit(128 + number)  # PID 1 cannot be ended by the signal itself
+
+    def _leave(self, number: int) -> None:
+        log.info("%s: leaving in order; a second signal ends the process at once", signal.Signals(number).name)
+        if self._runs and not (number == signal.SIGTERM and self._would_kill and self._ends.keys() - self._runs.keys()):
+            for stop in self._runs.values():
+                stop.set()
+        else:
+            self._exit = asyncio.create_task(self._end_process(), name="SIGTERM")
+
+    async def _end_process(self) -> None:
+        outcomes = await asyncio.gather(*(end() for end in self._ends.values()), return_exceptions=True)
+        problems = "; ".join(str(each) or repr(each) for each in outcomes if each is not None)
+        # `asyncio.run` then cancels the program's tasks, so their ``finally`` blocks run.
+        asyncio.get_running_loop().call_soon(sys.exit, problems or 0)
+
+    # --- forks --------------------------------------------------------------------------------------------------------
+
+    def _block(self) -> None:
+        """A signal for the child waits until the child has its own handlers."""
+        self._masks.before = None if self._loop is None else signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+
+    def _unblock(self) -> None:
+        if self._masks.before is not None:
+            signal.pthread_sigmask(signal.SIG_SETMASK, self._masks.before)
+
+    def _forked(self) -> None:
+        if self._loop is not None:
+            self._forget()
+            self._give_back()
+            # With `loop.add_signal_handler`, the child would ignore a signal and pass it to the parent's loop.
+            signal.set_wakeup_fd(-1)
+            for number, default in zip(_SIGNALS, (signal.SIG_DFL, signal.default_int_handler), strict=True):
+                handler = signal.getsignal(number)
+                if getattr(getattr(handler, "func", handler), "__module__", "").startswith("asyncio."):
+                    signal.signal(number, default)
+        self._unblock()
+
+
+SIGNALS: Final = Signals()
