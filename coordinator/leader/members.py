@@ -98,6 +98,8 @@ class Members:
         """Participant -> connection and message, for registrations that are proposed."""
         self._before: dict[str, str] = {}
         """Participant -> boot id of its last process, before that registration."""
+        self._kinds: tuple[int, tuple[str, ...]] = 0, ()
+        """A topology's version, and the kinds of agents that were known then."""
         self._settled_at: Instant | None = None
         """When the changes that wait go into the next topology; None: none waits. The pause lets changes come together."""
         self._members: dict[str, int] = {}
@@ -507,6 +509,16 @@ class Members:
         for session in left:
             self.left(session)
 
+    def _known_kinds(self) -> tuple[str, ...]:
+        """See `TopologyChanged.kinds`. They are found once for each topology, since every member is told them."""
+        state = self._context.ledger.state
+        if self._kinds[0] != state.topology.version:
+            kinds: set[str] = set()
+            for record in state.participants.values():
+                kinds.update(record.kinds, (agent.partition("/")[0] for agent in record.agents))
+            self._kinds = state.topology.version, tuple(sorted(kinds))
+        return self._kinds[1]
+
     def _tell_topology(self, session: int) -> None:
         context = self._context
         state = context.ledger.state
@@ -518,6 +530,7 @@ class Members:
                 incarnation=state.incarnation,
                 version=state.topology.version,
                 members=state.topology.members,
+                kinds=self._known_kinds(),
                 suspended=state.suspended_agents(),
             ),
         )

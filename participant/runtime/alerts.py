@@ -6,7 +6,7 @@ Alerts are read from the present state each time. So turns pay nothing for them,
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from participant.agents.message_types import RESERVED_PREFIX
 from protocol.control.alerts import FAILED_START, MISSING_AGENT, RETRYING, Alert, Alerts
@@ -16,10 +16,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from participant.agents.host import AgentHost
-    from participant.machine.router import Router
+    from participant.machine.machine import ParticipantMachine
     from participant.runtime.base.clock import Clock
 
 log = logging.getLogger("cleancut.participant")
+
+_MANY_AGENTS: Final = 1_000
+_REUSE_FACTOR: Final = 20
+"""With many agents, alerts are used for this many times as long as it took to collect them: 0.1 s if 20,000 fail at once."""
 
 
 class AlertCollector:
@@ -27,27 +31,37 @@ class AlertCollector:
 
     Args:
         hosts: The list of the agents that are here, which all parts of the participant share.
-        router: Holds the messages to agents that nobody hosts.
+        machine: Holds the messages to agents that nobody hosts.
         clock: The driver's clock.
     """
 
-    def __init__(self, hosts: Sequence[AgentHost], router: Router, clock: Clock) -> None:
+    def __init__(self, hosts: Sequence[AgentHost], machine: ParticipantMachine, clock: Clock) -> None:
+        self._hosts = hosts
+        self._clock = clock
+        self._last = Alerts()
+        self._valid_until = 0
         self.sources: list[Callable[[], Iterable[Alert]]] = [
             lambda: retry_alerts(hosts),
-            MissingAgents(router, clock).alerts,
+            MissingAgents(machine, clock).alerts,
         ]
         """Each is called on the event loop for each heartbeat, and gives one alert for each agent and kind."""
 
     def collect(self) -> Alerts:
         """The alerts of this moment."""
-        return Alerts().plus(alert for source in self.sources for alert in source())
+        began = self._clock.now()
+        if began >= self._valid_until:
+            self._last = Alerts().plus(alert for source in self.sources for alert in source())
+            if len(self._hosts) > _MANY_AGENTS:
+                self._valid_until = began + _REUSE_FACTOR * (self._clock.now() - began)
+        return self._last
 
 
 class MissingAgents:
     """Reports agents that nobody hosts, once messages have waited for them for `MISSING_AGENT_NS`."""
 
-    def __init__(self, router: Router, clock: Clock) -> None:
-        self._router = router
+    def __init__(self, machine: ParticipantMachine, clock: Clock) -> None:
+        self._machine = machine
+        self._router = machine.router
         self._clock = clock
         self._since: dict[str, int] = {}
         """Agent -> instant at which messages were first seen to wait for it."""
@@ -56,8 +70,8 @@ class MissingAgents:
     def alerts(self) -> list[Alert]:
         """One alert for each such agent. New ones are logged, too."""
         router, now = self._router, self._clock.now()
-        # Without routes no agent runs here: all messages wait, whoever hosts their targets.
-        backlogs = router.backlogs if router.routes else {}
+        # Without a topology no agent runs here: all messages wait, whoever hosts their targets.
+        backlogs = router.backlogs if self._machine.topology is not None else {}
         self._since = {agent: self._since.get(agent, now) for agent in backlogs}
         found = [self._alert(agent) for agent, since in self._since.items() if now - since >= MISSING_AGENT_NS]
         new = [alert for alert in found if alert.agent not in self._logged]

@@ -74,6 +74,7 @@ from participant.runtime.restorer import Restorer
 from participant.runtime.steps.runner import StepRunner
 from participant.runtime.turns.log import TurnLog
 from participant.runtime.turns.scheduler import TurnScheduler
+from participant.runtime.turns.targets import TargetCheck
 from protocol.channels.frames import FrameCodec
 from protocol.errors import FencedError, Refused
 from protocol.outputs.output import FencingToken
@@ -152,8 +153,9 @@ class Driver:
             logged=config.durability == "turn",
             digests=digests_with(program.registry),
         )
-        self.alerts = AlertCollector(self.hosts, self.machine.router, self.clock)
+        self.alerts = AlertCollector(self.hosts, self.machine, self.clock)
         self._make_parts(resources, boot_id)
+        self._targets = TargetCheck(program, self.machine.router, self.scheduler.look_at)
         parts = (
             self.steps,
             self.restorer,
@@ -300,7 +302,7 @@ class Driver:
             AnnounceEpoch: self._announce_epoch,
             AnnounceRepeated: self._announce_repeated,
             SendControl: self.coordinators.send,
-            EnterTopology: self.membership.enter,
+            EnterTopology: self._enter_topology,
             ForgetResumed: self.membership.forget,
             HaltAgents: self._halt_agents,
             PersistIncarnation: self.membership.persist,
@@ -552,6 +554,10 @@ class Driver:
 
     def _deliver_to_agents(self, effect: DeliverToAgents) -> None:
         self.scheduler.deliver(effect.deliveries)
+
+    def _enter_topology(self, effect: EnterTopology) -> None:
+        self.membership.enter(effect)
+        self._targets.enter()
 
     def _set_timer(self, effect: SetTimer) -> None:
         if self._timer is not None:

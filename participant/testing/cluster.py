@@ -217,7 +217,7 @@ class Cluster:
     Args:
         agents: One participant for each agent, or for each list of agents. Participants are called ``p1``, ``p2`` and
             so on.
-        messages: Types that no handler takes, but that agents send or a test looks at.
+        messages: As for `Participant`; not needed.
         sinks: Where agents emit to; `participant.sinks.MemorySink` is one for tests. Shared by all participants.
         faults: What happens to frames on the network: see `participant.runtime.transports.memory`.
         store: Default: one in memory, gone with the cluster.
@@ -286,7 +286,7 @@ class Cluster:
             local=self._local,
             durability=self._durability,
             secret=SECRET,
-            messages=self._registry.types(),
+            messages=self._messages,
             takes=self._kinds,
             sinks=self._sinks,
             allow_cloudpickle=True,
@@ -295,6 +295,8 @@ class Cluster:
             wire=MemoryTransport(name, self.hub),
             clock=self.clock,
         )
+        # An epoch's view decodes types that are only sent, too.
+        participant._program.registry.sent = self._registry.sent  # noqa: SLF001 - no part of a participant's interface
         self.participants[name] = participant
         for agent in group:
             self._hosts[agent.id] = participant

@@ -287,7 +287,7 @@ async def test_messages_to_nobody_wait_and_are_part_of_an_epoch() -> None:
     class Sender(Agent, kind="sender"):
         @handler
         def on_note(self, ctx: Context, note: Note) -> None:
-            ctx.send("diary/missing", note)
+            ctx.send("sender/missing", note)
 
     async with Cluster(Sender("main")) as cluster:
         await cluster.send("sender/main", Note("hello?"))

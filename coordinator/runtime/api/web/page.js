@@ -172,9 +172,9 @@ function showAlerts({ alerts, waiting }) {
     found.push({ ...each, kind: each.cause, count: 1, detail: `step ${each.step}`, hint: "`cleancut effects list --in-doubt`" });
   }
   element("attention").hidden = found.length === 0;
-  rows("alerts", found.map((each) => row(cell(each.kind, { mark: each.kind === "retrying" ? "busy" : "bad" }), cell(each.agent),
+  rows("alerts", found.map((each, index) => row(cell(each.kind, { mark: each.kind === "retrying" ? "busy" : "bad" }), cell(each.agent),
     cell(each.participant), cell(each.count, { number: true }), cell(each.detail, { words: true }),
-    cell(advice(each.hint), { words: true }))), 6, "None.");
+    cell(index && found[index - 1].kind === each.kind ? "" : advice(each.hint), { words: true }))), 6, "None.");
 }
 
 function showEpochs(found) {
