@@ -47,8 +47,7 @@ from participant.agents.letters import Letters
 from participant.agents.loading import load_fields
 from participant.agents.message_types import nearest
 from participant.agents.messages import RESERVED_PREFIX
-from participant.agents.migration_turn import decode_old_state, migration_handler, migration_message
-from participant.agents.migrations import SavedField, needs_turn
+from participant.agents.migration_turn import decode_old_state, load_at_once, migration_handler, migration_message
 from participant.agents.restoration import RESTORED_TYPE, Restoration, restored_message
 from participant.agents.retries import Retries
 from participant.agents.steps import Parking
@@ -64,6 +63,7 @@ if TYPE_CHECKING:
 
     from participant.agents.message_types import MessageType
     from participant.agents.messages import MessageRegistry
+    from participant.agents.migrations import SavedField
     from participant.agents.steps import Steps
     from participant.effects.undone import UndoneEffects
     from participant.state.changes import Change
@@ -669,12 +669,12 @@ class AgentHost:
         """
         assert self.turn is None, "restored between turns"
         self.mailbox = deque((decode_envelope(data), data) for data in mailbox)
-        if not self.migrating and state_version is not None and needs_turn(self.agent, state_version):
-            self.mailbox.appendleft(migration_message(self.id, self.lineage, state_version, fields))
+        version = self.agent.state_version if state_version is None else state_version
+        if not self.migrating and not load_at_once(self.agent, fields, version, allowed):
+            self.mailbox.appendleft(migration_message(self.id, self.lineage, version, fields))
         if self.migrating:
             self._dispatch[MIGRATION_TYPE, 1] = (decode_old_state, migration_handler(allowed))
-            fields, state_version = {}, None
-        load_fields(self.agent, fields, state_version, allowed)
+            load_fields(self.agent, {}, None, allowed)
         self.timers = []
         for left, data in timers:
             self.set_timer(now + left, decode_envelope(data), data)

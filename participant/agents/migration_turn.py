@@ -1,4 +1,4 @@
-"""Migrations that await. They run as the agent's first turn, so they may take steps, and epochs commit meanwhile. Pure.
+"""Migrations that await, or have raised, run as the agent's first turn. So they may take steps and are tried again. Pure.
 
 The old state travels in the message of that turn, and the agent's fields keep their defaults until it commits. So
 epochs and logs keep the old state like any message that waits, and corrected code finds it after a restart.
@@ -14,7 +14,7 @@ from blake3 import blake3
 from participant.agents.agent import Handler
 from participant.agents.context import encode_envelope
 from participant.agents.loading import load_fields, stand_in
-from participant.agents.migrations import SavedField, upgraded_in_turn
+from participant.agents.migrations import MigrationFailed, SavedField, needs_turn, upgraded_in_turn
 from participant.state.cells import KeyedState, WholeCell
 from protocol.envelope import MIGRATION_TYPE, Envelope
 from protocol.ids import MESSAGE_ID_BYTES
@@ -36,6 +36,17 @@ class OldState(msgspec.Struct, frozen=True):
 
 
 decode_old_state: Final = msgspec.msgpack.Decoder(OldState).decode
+
+
+def load_at_once(agent: Agent, fields: Mapping[str, SavedField], version: int, allowed: PickleAllowed | None) -> bool:
+    """As `load_fields`. Returns False, with nothing loaded, if the migrations have to run in a turn."""
+    if version != agent.state_version and needs_turn(agent, version):
+        return False
+    try:
+        load_fields(agent, fields, version, allowed)
+    except MigrationFailed:
+        return False  # the turn tries at once, and reports the error
+    return True
 
 
 def migration_message(

@@ -25,7 +25,7 @@ Rules:
       a copy.
     * A migration runs before the agent has its state. It may run several times, and in a check that changes nothing.
     * An ``async def`` migration may take ``ctx`` as its second argument. With one of these, the whole chain runs as the
-      agent's first turn (`participant.agents.migration_turn`).
+      agent's first turn (`participant.agents.migration_turn`). So does a chain that has raised, until it succeeds.
     * There must be a migration for each version, from the epoch's to the class's. The result is checked against the
       declared types.
     * State of a later version than the class's is refused: there is no way back to older code.
@@ -58,6 +58,10 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound="Callable[..., Any]")
 
 _MARK: Final = "__cleancut_migration__"
+
+
+class MigrationFailed(RecoveryError):
+    """A migration has raised. It may succeed later, or with corrected code."""
 
 
 class SavedField(NamedTuple):
@@ -154,7 +158,7 @@ def migrate(agent: str, steps: Mapping[int, Step], state: dict[str, Any], *, sav
         try:
             given: Any = step(state)
         except Exception as error:
-            raise RecoveryError(
+            raise MigrationFailed(
                 f"agent {agent}: the migration from version {version} to {version + 1} failed: {describe(error)}"
             ) from error
         state = _checked(agent, version, given)

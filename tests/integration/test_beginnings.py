@@ -151,3 +151,29 @@ async def test_a_migration_that_awaits_can_give_captured_state():
         await deploy(cluster, Own)
         await deploy(cluster, Own)
         assert cluster["library/main"].names == ["a", "b"]
+
+
+@pytest.mark.parametrize("way_out", ["the service is back", "the old code is back"])
+async def test_a_plain_migration_that_raises_loses_nothing(way_out):
+    down = True
+
+    class New(Library, kind="library", state_version=2):
+        @staticmethod
+        @migration(1)
+        def _look_up(state):
+            if down:
+                state.clear()
+                raise ConnectionError("down")
+            return state
+
+    async with Cluster(Library("main")) as cluster:
+        await deploy(cluster, New)
+        await cluster.send("library/main", Find())
+        await cluster.advance(1000)
+        assert alerts(cluster)[0][0] == "failed-start"
+        if way_out == "the service is back":
+            down = False
+            await cluster.advance(60)
+        else:
+            await deploy(cluster, Library)
+        assert cluster["library/main"].found == [2]

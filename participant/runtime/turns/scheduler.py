@@ -267,8 +267,7 @@ class TurnScheduler(Part):
     def add_hosts(self, hosts: Iterable[AgentHost]) -> None:
         """These agents are here from now on, too."""
         for host in hosts:
-            runner = self._runners[host.id] = _Runner(host)
-            host.steps = self._steps
+            runner = self._runners[host.id] = self._runner_for(host)
             self.mailbox_bytes += sum(len(data) for _, data in host.unhandled())
             self._note_wake(runner)
             self._enqueue(runner)
@@ -276,12 +275,15 @@ class TurnScheduler(Part):
     def set_hosts(self, hosts: Iterable[AgentHost]) -> None:
         """Set the agents that are here from now on. Call this after `halt`."""
         assert not self._running, "agents change between two incarnations"
-        self._runners: dict[str, _Runner] = {host.id: _Runner(host) for host in hosts}
-        for runner in self._runners.values():
-            runner.host.steps = self._steps
-            runner.host.in_thread = self._threads.run
-            # An agent that counts as queued is not put into the queue, so none of its turns begins.
-            runner.queued = runner.host in self._threads.left_over
+        self._runners: dict[str, _Runner] = {host.id: self._runner_for(host) for host in hosts}
+
+    def _runner_for(self, host: AgentHost) -> _Runner:
+        host.steps = self._steps
+        host.in_thread = self._threads.run
+        runner = _Runner(host)
+        # An agent that counts as queued is not put into the queue, so none of its turns begins.
+        runner.queued = host in self._threads.left_over
+        return runner
 
     def _thread_ended(self, host: AgentHost) -> None:
         """The thread of an abandoned turn has ended, so its agent may go on."""

@@ -8,7 +8,8 @@ import pytest
 
 from participant.agents.agent import Agent, handler
 from participant.agents.failure import Backoff, DeadLetter, DeadLettered, Retry, RetryAfter, Stop, Stopped
-from participant.agents.host import START_TYPE, AgentHost, SavedField, decode_envelope
+from participant.agents.host import START_TYPE, AgentHost, decode_envelope
+from participant.agents.migrations import SavedField
 from participant.state.fields import keyed, value
 from protocol.envelope import Envelope
 from protocol.errors import LocalProtocolError, RecoveryError, UndecodableMessage

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from participant import Agent, Context, Participant, handler, keyed, message, migration, value
+from participant.agents.loading import check_fields
 from participant.state.serializers import allow_own_pickle
 from protocol.errors import ConfigError, IllegalName, RecoveryError
 from tests.agents_world import AgentWorld
@@ -215,7 +216,7 @@ def test_a_downgrade_is_refused():
         world.restored(V1("main"), newer)
 
 
-def test_a_step_that_raises_is_named_with_its_cause():
+def test_a_step_that_raises_is_named_by_a_check_and_left_to_a_turn_by_a_restore():
     class Broken(Agent, kind="shop", state_version=2):
         @staticmethod
         @migration(1)
@@ -224,7 +225,8 @@ def test_a_step_that_raises_is_named_with_its_cause():
 
     world, snapshot = old_state("a")
     with pytest.raises(RecoveryError, match="from version 1 to 2 failed: KeyError: 'nothing'"):
-        world.restored(Broken("main"), snapshot)
+        check_fields(Broken, "shop/main", {}, 1, None)
+    assert world.restored(Broken("main"), snapshot).migrating
 
 
 @pytest.mark.parametrize(
