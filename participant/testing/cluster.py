@@ -507,10 +507,15 @@ class Cluster:
         """As `Participant.drop_dead_letters`, at all participants, and without an epoch. Returns how many there were."""
         return await self._decide(Participant.drop_dead_letters, ids, agent)
 
+    @property
+    def _decision_seconds(self) -> float:
+        """A decision waits for the log of turns. It waits for no epoch, since the test takes those."""
+        return 60 if self._durability == "turn" else 0
+
     async def _decide(self, how: Callable[..., Awaitable[Decided]], ids: Iterable[str] | None, agent: str) -> int:
         ids = ids if ids is None or isinstance(ids, str) else tuple(ids)
         asked = [self.participant_of(agent)] if agent else self.participants.values()
-        return sum([(await how(each, ids, agent=agent, timeout=0)).count for each in asked])
+        return sum([(await how(each, ids, agent=agent, timeout=self._decision_seconds)).count for each in asked])
 
     @property
     def stopped(self) -> dict[str, str]:
@@ -519,7 +524,7 @@ class Cluster:
 
     async def resume_agent(self, agent: str) -> None:
         """Start a stopped agent again, as `Participant.resume_agent`, without an epoch."""
-        await self.participant_of(agent).resume_agent(agent, timeout=0)
+        await self.participant_of(agent).resume_agent(agent, timeout=self._decision_seconds)
 
     def statistics(self) -> dict[str, int]:
         """Sums over all participants; for names that end in ``_max``, the largest."""

@@ -114,6 +114,8 @@ SPOILING: Final = (
     "store-rot-upload",
 )
 """Kinds after which there may be no epoch to go back to."""
+FAILING_ONE_OF: Final = 30
+"""One of so many worlds has handlers that fail."""
 DEPLOYS_ONE_OF: Final = 20
 """One of so many worlds has deploys."""
 FORK_ONE_OF: Final = 8
@@ -121,7 +123,7 @@ FORK_ONE_OF: Final = 8
 LOSSES_ONE_OF: Final = 4
 NAMESAKE_ONE_OF: Final = 6
 """One in so many worlds with an outside world, if agents do not go elsewhere there and turns are not logged."""
-ELSEWHERE_WORKLOADS: Final = ("bank", "ring", "pipeline", "orders")
+ELSEWHERE_WORKLOADS: Final = ("bank", "ring", "pipeline", "orders", "failing")
 """Workloads whose agents other participants can take."""
 ELSEWHERE_ONE_OF: Final = 3
 """In one of so many worlds with recovery agents go elsewhere."""
@@ -247,6 +249,10 @@ def fit_workload(options: Options) -> None:
         options.interval_ns = max(options.interval_ns, 300 * MS)
         options.faults_ns = min(options.faults_ns, 8 * SECOND)
         options.settled = bool(stream(options.seed, "settled").chance(1, 2))
+    elif options.workload == "failing":
+        options.nodes, options.coordinators = min(options.nodes, 3), min(options.coordinators, 3)
+        options.interval_ns = max(options.interval_ns, 300 * MS)
+        options.faults_ns = min(options.faults_ns, 8 * SECOND)
     elif options.workload == "hot-spot":
         options.topology = random.pick(("star", "star", options.topology))
 
@@ -338,7 +344,8 @@ def draw_faults(options: Options, kinds: Sequence[str] | None = None, *, force: 
             found.append(Fault(kind="crash-at", at_ns=SECOND // 2, for_ns=back, point=point, nth=nth))
     if options.recovery and not (options.elsewhere or options.turns) and kinds is None:
         random = stream(options.seed, "fork")
-        if random.chance(1, 2 if options.workload == "orders" else FORK_ONE_OF):
+        # A fork does no steps, so the jobs of `failing` would never end there.
+        if options.workload != "failing" and random.chance(1, 2 if options.workload == "orders" else FORK_ONE_OF):
             found.append(Fault(kind="fork", at_ns=random.between(options.faults_ns // 2, options.faults_ns - 1)))
     if options.losses and kinds is None:
         on += LOSSES_ONLY
@@ -386,7 +393,7 @@ def _exists(kind: str, options: Options) -> bool:
         or (not options.turns and kind in TURNS_ONLY)
         or (not options.losses and kind in LOSSES_ONLY)
         or (not options.deploys and kind == "deploy")
-        or (options.workload == "orders" and kind == "leave")
+        or (options.workload in {"orders", "failing"} and kind == "leave")
         or (kind in ELSEWHERE_ONLY and not options.elsewhere)
         or (kind in TAKING_ONLY and not options.takeover_ns)
         or (kind == "gone" and options.takeover_ns >= PATIENT_NS)
@@ -445,6 +452,10 @@ def draw_run(
     """
     if deploys is None and (recovery, workload, turns, elsewhere) == (None, None, None, None):
         deploys = bool(stream(seed, "has deploys").chance(1, DEPLOYS_ONE_OF))
+        random = stream(seed, "has failures")
+        if random.chance(1, FAILING_ONE_OF):
+            runtimes, recovery, workload = True, True, "failing"
+            turns, deploys = bool(random.chance(1, 2)), bool(random.chance(1, 5))
     if deploys:
         turns = bool(stream(seed, "deploys with turns").chance(1, 2)) if turns is None else turns
         run = draw_run(seed, runtimes=True, recovery=True, workload=workload, turns=turns, elsewhere=elsewhere)

@@ -18,6 +18,7 @@ import msgspec
 from simulations.mutants import busy as at_busy
 from simulations.mutants import drivers as at_drivers
 from simulations.mutants import handovers as at_handovers
+from simulations.mutants import letters as at_letters
 from simulations.mutants import outside as at_outside
 from simulations.mutants import placement as at_elsewhere
 from simulations.mutants import rollbacks as at_recovery
@@ -527,6 +528,7 @@ def _no_retry(patcher: Patcher) -> None:
 
 
 _ELSEWHERE: Final[dict[str, Any]] = {"blind": False, "recovery": True, "elsewhere": True}
+_FAILING: Final[dict[str, Any]] = {"blind": False, "recovery": True, "runtimes": True, "workload": "failing"}
 _OUTSIDE: Final[dict[str, Any]] = {"blind": False, "recovery": True, "runtimes": True, "workload": "orders"}
 _TURNS: Final[dict[str, Any]] = {"recovery": True, "runtimes": True, "turns": True}
 """Properties that all planted bugs of one kind share."""
@@ -987,6 +989,41 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "busy-for-ever": Mutant(
         what="one word of a watchdog keeps the lease for good", patch=at_busy.for_ever, blocked=True
+    ),
+    "impatient": Mutant(
+        what="the default policy gives up after three attempts", patch=at_letters.impatient, **_FAILING
+    ),
+    "pauses-stay-short": Mutant(
+        what="pauses between attempts do not grow", patch=at_letters.pauses_stay_short, **_FAILING
+    ),
+    "retry-overtaken": Mutant(
+        what="a failed message is overtaken by later ones of its sender", patch=at_letters.retry_overtaken, **_FAILING
+    ),
+    "letter-not-kept": Mutant(
+        what="a dead letter is reported and not kept", patch=at_letters.letter_not_kept, **_FAILING
+    ),
+    "letters-stale": Mutant(
+        what="an epoch has the dead letters of the epoch before", patch=at_letters.letters_stale, **_FAILING
+    ),
+    "letters-not-restored": Mutant(
+        what="a rollback gives no dead letters back", patch=at_letters.letters_not_restored, **_FAILING
+    ),
+    "retried-letter-stays": Mutant(
+        what="a dead letter is still there after a decision", patch=at_letters.retried_letter_stays, **_FAILING
+    ),
+    "decision-durable-at-once": Mutant(
+        what="a retry or drop is called durable before an epoch has it",
+        patch=at_letters.decision_durable_at_once,
+        **_FAILING,
+    ),
+    "decision-unlogged": Mutant(
+        what="a drop or resume is not in the log of turns", patch=at_letters.decision_unlogged, **_FAILING, turns=True
+    ),
+    "failed-step-stays": Mutant(
+        what="a retry gets the recorded failure of its step", patch=at_letters.failed_step_stays, **_FAILING
+    ),
+    "finished-steps-anew": Mutant(
+        what="a retry does finished steps again", patch=at_letters.finished_steps_anew, **_FAILING
     ),
 }
 """All mutants by name, in the order of the table in ``docs/design/simulator.md``."""

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from participant.logs.inputs import came_with_token
 from protocol.control.messages import Registered, Restore
 from protocol.ids import ParticipantId
+from simulations.oracles.delivery.letters import Failed
 from simulations.oracles.delivery.outputs import Outputs
 from simulations.oracles.recovery.rollbacks import Rollbacks
 from simulations.oracles.recovery.timers import timers_of
@@ -88,6 +89,7 @@ class GhostCut:
     __slots__ = (
         "at",
         "clock",
+        "failed",
         "had",
         "line",
         "mailboxes",
@@ -110,6 +112,7 @@ class GhostCut:
         self.clock = dict(life.clock)
         self.states = states
         self.mailboxes = mailboxes
+        self.failed: dict[str, Failed] = {}
         self.timers: dict[str, dict[bytes, int]] = {}
         """Agent -> its timers (`timers_of`)."""
         self.unrouted = [data for _, data in life.unrouted]
@@ -468,6 +471,7 @@ class GhostLife:
             timers[host.id] = timers_of(host)
         cut = GhostCut(self, self._life.now, states, mailboxes)
         cut.timers = timers
+        cut.failed = {host.id: Failed.of(host) for host in self._life.hosts}
         self._ghost.outputs.cut(self.line, self.incarnation, int(effect.epoch))
         self._ghost.cuts[key] = cut
         self._ghost.happened("cut", self.line, None, int(effect.epoch), 0)

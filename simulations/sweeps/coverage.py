@@ -12,6 +12,7 @@ from simulations.faults.injection import DRIVERS_ONLY, KINDS, LOSSES_ONLY, POINT
 
 SEEDS_ENOUGH: Final = 15 * (len(POINTS) + len(SEALED_POINTS))
 WANTED_PROBES: Final = (
+    "agent.resumed",
     "chunk.of_older_epoch",
     "clock.stepped_back",
     "cut.inside_turn",
@@ -38,6 +39,11 @@ WANTED_PROBES: Final = (
     "input.approved",
     "input.duplicate",
     "input.overloaded",
+    "letter.came_back",
+    "letter.decision_not_durable",
+    "letter.dropped",
+    "letter.retried",
+    "letter.step_failed",
     "log.elected",
     "log.late",
     "log.lose",
@@ -80,6 +86,7 @@ WANTED_PROBES: Final = (
     "restore.renamed",
     "restore.repeated",
     "restore.second_failure",
+    "retry.after_restart",
     "rot.committed_epoch_damaged",
     "rot.later_epoch_whole",
     "rot.noticed_by_assembler",

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 from simulations.workloads.bank import Bank
 from simulations.workloads.base import Workload
 from simulations.workloads.conversation import Conversation
+from simulations.workloads.failing import Failing
 from simulations.workloads.growth import Growth
 from simulations.workloads.hot_spot import HotSpot
 from simulations.workloads.orders import Orders
@@ -44,4 +45,5 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "growth": Growth,
     "hot-spot": HotSpot,
     "orders": Orders,
+    "failing": Failing,
 }

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from simulations.oracles.delivery.letters import Failed
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
@@ -91,6 +92,7 @@ def check_channel_states(ghost: GhostLog, reader: EpochReader, forms: StateForms
                     "I26",
                     f"epoch {epoch}, {agent}: {state.fields} stored, {msgspec.msgpack.decode(expected_state)} at the cut",
                 )
+            cut.failed[agent].check(f"epoch {epoch}, {agent}", Failed(tuple(reader.dead_letters(agent)), state.dead))
             if _bytes(reader.mailbox(agent)) != cut.mailboxes[agent]:
                 raise Violation("I26", f"epoch {epoch}, {agent}: the stored mailbox is not the one of the cut")
             if len(reader.timers(agent)) != len(cut.timers[agent]):

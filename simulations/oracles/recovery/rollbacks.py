@@ -15,6 +15,7 @@ from participant.logs.inputs import came_with_token
 from participant.machine.events import SendControl
 from protocol.envelope import Envelope
 from protocol.epochs.digests import fence_key
+from simulations.oracles.delivery.letters import Failed
 from simulations.oracles.recovery.placement import renamed
 from simulations.oracles.recovery.timers import check_due, timers_of
 from simulations.world.violations import Violation
@@ -187,6 +188,7 @@ class Rollbacks:
                 raise Violation(
                     "I26", f"{life.name}: {host.id} does not have the state of its cut of epoch {order.epoch}"
                 )
+            cut.failed[was].renamed(renames).check(f"{life.name}, {host.id} from epoch {order.epoch}", Failed.of(host))
             waiting = self._waiting(cluster, cuts, cut, was, order.epoch)
             had |= cut.had
             had.update(message.id for message in map(_decode, waiting) if came_with_token(message.source, message.id))

@@ -31,6 +31,7 @@ from protocol.epochs.digests import manifest_key
 from protocol.ids import Epoch
 from simulations.operators.operator import REASON
 from simulations.options import PATIENT_NS
+from simulations.oracles.delivery.letters import Failed
 from simulations.oracles.recovery.timers import check_due, timers_of
 from simulations.world.violations import Violation
 
@@ -90,6 +91,7 @@ class AgentNow(NamedTuple):
     mailbox: list[bytes]
     timers: dict[bytes, int]
     """Timers that have not fired (`timers_of`)."""
+    failed: Failed = Failed()
 
 
 def agent_now(host: AgentHost, state: bytes) -> AgentNow:
@@ -97,7 +99,7 @@ def agent_now(host: AgentHost, state: bytes) -> AgentNow:
     waiting = [message for message in host.unhandled() if message[0].type != RESTORED_TYPE]
     # While one of them waits for its retry, only the order of each sender counts.
     mailbox = [data for _, data in sorted(waiting, key=lambda message: message[0].source)]
-    return AgentNow(state, mailbox, timers_of(host))
+    return AgentNow(state, mailbox, timers_of(host), Failed.of(host))
 
 
 class _Line:
@@ -260,6 +262,7 @@ class Turns:
             raise Violation("I17", f"{where}: it has {sorted(now)}, there were {sorted(moment.agents)}")
         for agent, there in moment.agents.items():
             here = now[agent]
+            there.failed.check(f"{where}, {agent}", here.failed)
             if here.state != there.state and here.state and there.state:
                 raise Violation(
                     "I17", f"{where}: {agent} is {_shown(here.state)}, it was {_shown(there.state)} in that moment"

@@ -1,0 +1,231 @@
+"""Workload `failing`: workers give jobs to themselves and to each other, and a service that they need has outages.
+
+There is one kind of worker for each way to fail: patient retries, dead letters, and a stop. An operator retries and drops dead letters
+and resumes agents, at any moment. `simulations.oracles.delivery.letters` judges it.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
+
+import msgspec
+
+from participant import Agent, Backoff, Context, Retry, StepFailed, Stop, Stopped, handler, keyed, value
+from participant.machine.events import DeadLetter
+from protocol.control.operator_requests import DecideLetters, ResumeAgent
+from simulations.oracles.delivery.letters import FailureJudge
+from simulations.workloads.awaited import AwaitedWorkload
+from simulations.world.event_queue import MS, SECOND
+from simulations.world.names import first_of
+from simulations.world.prng import log_uniform, stream
+from simulations.world.topologies import names_of
+from simulations.world.violations import Violation
+
+if TYPE_CHECKING:
+    from participant.agents.failure import DeadLettered
+    from participant.agents.host import AgentHost
+    from participant.sinks.base import Sink
+    from protocol.envelope import Envelope
+    from protocol.offline.reader import EpochReader
+    from simulations.nodes.cluster import SimulatedCluster
+    from simulations.nodes.participant import ParticipantLife
+    from simulations.options import Options
+
+ATTEMPTS: Final = 2
+"""Of the workers that give up."""
+_SOON: Final = Backoff(first=0.05)
+
+
+class Job(msgspec.Struct, frozen=True):
+    """A worker keeps its jobs with even numbers, and gives the others away."""
+
+    origin: str
+    number: int
+
+
+class Due(msgspec.Struct, frozen=True):
+    """A worker's own timer."""
+
+
+class Worker(Agent, kind="patient"):
+    """An agent with the default failure policy."""
+
+    origin = value(str, default="")
+    """Names its jobs, whatever the agent is called. An agent that begins anew has another one."""
+    made = value(int, default=0)
+    done = keyed(str, list[int])
+    """Origin -> numbers of the jobs that it has handled, in order."""
+
+    def __init__(self, name: str, workload: Failing) -> None:
+        super().__init__(name)
+        self._workload = workload
+        self.life: ParticipantLife
+
+    async def on_start(self, ctx: Context) -> None:
+        """Start the timer."""
+        self.origin = ctx.message_id.hex()[:12]
+        ctx.after(self._workload.tick, Due())
+
+    @handler
+    def on_due(self, ctx: Context, due: Due) -> None:
+        """Make two jobs."""
+        workload = self._workload
+        if not workload.switch.on:
+            return
+        homes = workload.reach(first_of(self.id.partition("/")[2]))
+        other = f"{self.kind}/{homes[ctx.message_id[0] % len(homes)]}"
+        ctx.send(self.id, Job(self.origin, self.made))
+        ctx.send(workload.names.called_in(int(self.life.machine.incarnation), other), Job(self.origin, self.made + 1))
+        self.made += 2
+        ctx.after(workload.tick, Due())
+
+    @handler
+    async def on_job(self, ctx: Context, job: Job) -> None:
+        """Do a job, if the service is there."""
+        workload = self._workload
+        workload.judged.attempt(self.life, ctx, cast("Retry", self.failure).backoff)
+        if self.kind != Worker.kind and job.number % 4 == 0:
+            await ctx.step(workload.call, f"reserve {job}", idempotent=True)
+            await ctx.step(workload.call, f"charge {job}", idempotent=True)
+        if workload.is_down():
+            raise ConnectionError("the service is down")
+        self.done[job.origin] = [*self.done.get(job.origin, ()), job.number]
+
+
+class Hasty(Worker, kind="hasty"):
+    """A worker whose failed jobs become dead letters."""
+
+    failure = Retry(attempts=ATTEMPTS, backoff=_SOON, order="sender")
+
+
+class Strict(Worker, kind="strict"):
+    """A worker that skips nothing."""
+
+    failure = Retry(attempts=ATTEMPTS, backoff=_SOON, then=Stop())
+
+
+_KINDS: Final = {kind.kind: kind for kind in (Worker, Hasty, Strict)}
+
+
+class Failing(AwaitedWorkload):
+    """The workload: three workers on each participant, the service, and the operator."""
+
+    messages: ClassVar[tuple[type, ...]] = (Job, Due)
+    outside_world: ClassVar[bool] = True
+    kinds: ClassVar[tuple[type[Agent], ...]] = tuple(_KINDS.values())
+
+    def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
+        super().__init__(options, targets)
+        self.tick = max(options.tick_ns, 600 * MS) / SECOND
+        self.judged = FailureJudge(Job, unordered=Hasty.kind)
+        self._random = stream(options.seed, "failing")
+        self._outage_ns = log_uniform(self._random, 400 * MS, 3 * SECOND)
+        self._look_ns = log_uniform(self._random, 300 * MS, 2 * SECOND)
+        self._refused: dict[str, bool] = {}
+        """Token -> whether the service has refused it. It answers a token always the same."""
+        self._cluster: SimulatedCluster
+
+    def connected(self, cluster: SimulatedCluster) -> None:
+        """See `Workload`."""
+        self._cluster = cluster
+
+    def agents(self, participant: str) -> list[Agent]:
+        """One worker of each kind."""
+        return [self.take(self.names.declared(f"{kind}/{participant}")) for kind in _KINDS]
+
+    def take(self, agent: str) -> Agent:
+        """See `Workload`."""
+        kind, _, name = agent.partition("/")
+        return _KINDS[kind](name, self)
+
+    def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
+        """See `Workload`."""
+        for agent in life.agents:
+            self.taken(life, agent)
+
+    def taken(self, life: ParticipantLife, agent: Agent) -> None:
+        """See `Workload`."""
+        cast("Worker", agent).life = life
+
+    def reach(self, home: str) -> list[str]:
+        """The participants whose workers get jobs from this one's."""
+        return list(names_of(self.options) if self.options.elsewhere else self.targets[home] or (home,))
+
+    # --- the service --------------------------------------------------------------------------------------------------
+
+    def is_down(self) -> bool:
+        """Half of the time, while there are faults."""
+        now = self._cluster.world.now
+        return now < self.options.faults_ns and now // self._outage_ns % 2 == 1
+
+    async def call(self, what: str, token: str) -> None:
+        """A step. In an outage, charges are refused."""
+        if self._refused.setdefault(token, what.startswith("charge") and self.is_down()):
+            self._cluster.probes.hit("letter.step_failed")
+            raise StepFailed("refused")
+        self.judged.carried_out(what, token)
+
+    # --- the operator -------------------------------------------------------------------------------------------------
+
+    def begin(self, life: ParticipantLife) -> None:
+        """See `Workload`."""
+        self.judged.begins(life)
+        if not life.visited:
+            life.visited = True
+            life.later(self._random.below(self._look_ns), self._look, life)
+
+    def _look(self, life: ParticipantLife) -> None:
+        for host in life.hosts if life.member else ():
+            if host.dead or host.letters:
+                life.run(self._decide(life, host), name="operator")
+        life.later(1 + self._random.below(2 * self._look_ns), self._look, life)
+
+    async def _decide(self, life: ParticipantLife, host: AgentHost) -> None:
+        if host.dead:
+            await self.judged.decided(life, ResumeAgent(agent=host.id), ())
+            return
+        chosen = [letter for letter in host.letters.all() if not self.switch.on or self._random.chance(2, 3)]
+        ids = tuple(letter.message.id.hex() for letter in chosen)
+        what = DecideLetters(retry=bool(self._random.chance(3, 4)), ids=ids, agent=host.id)
+        await self.judged.decided(life, what, chosen)
+
+    # --- judging ------------------------------------------------------------------------------------------------------
+
+    def put_aside(self, life: ParticipantLife, letter: DeadLettered | Stopped | DeadLetter) -> None:
+        """Only two kinds give up, and only after all their attempts.
+
+        Raises:
+            Violation: I41.
+        """
+        if isinstance(letter, DeadLetter) or letter.agent.startswith(Worker.kind) or letter.attempts != ATTEMPTS:
+            raise Violation("I41", f"{life.name} gives a message up too early: {letter}")
+        life.cluster.probes.hit("agent.stopped" if isinstance(letter, Stopped) else "letter.made")
+
+    def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
+        """See `Workload`."""
+        self.judged.check_epoch(reader)
+
+    def demand(self, cluster: SimulatedCluster) -> None:
+        """See `Workload`."""
+        self.switch.on = False
+        self.judged.demand_mended(cluster)
+
+    def judge_end(self, cluster: SimulatedCluster) -> None:
+        """See `Workload`."""
+        self.judged.raise_noted()
+
+    def brings(self, agent: str) -> int:
+        """There is no total: dead letters may be dropped. The judge follows each job instead."""
+        return 0
+
+    def share(self, participant: str) -> int:
+        """As `brings`."""
+        return 0
+
+    def held(self, fields: dict[str, Any]) -> int:
+        """As `brings`."""
+        return 0
+
+    def carried(self, envelope: Envelope) -> int:
+        """As `brings`."""
+        return 0

@@ -1,0 +1,118 @@
+"""An operator's commands and routes for dead letters and stopped agents, against real coordinators, sockets and disks."""
+
+from dataclasses import dataclass
+
+import pytest
+
+from participant import Agent, Context, DeadLetter, Stop, handler, value
+from tests.e2e.test_cli_effects import cleancut
+from tests.integration.coordinators import until
+from tests.operator_world import shop
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+
+
+@dataclass(frozen=True)
+class Pay:
+    cents: int
+    to: str = ""
+
+
+class Till(Agent, kind="till"):
+    failure = DeadLetter()
+    paid = value(int, default=0)
+
+    def __init__(self, name: str, *, broken: bool = True) -> None:
+        super().__init__(name)
+        self.broken = broken
+
+    @handler
+    def on_pay(self, ctx: Context, pay: Pay) -> None:
+        if pay.to:
+            ctx.send(pay.to, Pay(pay.cents))
+        elif self.broken:
+            raise ValueError("no \x1b[31mbank")
+        self.paid += pay.cents
+
+
+class Strict(Till, kind="strict"):
+    failure = Stop()
+
+
+class Mended(Strict, kind="strict"):
+    @handler
+    def on_pay(self, ctx: Context, pay: Pay) -> None:
+        self.paid += pay.cents
+
+
+@pytest.mark.parametrize("durability", ["epoch", "turn"])
+async def test_what_was_acknowledged_outlasts_a_crash_and_mended_code_starts_an_agent(tmp_path, durability):
+    async with shop(tmp_path, recovery="auto", durability=durability) as world:
+        one = await world.join("p1", Till("a"), Strict("a"), durability=durability)
+        await one.ingest("strict/a", Pay(8))
+        taken = [await one.ingest("till/a", Pay(cents)) for cents in (1, 2)]
+        await until(lambda: len(one.dead_letters) == 2 and one.stopped, "all have failed")
+        status, done = await world.call("POST", "/v1/dead-letters/drop", {"ids": [taken[0].id.hex()]})
+        assert (status, done["count"], done["durable"]) == (200, 1, True)
+        await world.crash("p1")
+        assert (await world.refused("POST", "/v1/dead-letters/retry", {"all": True}))[0] == 503
+        till, mended = Till("a", broken=False), Mended("a")
+        one = await world.join("p1", till, mended, durability=durability)
+        await until(lambda: mended.paid == 8, "it has started by itself")
+        assert (await one.retry_dead_letters()).count == 1
+        await one.wait_idle()
+        assert (till.paid, one.dead_letters, one.stopped) == (2, (), {})
+
+
+async def test_an_operator_finds_what_has_failed_and_gets_it_going(tmp_path):
+    async with shop(tmp_path, 3) as world:
+        till, strict = Till("a"), Strict("a")
+        one, two = await world.join("p1", till, strict), await world.join("p2", Till("b"))
+        await one.ingest("strict/a", Pay(8))
+        first = (await one.ingest("till/a", Pay(1), token="t")).id.hex()
+        await two.ingest("till/b", Pay(2))
+        await until(lambda: one.dead_letters and two.dead_letters and one.stopped, "all have failed")
+        again = {"type": "Pay", "token": "t", "body": {"cents": 1}}
+        assert f"retry {first}" in (await world.call("POST", "/v1/agents/till/a/messages", again))[1]["dead_letter"]
+
+        _, page = await world.call("GET", "/v1/dead-letters?limit=1", role="viewer")
+        _, rest = await world.call("GET", f"/v1/dead-letters?before={page['before']}")
+        assert sorted(row["body"]["cents"] for row in page["dead_letters"] + rest["dead_letters"]) == [1, 2]
+        for body in ({}, {"all": False}, {"ids": None}, {"ids": [1]}, {"ids": [first], "all": True}, {"agent": ""}):
+            assert (await world.refused("POST", "/v1/dead-letters/drop", body))[0] == 400, body
+        assert (await world.refused("POST", "/v1/dead-letters/drop", {"all": True}, role="viewer"))[0] == 403
+
+        till.broken = strict.broken = False
+        for command, code, said in [
+            ("dead-letters list", 0, "ValueError: no \\x1b[31mbank"),
+            ("dead-letters drop", 2, "say which"),
+            ("dead-letters drop --agent till/b", 0, "dropped 1 dead letter\n"),
+            ("epoch state latest till/a", 0, "dead letters: 1"),
+            ("epoch verify latest --deep", 0, "dead letters"),
+            (f"dead-letters retry {first} {'f' * 32}", 3, "retried 1 dead letter\n"),
+            ("agent resume strict/a", 0, "strict/a is resumed"),
+        ]:
+            ended = await cleancut(world, *command.split())
+            assert (ended.code, said in ended.out + ended.err) == (code, True), (command, ended.out, ended.err)
+        assert (till.paid, strict.paid, one.dead_letters, two.dead_letters) == (1, 8, (), ())
+
+
+async def test_a_sender_keeps_what_has_no_channel_and_sends_it_when_there_is_one(tmp_path):
+    async with shop(tmp_path, recovery="auto", durability="turn") as world:
+        one = await world.join("p1", Till("a"), durability="turn", targets=[])
+        await one.ingest("till/a", Pay(5, to="till/b"))
+        await one.wait_idle()
+        other = Till("b", broken=False)
+        await world.join("p2", other, durability="turn")
+        await until(lambda: one.dead_letters, "it cannot be sent")
+        assert (await one.retry_dead_letters()).durable
+        kept = one.dead_letters
+        assert [(letter.agent, letter.message.target) for letter in kept] == [("till/a", "till/b")]
+        await world.crash("p1")
+        one = await world.join("p1", Till("a"), durability="turn", targets=[])
+        assert one.dead_letters == kept
+        assert (await world.call("POST", "/v1/epochs", {"wait": True}))[1]["state"] == "committed"
+        await world.crash("p1")
+        one = await world.join("p1", Till("a"), durability="turn")
+        assert (await one.retry_dead_letters()).count == 1
+        await until(lambda: other.paid == 5, "it has arrived")
