@@ -103,12 +103,16 @@ class Handovers:
     def ended(self, session: int) -> None:
         """This member's attempt is over."""
         self._attempts.pop(session, None)
+        self.look_again()
+
+    def look_again(self) -> None:
+        """Something has changed that may give suspended agents a host."""
         self._planned = -1
 
     def accepted(self, session: int) -> None:
         """A member has accepted a topology."""
         if session in self._awaited:
-            self._planned = -1
+            self.look_again()
 
     def brief(self, session: int) -> None:
         """Repeat the order of a session that has just registered."""

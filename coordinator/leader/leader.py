@@ -415,6 +415,8 @@ class Leader:
             case ("commit", _) if result.get("left"):
                 self._epochs.keep(now)  # those who leave hear of the commit first
                 self._members.topology_changed(list(result["left"]), now)
+            case ("configure",):
+                self._handovers.look_again()
             case ("resume", session):
                 self._handovers.ended(int(session))
             case ("reports",):
@@ -432,7 +434,7 @@ class Leader:
             case ("rollback",):
                 self._rollbacks.answered("rollback", result, now)
             case _:
-                pass  # seal, commit, abort, forsake, configure, savepoint: the ledger says it all
+                pass  # seal, commit, abort, forsake, savepoint: the ledger says it all
 
     def _dismissed(self, now: Instant, *, aborted: bool) -> None:
         """A participant without agents is gone. If it comes and goes all the time, epochs must still be taken."""

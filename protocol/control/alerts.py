@@ -26,8 +26,10 @@ MISSING_AGENT: Final = "missing-agent"
 """Messages wait for an agent that nobody hosts."""
 RETRYING: Final = "retrying"
 """Messages have failed, and wait for their next attempt."""
+SUSPENDED: Final = "suspended"
+"""Agents wait for a host, since theirs has left in order. The leader knows this itself."""
 
-KINDS: Final = (BLOCKED_LOOP, FAILED_START, STOPPED, DEAD_LETTERS, MISSING_AGENT, RETRYING)
+KINDS: Final = (BLOCKED_LOOP, FAILED_START, STOPPED, DEAD_LETTERS, SUSPENDED, MISSING_AGENT, RETRYING)
 """The kinds that this build knows, the most urgent first. A newer build may send others."""
 
 

@@ -82,7 +82,7 @@ async def obey(participant: Participant, command: dict[str, Any]) -> dict[str, A
         case "dead-letters":
             return {"reasons": [letter.reason for letter in participant.dead_letters]}
         case "leave":
-            await participant.leave(drain=False)
+            await participant.leave(drain=False, keep_agents=False)
             return {"ok": True}
         case other:
             return {"error": f"unknown command {other!r}"}

@@ -357,7 +357,7 @@ async def test_a_joiner_takes_part_in_the_next_epoch_and_a_leaver_in_no_more(mem
     await memory.coordinator.wait_members("a", "b", "c")
     number = await memory.coordinator.epoch()
     assert [member.participant for member in memory.coordinator.manifest(number).members] == ["a", "b", "c"]
-    await memory.participants["c"].leave()
+    await memory.participants["c"].leave(keep_agents=False)
     await memory.coordinator.wait_members("a", "b")
     number = await memory.coordinator.epoch()
     assert [member.participant for member in memory.coordinator.manifest(number).members] == ["a", "b"]

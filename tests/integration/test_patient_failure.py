@@ -132,7 +132,7 @@ async def test_who_leaves_in_order_takes_no_message_along_that_waits_for_its_ret
         await cluster.idle()
         participant = cluster.participants["p1"]
         with pytest.raises(TimeoutError):
-            await participant.leave(timeout=0.05)
+            await participant.leave(timeout=0.05, keep_agents=False)
         service.up = True
         await cluster.advance(1)
         assert cluster["books/main"].paid == [1]

@@ -189,7 +189,7 @@ class World:
     async def leave(self, name: str) -> None:
         participant = self.here.pop(name)
         self._open.remove(participant)
-        await participant.leave()
+        await participant.leave(keep_agents=False)
         await participant.__aexit__(None, None, None)
 
     def book(self, name: str) -> Book:

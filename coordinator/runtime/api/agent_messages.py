@@ -24,12 +24,18 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from coordinator.runtime.api.running import RunningCoordinator
+    from protocol.control.messages import Ingested
     from protocol.ids import AgentId
+    from protocol.members import Member
 
 INPUT_BYTES_MAX: Final = MIB + 4096
 """The largest message as JSON, with its names."""
 LARGE_MAX: Final = 64
 """Inputs with large bodies at the same time."""
+
+DEPLOY_SECONDS_MAX: Final = 10.0
+"""An input waits this long for an agent whose participant is being deployed."""
+DEPLOY_WAITING_MAX: Final = 1_024
 
 _STATUS_OF: Final = {
     "overloaded": 429,
@@ -51,6 +57,7 @@ class AgentMessages:
 
     def __init__(self, service: RunningCoordinator) -> None:
         self._service = service
+        self._deploy_waiting = 0
         self._large = 0
         """Inputs with large bodies that are under way."""
 
@@ -84,31 +91,23 @@ class AgentMessages:
             bad-message: No message has this type and version, or the body does not fit it.
             too-large: The message is too large.
             no-agent: The participant does not host the agent any more.
-            leaving: The participant is leaving.
         """
         document, size = await _read_input(request)
         service = self._service
         if not service.leads:
-            return await service.forward.pass_on(request, body=document, seconds_max=ANSWER_SECONDS_MAX + 2)
-        member = next((each for each in service.ledger.state.topology.members if agent in each.agents), None)
-        if member is None:
-            hint = "`cleancut participants` says who is here" if not was_passed_on(request) else ""
-            raise ApiError(404, "no-agent", f"no participant hosts {agent}", hint)
-        hub = service.driver.hub
-        answer = await hub.ingests.hand_over(
-            hub,
-            member.session,
-            lambda number: Ingest(
-                session=member.session,
-                request=number,
-                agent=agent,
-                name=document["type"],
-                version=document.get("version", 0),
-                body=exact_json.dumps(document["body"]),
-                token=document.get("token", ""),
-            ),
-            size,
-        )
+            return await service.forward.pass_on(
+                request, body=document, seconds_max=DEPLOY_SECONDS_MAX + ANSWER_SECONDS_MAX + 2
+            )
+        leaving, end = 0, asyncio.get_running_loop().time() + DEPLOY_SECONDS_MAX
+        while True:
+            member = await self._host(agent, but=leaving, end=end)
+            if member is None:
+                hint = "`cleancut participants` says who is here" if not was_passed_on(request) else ""
+                raise ApiError(404, "no-agent", f"no participant hosts {agent}", hint)
+            answer = await self._give(member.session, agent, document, size)
+            if answer.code != "leaving":
+                break
+            leaving = member.session
         if answer.code:
             status = _STATUS_OF.get(answer.code, 409)
             headers = {"Retry-After": "1"} if status == 429 else {}
@@ -123,6 +122,48 @@ class AgentMessages:
                 "dead_letter": answer.dead_letter or None,  # if that input is one: why, and how to retry it
             },
             status=200 if answer.duplicate else 201,
+        )
+
+    async def _host(self, agent: AgentId, *, but: int, end: float) -> Member | None:
+        """The member that hosts an agent. While it is handed over, or the session `but` has it, wait until the time `end`."""
+        ledger = self._service.ledger
+        version, member, away = -1, None, False
+
+        def settled() -> bool:
+            nonlocal version, member, away
+            state = ledger.state
+            if version != state.topology.version:
+                version = state.topology.version
+                member = next((each for each in state.topology.members if agent in each.agents), None)
+                away = agent in state.suspended_agents() if member is None else member.leaving or member.session == but
+            return not away
+
+        if not settled() and self._deploy_waiting < DEPLOY_WAITING_MAX:
+            self._deploy_waiting += 1
+            try:
+                await self._service.changes.wait_until(settled, end - asyncio.get_running_loop().time())
+            finally:
+                self._deploy_waiting -= 1
+        if away:
+            text = f"the participant of {agent} is leaving or has left, and no other has the agent yet"
+            raise ApiError(503, "leaving", text, TRY_AGAIN, headers={"Retry-After": "1"})
+        return member
+
+    async def _give(self, session: int, agent: AgentId, document: dict[str, Any], size: int) -> Ingested:
+        hub = self._service.driver.hub
+        return await hub.ingests.hand_over(
+            hub,
+            session,
+            lambda number: Ingest(
+                session=session,
+                request=number,
+                agent=agent,
+                name=document["type"],
+                version=document.get("version", 0),
+                body=exact_json.dumps(document["body"]),
+                token=document.get("token", ""),
+            ),
+            size,
         )
 
 

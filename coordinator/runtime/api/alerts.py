@@ -12,13 +12,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.runtime.http.errors import ApiError
 from coordinator.runtime.participants.alerts import AlertEvents, alerts, counted, not_known
+from protocol.control.alerts import SUSPENDED, Alert, Alerts
 
 if TYPE_CHECKING:
     from aiohttp import web
 
     from coordinator.runtime.api.metrics import Exposition
     from coordinator.runtime.api.running import RunningCoordinator
-    from protocol.control.alerts import Alerts
+    from protocol.epochs.suspension import SuspendedPart
 
 ASK_SECONDS_MAX: Final = 2.0
 """If the leader does not answer in this time, the alerts are not known."""
@@ -63,6 +64,9 @@ class ClusterAlerts:
             known[record.id] = reported
             if (live.heartbeat_age_ms(record.session) or 0) > SILENT_MS_MAX:
                 unknown[record.id] = "silent"
+        for part in service.ledger.state.suspended:
+            suspended = _suspended(part, live.resume_trouble(part))
+            known[part.participant] = known.get(part.participant, Alerts()).plus([suspended])
         return {"waiting": hub.waiting.document(records), "alerts": alerts(known, unknown)}
 
     async def anywhere(self, request: web.Request) -> dict[str, Any]:
@@ -84,6 +88,13 @@ class ClusterAlerts:
                 if document is not None:
                     self._events.reported("", document)
                 await asyncio.sleep(FOLLOW_SECONDS)
+
+
+def _suspended(part: SuspendedPart, trouble: str) -> Alert:
+    agents = part.agents
+    what = f"{len(agents)} agents" if len(agents) > 1 else "it" if agents else "messages for other agents"
+    detail = trouble or f"{part.participant} has left {what} in epoch {part.epoch}"
+    return Alert(kind=SUSPENDED, agent=agents[0] if agents else "", count=max(1, len(agents)), detail=detail)
 
 
 def alert_checks(document: dict[str, Any] | None) -> list[dict[str, Any]]:

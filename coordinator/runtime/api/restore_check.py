@@ -10,6 +10,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
+import msgspec
+
 from coordinator.ledger.records import COMMITTED
 from coordinator.runtime.api.operations import read_renames
 from coordinator.runtime.http.errors import ApiError, json_answer, read_object
@@ -19,7 +21,7 @@ from protocol.epochs.documents import decode_manifest
 from protocol.ids import Epoch
 from protocol.limits import MANIFEST_BYTES_MAX
 from protocol.offline.reader import EpochReader
-from protocol.restore.plan import AgentCode, restore_plan, saved_agents
+from protocol.restore.plan import AgentCode, RestorePlan, restore_plan, saved_agents
 from protocol.restore.renames import rename_problem, renamed_epoch
 
 if TYPE_CHECKING:
@@ -65,7 +67,12 @@ class RestoreChecks:
         record = self._api.record(request)
         if record.state != COMMITTED:
             raise ApiError(409, "not-committed", f"epoch {record.epoch} is {record.state}: nothing can go back to it")
-        live = [each for each in service.ledger.participants.all() if each.live]
+        suspended = frozenset(service.ledger.state.suspended_agents())
+        live = [
+            msgspec.structs.replace(each, agents=(*each.agents, *sorted(suspended.intersection(each.declared))))
+            for each in service.ledger.participants.all()
+            if each.live
+        ]
         manifest, saved = await self._read(record.epoch, record.manifest, messages=body.get("messages", True))
         shares = _shares([agent for member in manifest.members for agent in member.agents], live, renames)
         answers = await asyncio.gather(*(self._inspect(each, record.epoch, shares[each.id]) for each in live))
@@ -88,6 +95,9 @@ class RestoreChecks:
             effects_after=None if gathered.effects is None else lambda _: gathered.effects or (),
             notes=gathered.notes,
         )
+        if not (renames or body.get("allow_unclaimed")):
+            parts = service.ledger.handovers.surviving(record.epoch)
+            plan = _without_suspended(plan, {agent for part in parts for agent in part.agents} - gathered.here.keys())
         return json_answer(plan.document(allow_unclaimed=body.get("allow_unclaimed", False)))
 
     async def _inspect(self, record: ParticipantRecord, epoch: int, agents: Sequence[str]) -> Inspected | str:
@@ -119,6 +129,16 @@ def _hosts(live: Sequence[ParticipantRecord]) -> dict[str, str]:
     """Agent -> who has it, else who declares it: an operator's restore does not wait for its lost host."""
     declared = {agent: record.id for record in reversed(live) for agent in record.declared}
     return declared | {agent: record.id for record in live for agent in record.agents}
+
+
+def _without_suspended(plan: RestorePlan, stay: set[str]) -> RestorePlan:
+    """Agents that stay suspended need no host."""
+    if not stay:
+        return plan
+    more = f" and {len(stay) - 1} more" if len(stay) > 1 else ""
+    note = f"suspended agents stay so, and are not checked: {min(stay)}{more}"
+    agents = tuple(line for line in plan.agents if line.agent not in stay)
+    return msgspec.structs.replace(plan, agents=agents, notes=(*plan.notes, note))
 
 
 def _shares(

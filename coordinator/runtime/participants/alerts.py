@@ -14,6 +14,7 @@ from protocol.control.alerts import (
     MISSING_AGENT,
     RETRYING,
     STOPPED,
+    SUSPENDED,
     Alert,
     Alerts,
     one_line,
@@ -53,6 +54,12 @@ _WORDS: Final = {
         "dead letter",
         "dead letters",
         "`cleancut dead-letters list --agent {agent}`, then `cleancut dead-letters retry ID` or `cleancut dead-letters drop ID`",
+    ),
+    SUSPENDED: Words(
+        "suspended agent",
+        "suspended agents",
+        "start {participant} again, or another participant whose code fits; "
+        "`cleancut epoch restore latest --allow-unclaimed` gives them up",
     ),
     MISSING_AGENT: Words(
         "message waits for an agent that nobody hosts",
@@ -94,7 +101,7 @@ def alert(participant: str, found: Alert) -> dict[str, Any]:
     """Something that holds work up, and what to do about it."""
     hint = words_of(found.kind).hint.format(participant=participant, agent=shlex.quote(found.agent))
     return {
-        "kind": found.kind,  # blocked-loop, failed-start, stopped, dead-letters, missing-agent or retrying
+        "kind": found.kind,  # blocked-loop, failed-start, stopped, dead-letters, suspended, missing-agent or retrying
         "participant": participant,  # that reports it
         "agent": found.agent or None,  # that it concerns; null: none
         "count": found.count,  # messages, or 1

@@ -6,6 +6,7 @@ import msgspec
 
 from coordinator.runtime.participants.orders import OrderEncoder
 from protocol.control.messages import Left, Restore, TopologyChanged, decode_to_participant, encode_control
+from protocol.epochs.suspension import SuspendedPart
 from protocol.members import Member
 from protocol.restore.ancestry import Ancestry
 
@@ -38,6 +39,8 @@ def test_a_restore_has_the_bytes_of_the_plain_encoding():
         ancestry=Ancestry(incarnation=2, through=((1, 5),)),
         elsewhere={"q": ("a/c",)},
         returns=True,
+        suspended=(SuspendedPart(participant="q", session=2, epoch=4, started_at=1, snapshot="b3:1", agents=("a/d",)),),
+        ages={4: 10},
     )
     for field in msgspec.structs.fields(Restore):
         assert getattr(message, field.name) != field.default, f"{field.name} is not looked at"
