@@ -54,8 +54,18 @@ class Player(Agent, kind="player"):
         ctx.send(self._other, Ball(ball.hits + 1))
 
 
+async def tell(participant: Participant) -> None:
+    """Print what happens."""
+    print(f"{participant.id}: waiting for a coordinator", flush=True)
+    await participant.wait_member()
+    print(f"{participant.id}: a member", flush=True)
+    async for event in participant.events():
+        if isinstance(event, EpochCommitted):
+            print(f"{participant.id}: epoch {event.epoch} committed", flush=True)
+
+
 async def main(folder: Path, name: str, other: str) -> None:
-    """Host one player until Ctrl-C."""
+    """Host one player until Ctrl-C or SIGTERM, then leave in order."""
     cluster = json.loads((folder / "cleancut.json").read_text())
     participant = Participant(
         Player(name, other=other),
@@ -66,19 +76,15 @@ async def main(folder: Path, name: str, other: str) -> None:
         secret_file=str(folder / cluster["secret_file"]),
         ca_file=str(folder / cluster["ca"]) if "ca" in cluster else None,
     )
-    async with participant:
-        print(f"{name}: waiting for a coordinator", flush=True)
-        await participant.wait_member()
-        print(f"{name}: a member", flush=True)
-        async for event in participant.events():
-            if isinstance(event, EpochCommitted):
-                print(f"{name}: epoch {event.epoch} committed", flush=True)
+    telling = asyncio.create_task(tell(participant))
+    try:
+        await participant.run()
+    finally:
+        telling.cancel()
 
 
 if __name__ == "__main__":
     if len(sys.argv) != 4:
         sys.exit("usage: python examples/ping_pong.py FOLDER NAME OTHER; FOLDER is that of `cleancut keys init`")
-    try:
-        asyncio.run(main(Path(sys.argv[1]), sys.argv[2], sys.argv[3]))
-    except KeyboardInterrupt:
-        print("ended")
+    asyncio.run(main(Path(sys.argv[1]), sys.argv[2], sys.argv[3]))
+    print("ended")

@@ -111,8 +111,17 @@ class Books(Agent, kind="books"):
         self.total += paid.cents
 
 
+async def tell(participant: Participant) -> None:
+    """Print what happens."""
+    await participant.wait_member()
+    print(f"{participant.id} is a member; its process is {os.getpid()}", flush=True)
+    async for event in participant.events():
+        if not isinstance(event, EpochCommitted):
+            print(event, flush=True)
+
+
 async def main(folder: Path, host: str) -> None:
-    """Host one half of the shop until Ctrl-C."""
+    """Host one half of the shop until Ctrl-C or SIGTERM, then leave in order."""
     cluster = json.loads((folder / "cleancut.json").read_text())
     BANK.open(folder / "bank.db")
     participant = Participant(
@@ -127,12 +136,11 @@ async def main(folder: Path, host: str) -> None:
         takes=[Till, Books],
         sinks=[FileSink("receipts", folder / "receipts.jsonl")],
     )
-    async with participant:
-        await participant.wait_member()
-        print(f"{host} is a member; its process is {os.getpid()}", flush=True)
-        async for event in participant.events():
-            if not isinstance(event, EpochCommitted):
-                print(event, flush=True)
+    telling = asyncio.create_task(tell(participant))
+    try:
+        await participant.run()
+    finally:
+        telling.cancel()
 
 
 if __name__ == "__main__":
@@ -140,7 +148,5 @@ if __name__ == "__main__":
         sys.exit(
             "usage: python examples/shop.py FOLDER HOST; FOLDER is that of `cleancut keys init`, HOST host-1 or host-2"
         )
-    try:
-        asyncio.run(main(Path(sys.argv[1]), sys.argv[2]))
-    except KeyboardInterrupt:
-        print("ended")
+    asyncio.run(main(Path(sys.argv[1]), sys.argv[2]))
+    print("ended")

@@ -262,8 +262,11 @@ class LocalCluster:
         """One coordinator by id."""
         return next(each for each in self.coordinators if each.id == name)
 
-    async def stop(self) -> None:
-        """End all processes that this object has started, participants first."""
+    async def stop(self, *, in_order: bool = False) -> None:
+        """End all processes that this object has started, participants first. `in_order` gives them the time to leave."""
+        if not in_order:
+            for child in self.participants.values():
+                child.close_input()
         await asyncio.gather(*(child.stop() for child in self.participants.values()))
         await asyncio.gather(*(each.child.stop() for each in self.coordinators if each.child is not None))
         if self._session is not None:

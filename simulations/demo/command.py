@@ -184,7 +184,7 @@ async def _whole(
         say("ending: every process that the demo started is stopped")
         code = 0 if keep else 130
     finally:
-        await cluster.stop()
+        await cluster.stop(in_order=keep)
         if broker is not None:
             await broker.stop()
         if outside is not None:

@@ -2,7 +2,7 @@
 
 It reads commands from standard input, one JSON document a line, and answers each with one line on standard output:
 ``{"do": "ingest", "agent": ..., "send": [target, amount]}``, ``{"do": "statistics"}``, ``{"do": "returns"}``,
-``{"do": "leave"}``. End of input or SIGTERM ends it in order.
+``{"do": "leave"}``. On SIGTERM it leaves in order. At the end of its input it just stops.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import signal
 import sys
 import time
 from pathlib import Path
@@ -130,8 +129,6 @@ async def run(spec: Spec) -> int:
     """Host the spec's agents until told to end. Returns the process's exit code."""
     loop = asyncio.get_running_loop()
     stopped = asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stopped.set)
     meter = StallMeter()
     times = {"started": loop.time(), "started_cpu": time.process_time()}
     commands = await _commands()
@@ -153,6 +150,7 @@ async def run(spec: Spec) -> int:
         times |= {"entered": loop.time(), "entered_cpu": time.process_time()}
         returns = Returns(participant, times)
         tasks = (
+            group.create_task(participant.run()),
             group.create_task(_watch(participant, meter, returns, stopped)),
             # From the start, so that a process without coordinator ends, too, if its parent has ended.
             group.create_task(_serve(participant, commands, meter, returns, stopped)),
