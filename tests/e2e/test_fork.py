@@ -99,8 +99,8 @@ async def test_a_fork_goes_on_by_itself_while_the_original_goes_on(tmp_path: Pat
 
             # A crash of the fork is the fork's own: it goes back to its own epoch, and on.
             first = next(iter(fork.specs))
-            fork.participants[first].ended_on_purpose = True
-            await fork.participants[first].stop()
+            fork.participants[first].kill()
+            await fork.participants[first].wait()
             await fork.join(first)
 
             async def restored() -> bool:

@@ -48,7 +48,7 @@ NAMED = [
     ("recovery.md", f"`takeover_after`, {POLICY.takeover_after_ns // SECOND} s"),
     ("recovery.md", f"`max_rollbacks` ({POLICY.max_rollbacks})"),
     ("recovery.md", f"`rollback_window` ({POLICY.rollback_window_ns // SECOND // 60} min)"),
-    ("recovery.md", f"wait longer each time, up to {limits.ROLLBACK_PAUSE_NS_MAX // SECOND} s"),
+    ("recovery.md", f"further apart each time, up to {limits.ROLLBACK_PAUSE_NS_MAX // SECOND} s"),
     ("waiting.md", f"(the newest {limits.DEAD_LETTERS_MAX})"),
 ]
 
