@@ -342,7 +342,7 @@ class Api:
             self._participants_check(),
             _recovery_check(ledger, self._service.live),
             _epochs_check(ledger, self._service.live, self._service.sealed_for),
-            *_waiting_checks(heard["waiting"]),
+            *_waiting_checks(heard["waiting"], heard["alerts"]),
             *alert_checks(heard["alerts"]),
         ]
 
@@ -450,9 +450,10 @@ def _recovery_check(ledger: Ledger, live: views.LiveView | None) -> dict[str, An
     return _check("recovery", doing in {"running", "restoring"}, detail, hint)
 
 
-def _waiting_checks(waiting: dict[str, Any] | None) -> list[dict[str, Any]]:
-    if waiting is None:
-        return []
+def _waiting_checks(waiting: dict[str, Any] | None, alerts: dict[str, Any] | None) -> list[dict[str, Any]]:
+    all_heard = alerts is not None and not alerts["unknown"]
+    if waiting is None or not (waiting["count"] or all_heard):
+        return []  # the check of alerts says who could not be asked
     named = [f"{each['agent']} ({each['cause']})" for each in waiting["agents"]]
     detail = f"waiting for one: {_names(named)}" if waiting["count"] else "no agent waits for one"
     return [_check("decisions", not waiting["count"], detail, "`cleancut effects list --in-doubt`")]

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from protocol.errors import Overloaded
-from protocol.limits import UNROUTED_BYTES_MAX
+from protocol.limits import UNROUTED_BYTES_MAX, UNROUTED_MESSAGES_MAX
 
 if TYPE_CHECKING:
     from participant.runtime.driver import Driver
@@ -39,6 +39,13 @@ class Backpressure:
             Overloaded: It cannot.
         """
         driver = self._driver
+        # The router has no limit for an agent whose participant has left, since turns must not fail because of a deploy.
+        backlog = driver.machine.router.backlogs.get(agent)
+        if backlog is not None and (
+            backlog.size >= UNROUTED_BYTES_MAX or backlog.senders.total() >= UNROUTED_MESSAGES_MAX
+        ):
+            waiting = f"{backlog.senders.total()} messages of {backlog.size} bytes"
+            raise Overloaded(f"nobody hosts {agent}, and {waiting} wait for it already")
         in_flight = driver.machine.outgoing_bytes + driver.machine.unrouted_bytes + driver.scheduler.mailbox_bytes
         most = driver.config.in_flight_bytes_max
         if in_flight <= most:

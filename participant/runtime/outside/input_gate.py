@@ -15,12 +15,13 @@ from participant.agents.context import encode_envelope, too_long
 from participant.logs.inputs import digests_with, process_message_id, token_message_id
 from participant.machine.events import MessageIngested
 from participant.runtime.disk.folder import Life
+from participant.runtime.outside.backpressure import Backpressure
 from participant.runtime.outside.input_log import InputLog, Taken, TakenInVain, refusal_code
 from participant.runtime.outside.relay import Relay
 from participant.snapshots.takeover import renamed_delivery
 from protocol.control.messages import Ingested
 from protocol.envelope import OUTSIDE, Envelope
-from protocol.errors import Overloaded, RecoveryError, Refused, SnapshotError
+from protocol.errors import RecoveryError, Refused, SnapshotError
 from protocol.ids import agent_id
 from protocol.limits import MESSAGE_BYTES_MAX, RELAY_END_SECONDS
 
@@ -53,6 +54,7 @@ class InputGate:
         """The participant is leaving, and takes no new input."""
         self.taking = 0
         """Inputs that were let in, and wait for the log."""
+        self._backpressure = Backpressure(driver)
         self._minted = 0
         """How many ids were made for inputs without a token."""
         self.renames: Mapping[str, str] = {}
@@ -82,13 +84,13 @@ class InputGate:
 
     async def take(self, agent: str, message: object, token: str) -> Taken:
         """See `Participant.ingest`."""
-        self._demand_room()
+        self._demand_room(agent)
         name, version, body = self._driver.program.registry.encode(message)
         return await self._take(agent, name, version, body, token)
 
     def take_volatile(self, agent: str, message: object) -> None:
         """See `Participant.ingest_nowait`."""
-        self._demand_room()
+        self._demand_room(agent)
         self._enter_volatile(agent, *self._driver.program.registry.encode(message))
 
     async def take_asked(self, asked: Ingest) -> Ingested | None:
@@ -115,7 +117,7 @@ class InputGate:
         )
 
     async def _take(self, agent: str, name: str, version: int, body: bytes, token: str) -> Taken:
-        self._demand_room()
+        self._demand_room(agent)
         driver = self._driver
         if self.log is None:
             if token:
@@ -141,17 +143,14 @@ class InputGate:
             taken.dead_letter = sentence
         return taken
 
-    def _demand_room(self) -> None:
+    def _demand_room(self, agent: str) -> None:
         """Raise if no input can be taken now. This comes first, so that a refused input has had no effect."""
         driver = self._driver
         driver.lifetime.check()
         machine = driver.machine
         if driver.lifetime.ended.is_set() or machine.leaving or machine.suspending or self.closed:
             raise Refused("leaving", f"{driver.id} is leaving the cluster and takes no input")
-        in_flight = machine.outgoing_bytes + machine.unrouted_bytes + driver.scheduler.mailbox_bytes
-        most = driver.config.in_flight_bytes_max
-        if in_flight > most:
-            raise Overloaded(f"{in_flight} bytes are in flight at {driver.id}; the limit is {most}")
+        self._backpressure.demand_room(agent)
 
     # --- to the machine -----------------------------------------------------------------------------------------------
 
