@@ -48,7 +48,8 @@ class History(NamedTuple):
     base: int = 0
     """Epoch from which the log was replayed."""
     logged: Container[tuple[int, bytes]] = ()
-    """Session and message of the turns behind it that made steps, and are in the log."""
+    """Session and message of the turns behind it that made steps, and are in the log. Session 0 is the one
+    that wrote the base: the record that names it lies before the base, and is not replayed."""
     line: int = 0
     """The session that began the log. Earlier ones have left in order, and lost nothing."""
 
@@ -73,6 +74,7 @@ class History(NamedTuple):
             and self.line <= place.session < self.session
             and place.after >= self.base
             and (place.session, place.message_id) not in self.logged
+            and (0, place.message_id) not in self.logged
         )
 
     def lost(self, entry: Entry) -> tuple[Place, ...]:
@@ -104,6 +106,8 @@ class Wanted(NamedTuple):
     """The turn is work that is done again."""
     replays: bool
     """What was done at its place is taken, whatever it was."""
+    anew: bool = False
+    """The step had failed, and is to be done anew: a failure at another place is no answer."""
 
 
 class Found(NamedTuple):
@@ -253,7 +257,7 @@ class UndoneEffects:
         like = [
             entry
             for entry in self._by_intent.get((wanted.kind, wanted.name, wanted.intent), {}).values()
-            if again or self._history.just_lost(entry)
+            if (again or self._history.just_lost(entry)) and not (wanted.anew and entry.state is State.FAILED)
         ]
         same = [entry for entry in like if entry.arguments == wanted.arguments != UNKNOWN_ARGUMENTS]
         over = [entry for entry in same if self._over.issuperset(_messages(entry))]

@@ -366,8 +366,10 @@ class _Run:
     def _check_packs(self, manifest: Manifest, snapshots: dict[str, LocalSnapshot]) -> list[str]:
         """Compare the list of packs with what the local snapshots name; all of them, sorted."""
         named, listed = packs_of(snapshots.values()), frozenset(manifest.packs)
+        # A leader of an older build does not know of dead letters, so it does not list their packs.
+        excused = {ref.pack for snapshot in snapshots.values() for agent in snapshot.agents for ref in agent.letters}
         for pack in named:
-            if pack not in listed:
+            if pack not in listed and pack not in excused:
                 self._into.add(
                     "packs", "a local snapshot names this pack and the manifest does not list it", key=pack_key(pack)
                 )

@@ -25,6 +25,7 @@ from protocol.epochs.documents import (
     decode_local_snapshot,
     decode_manifest,
     encode_local_snapshot,
+    packs_of,
     sign_manifest,
     verify_signature,
 )
@@ -152,12 +153,16 @@ def make_fork(
         where = pack_key(pack)
         tally.put(where, _verified(source, where, pack, PACK_OBJECT_BYTES_MAX))
     members = []
+    listed = frozenset(manifest.packs)
     for member in manifest.members:
         where = snapshot_key(member.snapshot)
         found = source.get(where, size_max=SNAPSHOT_OBJECT_BYTES_MAX)
         snapshot = decode_local_snapshot(found, expected=member.snapshot, name=where)
         if encode_local_snapshot(snapshot) != found:
             raise UnsupportedVersion(f"{where} has parts that this build does not know; fork it with the newer build")
+        # A leader of an older build does not list the packs of dead letters.
+        for pack in sorted(set(packs_of((snapshot,))) - listed):
+            tally.put(pack_key(pack), _verified(source, pack_key(pack), pack, PACK_OBJECT_BYTES_MAX))
         # Positions in the original's input log mean nothing here: the fork has an input log of its own.
         written = encode_local_snapshot(
             msgspec.structs.replace(snapshot, cluster=cluster, input_position=msgspec.UNSET)

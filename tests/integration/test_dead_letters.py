@@ -105,6 +105,8 @@ async def restart(cluster: Cluster, durability: str) -> None:
     """From the log of turns, or from an epoch of this moment."""
     await cluster.idle()
     epoch = await cluster.epoch() if durability == "epoch" else None
+    if epoch is None:
+        await cluster.participants["p1"]._driver.turn_log.covered()
     await cluster.crash("p1")
     await (cluster.resume() if epoch is None else cluster.restore(epoch))
     await cluster.idle()
@@ -182,6 +184,27 @@ async def test_the_step_that_failed_is_done_anew_and_finished_ones_are_not(tmp_p
         assert (cluster[agent].paid, world.called()) == ([1], ["reserve", "charge", "charge", "charge"])
         assert len(set(world.calls)) == 4, "the other side would answer the old token with the old refusal"
         assert not cluster.stopped
+
+
+async def test_steps_of_logged_turns_are_not_given_to_equal_ones_after_a_restart(tmp_path):
+    world.broken = False
+    async with Cluster(Till("a"), local=str(tmp_path), durability="turn") as cluster:
+        for _ in range(3):
+            await pay(cluster, 1, how="steps")
+            await restart(cluster, "turn")
+        assert world.called() == ["reserve", "charge"] * 3
+
+
+async def test_a_retry_does_not_get_the_failure_of_an_equal_step_that_was_undone():
+    async with Cluster(Till("a")) as cluster:
+        await pay(cluster, 1, how="steps")
+        epoch = await cluster.epoch()
+        await pay(cluster, 2, how="steps")
+        await cluster.restore(epoch)
+        world.broken = False
+        await cluster.retry_dead_letters()
+        await cluster.idle()
+        assert cluster["till/a"].paid == [1]
 
 
 async def test_a_retry_that_a_rollback_has_undone_does_not_do_its_steps_twice():

@@ -428,7 +428,7 @@ class Replay:
 
     @property
     def _session(self) -> int:
-        """The session that wrote the current records."""
+        """The session that wrote the current records; 0: the one that wrote the base."""
         return 0 if self._last is None else self._last.session
 
     def _count(self, name: str, message: bytes, attempts: int) -> None:
@@ -447,13 +447,13 @@ class Replay:
 
     def _ended(self, record: EndedRecord) -> None:
         agent = self._agent(record.agent)
+        self._stepped.add((self._session, record.message))
         if record.stopped:
             letters.stop(agent.host, record.stop_cause)
             letters.set_journal(agent.host, record.message, record.steps)
             self._count(record.agent, record.message, 0)
             return
         self._take_message(agent, record)
-        self._stepped.add((self._session, record.message))
         if record.source:
             self._received[record.source] = max(record.number, self._received.get(record.source, 0))
         if came_with_token(record.sender, record.message):

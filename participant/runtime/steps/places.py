@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
+from participant.agents.failed_steps import round_of
 from participant.agents.steps import AskCall
 from participant.effects.entries import State
 from participant.effects.undone import UndoneEffects, Wanted
@@ -89,6 +90,7 @@ class Places:
             tells=call.tells,
             again=context.taken_in < self._ledger.fence().incarnation,
             replays=call.diverged == "replay",
+            anew=round_of(host.journals.get(context.message_id, {}), call.position) > 0,
         )
         undone.come_to(wanted)
         known = undone.matches(wanted) and await self._is_known(call.place)
