@@ -90,9 +90,23 @@ CAUGHT_BY = {
     "holes-passed-over": {"I17", "I31"},
     "rebased-beside": {"P1"},
     "not-claimed": {"I17"},
+    "impatient": {"I41"},
+    "pauses-stay-short": {"I41"},
+    "retry-overtaken": {"I41"},
+    "letter-not-kept": {"I41"},
+    "letters-stale": {"I41"},
+    "letters-not-restored": {"I41"},
+    "retried-letter-stays": {"I41"},
+    "decision-durable-at-once": {"I42"},
+    "decision-unlogged": {"I41"},
+    "finished-steps-anew": {"I29"},
 }
 SEEDS = 60
 FIRST = {
+    "retry-overtaken": 12,
+    "letters-stale": 12,
+    "letters-not-restored": 13,
+    "decision-unlogged": 4,
     "left-on-the-way": 8,
     "names-of-one-rollback": 126,
     "not-claimed": 1,

@@ -49,7 +49,10 @@ NAMED = [
     ("recovery.md", f"`max_rollbacks` ({POLICY.max_rollbacks})"),
     ("recovery.md", f"`rollback_window` ({POLICY.rollback_window_ns // SECOND // 60} min)"),
     ("recovery.md", f"further apart each time, up to {limits.ROLLBACK_PAUSE_NS_MAX // SECOND} s"),
-    ("waiting.md", f"(the newest {limits.DEAD_LETTERS_MAX})"),
+    ("waiting.md", f"{limits.DEAD_LETTERS_MAX:,} dead letters, or {limits.DEAD_LETTERS_BYTES_MAX // MIB} MiB"),
+    ("waiting.md", f"more than {limits.DECISION_SECONDS:g} seconds"),
+    ("outside.md", f"The default is {limits.STEP_SECONDS // 60} minutes"),
+    ("outside.md", f"{limits.STEP_THREADS_MAX} threads for steps"),
 ]
 
 

@@ -25,6 +25,7 @@ from coordinator.ledger.records import LOST
 from coordinator.runtime.http.errors import ApiError, json_answer, query_flag, query_number, read_large_object
 from coordinator.runtime.participants.requests import NotAsked, Unanswered
 from protocol import exact_json
+from protocol.control.alerts import DEAD_LETTERS, STOPPED
 from protocol.control.messages import Consult, Consulted
 from protocol.control.operator_requests import (
     DID_NOT_HAPPEN,
@@ -167,6 +168,8 @@ class OperatorRequests:
             if not (record.live or record.state == LOST):
                 continue
             waits = {} if board is None else {each.agent: each for each in board.of(record.session).agents}
+            alerts = service.driver.hub.alerts_of(record.session)
+            counts = {} if isinstance(alerts, str) else {(each.kind, each.agent): each.count for each in alerts.listed}
             for agent in record.agents:
                 turn = waits.get(agent)
                 rows.append({
@@ -176,6 +179,8 @@ class OperatorRequests:
                     "state_version": record.agent_versions.get(agent.partition("/")[0]),  # of the saved state
                     # null if it waits for no decision
                     "waiting": None if turn is None else {"step": turn.step, "token": turn.token, "cause": turn.cause},
+                    "stopped": (STOPPED, agent) in counts,  # whether a listed alert says that it has stopped
+                    "dead_letters": counts.get((DEAD_LETTERS, agent), 0),  # how many, if an alert lists them
                 })  # fmt: skip
         rows.sort(key=lambda row: (row["agent"], row["participant"]))
         return json_answer({"agents": rows})
