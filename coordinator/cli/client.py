@@ -26,6 +26,7 @@ from coordinator.cli.output import note, safe
 from protocol.limits import MANIFEST_BYTES_MAX
 
 if TYPE_CHECKING:
+    import socket
     import ssl
     from collections.abc import Callable, Iterator
 
@@ -52,8 +53,12 @@ class Place:
     port: int
     tls: bool = False
     """``https``."""
+    connect: Callable[[], socket.socket] | None = None
+    """Connects in another way than over TCP. Then `host` is only a name for people."""
 
     def __str__(self) -> str:
+        if self.connect is not None:
+            return self.host
         host = f"[{self.host}]" if ":" in self.host else self.host
         return f"{'https://' if self.tls else ''}{host}:{self.port}"
 
@@ -289,6 +294,8 @@ class Client:
             connection.close()
 
     def _connection(self, place: Place, timeout: float) -> http.client.HTTPConnection:
+        if place.connect is not None:
+            return _GivenConnection(place.connect)
         if place.tls:
             # Imported only where HTTPS is spoken: start-up time.
             import ssl
@@ -305,6 +312,15 @@ class Client:
         if token is not None:
             headers["Authorization"] = f"Bearer {token}"
         return headers
+
+
+class _GivenConnection(http.client.HTTPConnection):
+    def __init__(self, connect: Callable[[], socket.socket]) -> None:
+        super().__init__("localhost")
+        self._connect = connect
+
+    def connect(self) -> None:
+        self.sock = self._connect()
 
 
 def _written(body: dict[str, Any]) -> bytes:

@@ -18,17 +18,17 @@ from coordinator.cli.exits import Exit, Failure
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-_READER = "participant.runtime.operators.folder_reader"
+_READERS = "participant.runtime.operators"
 
 
-def reader() -> Any:  # noqa: ANN401 - a module of another package
-    """The module that reads local folders.
+def reader(name: str = "folder_reader") -> Any:  # noqa: ANN401 - a module of another package
+    """A module that reads local folders.
 
     Raises:
         Failure: It is not installed.
     """
     try:
-        return importlib.import_module(_READER)
+        return importlib.import_module(f"{_READERS}.{name}")
     except ImportError as error:
         raise Failure(
             Exit.FAILED, f"local folders cannot be read here: {error}", "install the package again, with its extras"

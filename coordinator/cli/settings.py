@@ -7,7 +7,6 @@ takes the same options (`looks_at_cluster`); they may also stand before the comm
 from __future__ import annotations
 
 import functools
-import json
 import os
 import stat
 from dataclasses import dataclass, field
@@ -17,12 +16,14 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
 import click
 
 from protocol.errors import ConfigError
+from protocol.folder import DESCRIPTION_NAME, LOCAL_NAME, read_description
 
 if TYPE_CHECKING:
     import ssl
     from collections.abc import Callable, Mapping
 
     from coordinator.cli.client import Client, Place
+    from coordinator.cli.one_folder import OneFolder
     from protocol.keys import ClusterKeys
     from protocol.ports import ObjectStore
 
@@ -31,8 +32,6 @@ R = TypeVar("R")
 
 PLACE_DEFAULT: Final = "127.0.0.1:7400"
 TIMEOUT_DEFAULT: Final = 10.0
-DESCRIPTION_NAME: Final = "cleancut.json"
-"""In a demo's folder, and in what ``cleancut keys init`` makes: {cluster, coordinators, secret_file, store}."""
 TOKEN_BYTES_MAX: Final = 4096
 
 
@@ -87,8 +86,27 @@ class Session:
         return read_description("CLEANCUT_DIR", Path(named)) if named else {}
 
     @functools.cached_property
+    def one_folder(self) -> OneFolder | None:
+        """The folder of a program that has its coordinator in its own process; None: something else is named."""
+        if self.given.coordinators or (self.given.folder is None and self.env.get("CLEANCUT_COORDINATORS")):
+            return None
+        if not self.description.get("embedded"):
+            return None
+        from coordinator.cli.one_folder import OneFolder
+
+        return OneFolder(self.given.folder or Path(self.env["CLEANCUT_DIR"]), self.description)
+
+    @property
+    def stopped_local(self) -> Path | None:
+        """The local files of such a program, if it does not run. Commands read them in place of asking."""
+        folder = self.one_folder
+        return None if folder is None or folder.runs else folder.path / LOCAL_NAME
+
+    @functools.cached_property
     def places(self) -> tuple[Place, ...]:
         """The coordinators, in the order in which they are asked."""
+        if self.one_folder is not None:
+            return (self.one_folder.place,)
         if self.given.coordinators:
             return parse_places("--coordinators", self.given.coordinators)
         if self.given.folder is None and self.env.get("CLEANCUT_COORDINATORS"):
@@ -198,42 +216,6 @@ def only_cluster(store: str) -> str:
     raise ConfigError("--cluster", f"{store!a} holds several clusters, name one: {', '.join(found[:20])}")
 
 
-def read_description(setting: str, folder: Path) -> dict[str, Any]:
-    """The description in a folder.
-
-    Args:
-        setting: What named the folder, for the error.
-        folder: Where it is.
-
-    Raises:
-        ConfigError: Not there, or not what it must be.
-    """
-    path = folder / DESCRIPTION_NAME
-    try:
-        document = json.loads(path.read_bytes())
-    except OSError as error:
-        raise ConfigError(
-            setting, f"{str(path)!a} cannot be read: {error.strerror}; name the folder of a demo or of `keys init`"
-        ) from None
-    except (ValueError, RecursionError):
-        raise ConfigError(setting, f"{str(path)!a} is not JSON") from None
-    if not isinstance(document, dict):
-        raise ConfigError(setting, f"{str(path)!a} is not a JSON object")
-    places = document.get("coordinators")
-    if places is not None and not (isinstance(places, list) and places and all(isinstance(p, str) for p in places)):
-        raise ConfigError(setting, f"{str(path)!a}: coordinators must be a list of host:port")
-    for name in ("cluster", "secret_file", "store", "ca"):
-        value = document.get(name)
-        if value is not None and not (isinstance(value, str) and value):
-            raise ConfigError(setting, f"{str(path)!a}: {name} must be a text")
-    for name in ("secret_file", "ca"):
-        if document.get(name):
-            document[name] = str(folder / document[name])
-    if document.get("store") and ":" not in document["store"]:
-        document["store"] = str(folder / document["store"])
-    return document
-
-
 def parse_places(setting: str, text: str) -> tuple[Place, ...]:
     """``host:port,https://host:port,...`` as places.
 
@@ -292,7 +274,7 @@ def cluster_options(function: Callable[P, R]) -> Callable[P, R]:
             "--dir",
             "folder",
             type=click.Path(path_type=Path),
-            help="Folder of a running demo, or of `keys init` [CLEANCUT_DIR].",
+            help="Folder of a program, of `keys init` or of a demo [CLEANCUT_DIR].",
         ),
         click.option(
             "--secret-file",

@@ -40,7 +40,7 @@ A variable's name is `CLEANCUT_POLICY_` and the setting in capitals.
 PARTICIPANT: Final = """
 ## Participant
 
-Arguments of `participant.Participant`, after the agents. A participant reads no file and no variable by itself.
+Arguments of `participant.Participant`, after the agents. With `folder`, no other one is required. A participant reads no variable.
 
 """
 TESTS: Final = """

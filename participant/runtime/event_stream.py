@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from protocol.limits import EVENTS_WAITING_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator
+    from collections.abc import AsyncGenerator, Iterator
 
     from participant.events import ParticipantEvent
 
@@ -19,6 +20,7 @@ class EventStream:
 
     def __init__(self) -> None:
         self._listeners: list[_Listener] = []
+        self._kept: _Listener | None = None
         self._ended = False
         self.lost = 0
         """How many events listeners have lost."""
@@ -38,9 +40,20 @@ class EventStream:
         for listener in self._listeners:
             listener.awake.set()
 
+    @contextmanager
+    def kept(self) -> Iterator[None]:
+        """The next listener after this block also gets the events from within it."""
+        listener = _Listener()
+        self._listeners.append(listener)
+        try:
+            yield
+        finally:
+            self._listeners.remove(listener)
+            self._kept = listener
+
     async def listen(self) -> AsyncGenerator[ParticipantEvent, None]:
         """Events from now on, until `end`."""
-        listener = _Listener()
+        listener, self._kept = self._kept or _Listener(), None
         self._listeners.append(listener)
         try:
             while True:

@@ -2,20 +2,36 @@
 
 from __future__ import annotations
 
+import os
 import secrets
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing, nullcontext
-from typing import TYPE_CHECKING, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self
 
+from participant.agents.agent import Agent
+from participant.agents.failure import DeadLettered, Retrying
 from participant.config import ParticipantConfig, check_interpreter
+from participant.effects.backend import EffectBackend
+from participant.effects.entries import Entry, State
+from participant.effects.parked import Parked
+from participant.events import ParticipantEvent
+from participant.runtime.base.clock import Clock
 from participant.runtime.build import open_resources
+from participant.runtime.control import Control
+from participant.runtime.disk.folder import LocalFolder
 from participant.runtime.disk.processes import NOTED
 from participant.runtime.driver import Driver
 from participant.runtime.event_stream import EventStream
 from participant.runtime.lifetime import Lifetime
+from participant.runtime.observer import Observer
+from participant.runtime.one_folder.open_folder import OpenFolder
+from participant.runtime.one_folder.settings import NamedFolder
 from participant.runtime.operators.failures import Decided, dead_lettered, stop_reason
+from participant.runtime.outside.input_log import Taken
 from participant.runtime.program import Program
 from participant.runtime.signals import SIGNALS
 from participant.runtime.steps.settlement import AnswerResult, Question, Settlement, answer, settle
+from participant.sinks.base import Sink
 from protocol.errors import ConfigError, Refused
 from protocol.limits import (
     CONCURRENT_EPOCHS_MAX,
@@ -24,26 +40,13 @@ from protocol.limits import (
     INPUT_LOG_BYTES_MAX,
     RECORDING_BYTES_MAX,
 )
+from protocol.ports import ObjectStore, Transport
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
     from types import TracebackType
 
-    from participant.agents.agent import Agent
-    from participant.agents.failure import DeadLettered, Retrying
-    from participant.effects.backend import EffectBackend
-    from participant.effects.entries import Entry, State
-    from participant.effects.parked import Parked
-    from participant.events import ParticipantEvent
-    from participant.runtime.base.clock import Clock
-    from participant.runtime.control import Control
-    from participant.runtime.disk.folder import LocalFolder
-    from participant.runtime.observer import Observer
-    from participant.runtime.outside.input_log import Taken
     from participant.runtime.steps.runner import StepRunner
-    from participant.sinks.base import Sink
     from protocol.ids import ParticipantId
-    from protocol.ports import ObjectStore, Transport
 
 LEAVE_SECONDS: Final = 30.0
 
@@ -53,8 +56,7 @@ class Participant:
 
     ::
 
-        async with Participant(Buyer("main"), id="buyer-1", cluster="shop", coordinators=["c1:7400"],
-                               store="/var/lib/shop", secret_file="shop.secret") as participant:
+        async with Participant(Buyer("main"), folder="./shop") as participant:
             async for event in participant.events():
                 ...
 
@@ -62,6 +64,10 @@ class Participant:
 
     Args:
         agents: Hosted here; their ids are unique in the cluster.
+        folder: The only setting that a program needs. A new folder keeps everything of a program that runs alone, with
+            the coordinator in its own process. A folder of ``cleancut keys init`` has the settings of that cluster.
+            The default `id` is ``main``. The default `durability` is ``turn`` for a program that runs alone.
+            Tests may give a `LocalFolder`, which replaces only the folder that `local` names.
         messages: Types that no handler here takes, but that agents here send.
         takes: Agents that may come here from a participant that stays away. Either their classes, which are called with
             the agent's name, or kind -> a function that makes such an agent from its name.
@@ -101,7 +107,6 @@ class Participant:
         control: In place of a connection to `coordinators`; for tests.
         wire: In place of the transport that `transport` names; for tests.
         clock: In place of the loop's time; for tests.
-        folder: In place of the folder that `local` names; for tests.
         boot_id: Hex digits that name this run of the process, in place of random ones; for tests.
         observer: Called for everything that happens, at once; for tests.
 
@@ -112,8 +117,8 @@ class Participant:
     def __init__(
         self,
         *agents: Agent,
-        id: str,  # noqa: A002 - the word that users know
-        cluster: str,
+        id: str = "",  # noqa: A002 - the word that users know
+        cluster: str = "",
         coordinators: Sequence[str] = (),
         transport: str = "websocket",
         mqtt_ca_file: str | None = None,
@@ -121,7 +126,7 @@ class Participant:
         mqtt_key_file: str | None = None,
         store: str | ObjectStore = "",
         local: str | None = None,
-        durability: str = "epoch",
+        durability: str = "",
         effects: str | EffectBackend = "",
         settled_ledgers: Sequence[str] = (),
         ca_file: str | None = None,
@@ -142,7 +147,7 @@ class Participant:
         control: Control | None = None,
         wire: Transport | None = None,
         clock: Clock | None = None,
-        folder: LocalFolder | None = None,
+        folder: str | os.PathLike[str] | LocalFolder | None = None,
         boot_id: str = "",
         observer: Observer | None = None,
         **unknown: object,
@@ -150,32 +155,40 @@ class Participant:
         check_interpreter()
         if unknown:
             raise _no_setting(next(iter(unknown)))
-        self.config = ParticipantConfig(
-            id=id,
-            cluster=cluster,
-            coordinators=coordinators,
-            transport=transport,
-            mqtt_ca_file=mqtt_ca_file,
-            mqtt_cert_file=mqtt_cert_file,
-            mqtt_key_file=mqtt_key_file,
-            store=store,
-            local=local,
-            durability=durability,
-            effects=effects,
-            settled_ledgers=settled_ledgers,
-            ca_file=ca_file,
-            secret_file=secret_file,
-            secret=secret,
-            listen=listen,
-            advertise=advertise,
-            targets=targets,
-            allow_cloudpickle=allow_cloudpickle,
-            max_concurrent_epochs=max_concurrent_epochs,
-            recording_bytes_max=recording_bytes_max,
-            in_flight_bytes_max=in_flight_bytes_max,
-            input_log_bytes_max=input_log_bytes_max,
-            allow_lost_input=allow_lost_input,
-        )
+        settings: dict[str, Any] = {
+            "id": id,
+            "cluster": cluster,
+            "coordinators": coordinators,
+            "transport": transport,
+            "mqtt_ca_file": mqtt_ca_file,
+            "mqtt_cert_file": mqtt_cert_file,
+            "mqtt_key_file": mqtt_key_file,
+            "store": store,
+            "local": local,
+            "durability": durability,
+            "effects": effects,
+            "settled_ledgers": settled_ledgers,
+            "ca_file": ca_file,
+            "secret_file": secret_file,
+            "secret": secret,
+            "listen": listen,
+            "advertise": advertise,
+            "targets": targets,
+            "allow_cloudpickle": allow_cloudpickle,
+            "max_concurrent_epochs": max_concurrent_epochs,
+            "recording_bytes_max": recording_bytes_max,
+            "in_flight_bytes_max": in_flight_bytes_max,
+            "input_log_bytes_max": input_log_bytes_max,
+            "allow_lost_input": allow_lost_input,
+        }
+        self._open_folder: OpenFolder | None = None
+        if isinstance(folder, str | os.PathLike):
+            named, folder = NamedFolder(folder), None
+            settings = named.complete(settings)
+            self._open_folder = OpenFolder(named, named=bool(id))
+        elif not id and not cluster:
+            raise ConfigError("folder", "missing: give folder='./shop', or id, cluster and the other settings")
+        self.config = ParticipantConfig(**settings | {"durability": settings["durability"] or "epoch"})
         self.id: ParticipantId = self.config.participant_id
         self._program = Program(
             agents, messages=messages, takes=takes, sinks=sinks, allow_cloudpickle=allow_cloudpickle
@@ -186,29 +199,48 @@ class Participant:
         self._folder = folder
         self._boot_id = boot_id or secrets.token_hex(16) + NOTED
         self._observer = observer
-        self._lifetime = Lifetime(id)
+        self._lifetime = Lifetime(self.id)
         self._events = EventStream()
         self._entered = False
         self._closed = False
+        self._serves = False
+        """`run` starts this participant, so nobody waits to see its agents."""
         self._driver: Driver | None = None
 
     async def __aenter__(self) -> Self:
         """Open the ports and the store. Connecting goes on in the background; agents run once this is a member.
 
+        For a program that runs alone in its `folder`, this returns when the agents have their state.
+
         If the program has no handler for SIGTERM, that signal makes the participant `leave`, and then ends the process.
 
         Raises:
-            ConfigError: A port is taken, or the store or the secret cannot be used.
+            ConfigError: A port or the folder is taken, or the store or the secret cannot be used.
             StoreError: The store does not work.
+            RecoveryError: A program that runs alone cannot load what its folder holds.
         """
         if self._entered:
             raise ConfigError("participant", "one object is one life of a participant; make another")
         self._entered = True
+        try:
+            await self._start()
+        except BaseException:
+            await self._release()
+            raise
+        if self._control is None and self._clock is None:
+            SIGNALS.started(self, self._terminate)
+        return self
+
+    async def _start(self) -> None:
+        control, wire, folder = self._control, self._wire, self._open_folder
+        if folder is not None:
+            await folder.open(self.config, self._program)
+            control, wire = await folder.connections(self.config, self._program) or (control, wire)
         resources = await open_resources(
             self.config,
             self._program.sinks,
-            control=self._control,
-            wire=self._wire,
+            control=control,
+            wire=wire,
             clock=self._clock,
             folder=self._folder,
             identity=lambda: self._running().cluster_identity(),
@@ -222,19 +254,14 @@ class Participant:
             events=self._events,
             observer=self._observer,
         )
-        try:
-            await self._driver.start()
-        except BaseException:
-            await self._driver.close()
-            raise
-        if self._control is None and self._clock is None:
-            SIGNALS.started(self, self._terminate)
-        return self
+        await self._driver.start()
+        if folder is not None:
+            await folder.started(self._driver, wait=not self._serves)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Stop. To leave the cluster in order, call `leave` first.
+        """Stop. To leave the cluster in order, call `leave` first. A program that runs alone leaves by itself.
 
         Raises:
             SnapshotError: The participant had ended before with this error, such as `FencedError`, and the body raised
@@ -253,9 +280,19 @@ class Participant:
             return
         self._closed = True
         try:
+            if self._open_folder is not None:
+                await self._open_folder.leave(driver)
             await driver.input.finish()
         finally:
-            await driver.close()
+            await self._release()
+
+    async def _release(self) -> None:
+        try:
+            if self._driver is not None:
+                await self._driver.close()
+        finally:
+            if self._open_folder is not None:
+                await self._open_folder.close()
 
     async def run(self, *, timeout: float = LEAVE_SECONDS) -> None:
         """Serve until SIGTERM or SIGINT, then `leave`: ``asyncio.run(participant.run())``.
@@ -269,6 +306,7 @@ class Participant:
             TimeoutError: Leaving took longer. The cluster then recovers as from a crash.
             SnapshotError: The participant could not start, or has ended with this error.
         """
+        self._serves = True
         with SIGNALS.caught(self) as stop:
             async with nullcontext() if self._entered else self:
                 await self._lifetime.wait_or_end(stop)
@@ -536,5 +574,5 @@ def _no_setting(name: str) -> ConfigError:
     from difflib import get_close_matches
 
     known = [field.name for field in fields(ParticipantConfig)]
-    close = get_close_matches(name, [*known, "messages", "takes", "sinks"], n=1, cutoff=0.7)
+    close = get_close_matches(name, [*known, "messages", "takes", "sinks", "folder"], n=1, cutoff=0.7)
     return ConfigError(name, f"is no setting of a participant{f'; {close[0]} is one' if close else ''}")

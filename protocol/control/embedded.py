@@ -33,3 +33,14 @@ class LocalCoordinator(Protocol):
             closed: Learns why the coordinator has ended the connection.
         """
         ...
+
+
+class RunningFolder(LocalCoordinator, Protocol):
+    """The coordinator of a program that has one folder."""
+
+    declared_before: tuple[str, ...]
+    """The agents that the last process has declared."""
+
+    async def close(self) -> None:
+        """End."""
+        ...

@@ -35,16 +35,25 @@ def status(session: Session, *, fresh: bool, incarnations: bool) -> None:
         return
     epochs = field(document, "epochs") or {}
     open_now = epochs.get("open") or []
+    no_leader = "an election is going on, or no quorum of coordinators runs"
+    alerts, recovery = alerts_line(field(document, "alerts")), _recovery_line(field(document, "recovery"))
+    if session.stopped_local is not None:
+        no_leader, alerts = (
+            "the program does not run",
+            "not known; see `dead-letters list` and `effects list --in-doubt`",
+        )
+        if field(document, "recovery", "state") != "stopped":
+            recovery = "it goes on when it is started"
     print_pairs([
         ("cluster", field(document, "cluster")),
-        ("leader", field(document, "leader") or "none: an election is going on, or no quorum of coordinators runs"),
+        ("leader", field(document, "leader") or f"none: {no_leader}"),
         ("term", field(document, "term")),
         ("fork of", _origin_line(field(document, "fork_of"))),
         ("incarnation", field(document, "incarnation")),
-        ("recovery", _recovery_line(field(document, "recovery"))),
+        ("recovery", recovery),
         ("topology", field(document, "topology")),
         ("participants", _participants_line(field(document, "participants"))),
-        ("alerts", alerts_line(field(document, "alerts"))),
+        ("alerts", alerts),
         ("waiting", _waiting_line(field(document, "waiting"))),
         ("newest epoch", epochs.get("newest") or "none yet"),
         ("epochs committed", epochs.get("committed")),

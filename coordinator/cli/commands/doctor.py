@@ -74,6 +74,9 @@ def _checks(session: Session) -> Iterator[Check]:
     except SnapshotError as error:
         yield Check(name="coordinators", ok=False, detail=str(error), hint=as_failure(error).hint)
         return
+    if session.stopped_local is not None:
+        yield Check(name="program", ok=False, detail=f"does not run in {places[0]}", hint="start it")
+        return
     from coordinator.cli.client import NoAnswer
 
     for place in places:

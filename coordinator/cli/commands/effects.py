@@ -45,6 +45,7 @@ def list_effects(
     session: Session, *, in_doubt: bool, agent: AgentId | None, limit: int, before: str | None, local: Path | None
 ) -> None:
     """Steps with their tokens, newest first. With --local they come from a folder, whether its participant runs or not."""
+    local = local or session.stopped_local
     if local is not None:
         document = reader().effects_page(local, in_doubt=in_doubt, agent=agent or "", before=before or "", limit=limit)
         rows = items(document, "effects")

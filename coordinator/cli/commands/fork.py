@@ -14,8 +14,8 @@ from coordinator.cli.commands.savepoints import number_of
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.kinds import named
 from coordinator.cli.output import note, print_json, say, size
-from coordinator.cli.settings import read_description
 from protocol.errors import ConfigError
+from protocol.folder import read_description
 
 if TYPE_CHECKING:
     from coordinator.cli.settings import Session

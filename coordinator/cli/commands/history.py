@@ -76,6 +76,7 @@ def history(session: Session, *, name: AgentId, limit: int, before: int | None, 
 
     The log is kept with durability `turn`, back to the newest committed epoch.
     """
+    local = local or session.stopped_local
     if local is not None:
         document = reader().history_document(local, name, before=before or 0, limit=limit)
         if document is None:

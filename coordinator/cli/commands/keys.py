@@ -18,14 +18,15 @@ import click
 
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.output import note, print_json, say
-from coordinator.cli.settings import DESCRIPTION_NAME, looks_at_cluster
+from coordinator.cli.settings import looks_at_cluster
 from protocol.errors import ConfigError
+from protocol.folder import DESCRIPTION_NAME, SECRET_NAME
 
 if TYPE_CHECKING:
     from coordinator.cli.settings import Session
     from coordinator.config import Address, PeerConfig
 
-SECRET_NAME: Final = "cluster.secret"  # noqa: S105 - names a file
+ONE_COORDINATOR: Final = "c1=127.0.0.1:7500:7400"
 TLS_NAME: Final = "tls"
 
 
@@ -39,9 +40,14 @@ def keys() -> None:
 @click.option(
     "--coordinators",
     "listed",
-    required=True,
     metavar="ID=HOST:RAFTPORT:HTTPPORT,...",
-    help="All coordinators of the cluster: 1, 3 or 5.",
+    help=f"All coordinators of the cluster: 1, 3 or 5. Required, except with --from [{ONE_COORDINATOR}].",
+)
+@click.option(
+    "--from",
+    "source",
+    type=click.Path(path_type=Path),
+    help="Go on from the folder of a program that ran alone, with all its epochs, steps and questions. End it first.",
 )
 @click.option("--cluster", "name", default="cleancut", show_default=True, help="The cluster's name.")
 @click.option(
@@ -57,7 +63,9 @@ def keys() -> None:
     help="Whether the API speaks HTTPS; without it: HTTP if all hosts are loopback, else HTTPS.",
 )
 @click.option("--json", "as_json", is_flag=True, help="One JSON document on standard output, nothing else.")
-def init(folder: Path, *, listed: str, name: str, store: str, https: bool | None, as_json: bool) -> None:
+def init(
+    folder: Path, *, listed: str | None, source: Path | None, name: str, store: str, https: bool | None, as_json: bool
+) -> None:
     """Make a new cluster's secret, certificates and settings in FOLDER.
 
     Every coordinator then starts with `cleancut coordinator --config FOLDER/ID.toml`. On several machines, copy the
@@ -70,12 +78,25 @@ def init(folder: Path, *, listed: str, name: str, store: str, https: bool | None
     Three on one machine:
       cleancut keys init ./shop --cluster shop --coordinators \\
         c1=127.0.0.1:7501:7401,c2=127.0.0.1:7502:7402,c3=127.0.0.1:7503:7403
+    A program with folder="./shop" grows into a cluster:
+      cleancut keys init ./shop-cluster --from ./shop
     """  # noqa: D301 - click wants the character itself
     from coordinator.config import is_loopback
     from protocol.ids import CoordinatorId, cluster_name
 
+    context = click.get_current_context()
+    growth = None
+    if source is not None:
+        from coordinator.runtime.embedded.growth import Growth
+
+        growth = context.with_resource(Growth(source, folder))
+        if name != growth.cluster and context.get_parameter_source("name") is not click.core.ParameterSource.DEFAULT:
+            raise ConfigError("--cluster", f"the epochs in {source} are of cluster {growth.cluster}; leave it out")
+        name = growth.cluster
+    elif listed is None:
+        raise click.UsageError("Missing option '--coordinators'.")
     cluster = cluster_name(name)
-    peers = parse_coordinators(listed)
+    peers = parse_coordinators(ONE_COORDINATOR if listed is None else listed)
     _check_store(store)
     if len(peers) % 2 == 0:
         raise click.UsageError(
@@ -90,12 +111,14 @@ def init(folder: Path, *, listed: str, name: str, store: str, https: bool | None
         "secret_file": SECRET_NAME,
         "store": store,
         **({"ca": f"{TLS_NAME}/ca.pem"} if tls else {}),
+        **({} if growth is None else growth.description),
     }
     # All files or none: half of them would be in the way of a second attempt.
     folder.parent.mkdir(parents=True, exist_ok=True)
     building = Path(tempfile.mkdtemp(prefix=f".{folder.name}.", dir=folder.parent))
     try:
-        _write(building / SECRET_NAME, os.urandom(32).hex() + "\n")
+        if growth is None:
+            _write(building / SECRET_NAME, os.urandom(32).hex() + "\n")
         if len(peers) > 1 or tls:
             from coordinator.certificates import make_certificates
 
@@ -109,11 +132,14 @@ def init(folder: Path, *, listed: str, name: str, store: str, https: bool | None
         _write(building / DESCRIPTION_NAME, json.dumps(description, indent=2) + "\n")
         if ":" not in store:
             (building / store).mkdir(mode=0o700, parents=True, exist_ok=True)
-        building.rename(folder)
+        if growth is None:
+            building.rename(folder)
+        else:
+            growth.finish(building, store, {CoordinatorId(each): building / f"data-{each}" for each in peers})
     except BaseException:
         shutil.rmtree(building, ignore_errors=True)
         raise
-    files = sorted(path for path in folder.rglob("*") if path.is_file())
+    files = sorted(path for path in (*folder.glob("*"), *folder.glob(f"{TLS_NAME}/*")) if path.is_file())
     if as_json:
         print_json({"folder": str(folder), **description, "files": [str(path) for path in files]})
         return
@@ -121,6 +147,10 @@ def init(folder: Path, *, listed: str, name: str, store: str, https: bool | None
         say(path)
     for each in sorted(peers):
         note(f"start with: cleancut coordinator --config {folder / each}.toml")
+    if growth is not None:
+        note(f"then start the program with folder={str(folder)!r}; {source} does not start any more")
+        if growth.other_files:
+            note(f"your own files stay in {source}: {', '.join(growth.other_files[:10])}")
     if beyond and not tls:
         note("the API speaks plain HTTP beyond loopback: whoever sees the network sees tokens and state")
     note("whoever has the secret can read and stop the cluster: keep it and every .key to yourself")

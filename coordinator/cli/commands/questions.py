@@ -35,6 +35,7 @@ def list_questions(
     session: Session, *, agent: AgentId | None, limit: int, before: str | None, local: Path | None
 ) -> None:
     """Open questions with their tokens, newest first."""
+    local = local or session.stopped_local
     if local is not None:
         document = reader().questions_page(local, agent=agent or "", before=before or "", limit=limit)
         rows = items(document, "questions")

@@ -56,7 +56,10 @@ def check(
     """
     if number == "start":
         raise Failure(Exit.USAGE, "the start has nothing to check: every agent begins anew", "name an epoch")
-    if store or offline:
+    of_folder = not store and not offline and session.one_folder is not None and (app or not session.one_folder.runs)
+    if of_folder:
+        number = field(session.client.read("epochs", number), "epoch")  # the ledger knows savepoints
+    if store or offline or of_folder:
         document = _offline(
             session, number, app, store, cluster, allow_unclaimed=allow_unclaimed, renames=renames or {}
         )
@@ -180,6 +183,9 @@ def _offline(
     codes, here = load_codes(app)
     reader = offline_commands.reader(session.open_store(store, cluster), number, session.keys_of_store(store))
     notes = [] if app else ["no code was named (--app module:agents): every agent is unclaimed"]
+    if not app and not store and session.one_folder is not None and (last := session.one_folder.last_program()):
+        codes, here = list(last.codes), last.here
+        notes = ["checked against the code that ran last; --app module:agents names other code"]
     notes.append("sinks and effect ledgers were not asked what happened after the epoch")
     problem = rename_problem(renames, reader.agents(), here or {})
     if problem:

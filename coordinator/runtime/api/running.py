@@ -15,10 +15,22 @@ if TYPE_CHECKING:
     from coordinator.runtime.http.access import AccessCounts
     from coordinator.runtime.http.event_stream import EventLog
     from coordinator.runtime.http.leader_client import LeaderClient
-    from coordinator.runtime.http.listener import Listener
-    from coordinator.runtime.raft import RaftGroup
     from protocol.keys import ClusterKeys
     from protocol.ports import ObjectStore
+
+
+class Log(Protocol):
+    """What the routes need of the log."""
+
+    async def barrier(self, timeout: float) -> None:
+        """Return once the ledger has everything that is committed now."""
+        ...
+
+
+class Connections(Protocol):
+    """What the routes need of the listener."""
+
+    turned_away: int
 
 
 class RunningCoordinator(Protocol):
@@ -32,11 +44,19 @@ class RunningCoordinator(Protocol):
     """Follows the replicated log, on the loop that serves."""
     changes: Changes
     events: EventLog
-    group: RaftGroup
     driver: Driver
     forward: LeaderClient
-    listener: Listener
     access: AccessCounts
+
+    @property
+    def group(self) -> Log:
+        """The log of the ledger's commands."""
+        ...
+
+    @property
+    def listener(self) -> Connections:
+        """Takes the API's connections."""
+        ...
 
     @property
     def caught_up(self) -> bool:

@@ -20,7 +20,11 @@ class DirectConnection(Connection):
     """A connection that hands messages over by calls; a `protocol.control.embedded.LocalConnection`."""
 
     def __init__(
-        self, hub: DirectHub, number: int, received: Callable[[bytes], None], closed: Callable[[SnapshotError], None]
+        self,
+        hub: DirectHub,
+        number: int,
+        received: Callable[[bytes], object],
+        closed: Callable[[SnapshotError], object],
     ) -> None:
         super().__init__(number, 0.0)
         self._hub = hub
@@ -63,7 +67,9 @@ class DirectConnection(Connection):
 class DirectHub(ParticipantHub):
     """All control connections of an embedded coordinator."""
 
-    def connect(self, received: Callable[[bytes], None], closed: Callable[[SnapshotError], None]) -> DirectConnection:
+    def connect(
+        self, received: Callable[[bytes], object], closed: Callable[[SnapshotError], object]
+    ) -> DirectConnection:
         """See `protocol.control.embedded.LocalCoordinator`."""
         self._numbers += 1
         connection = self._connections[self._numbers] = DirectConnection(self, self._numbers, received, closed)

@@ -111,19 +111,22 @@ class EmbeddedCoordinator(Driver):
         self._applying = False
 
     def lead(self) -> None:
-        """Begin the next term. Sessions that the ledger still has were those of the process before."""
+        """Begin the next term."""
         self.leadership_changed(leads=True, term=self.ledger.state.term + 1)
-        for record in self.ledger.participants.all():
-            if record.live:
-                self.lose(record.id)
 
-    def connect(self, received: Callable[[bytes], None], closed: Callable[[SnapshotError], None]) -> DirectConnection:
+    def connect(
+        self, received: Callable[[bytes], object], closed: Callable[[SnapshotError], object]
+    ) -> DirectConnection:
         """See `protocol.control.embedded.LocalCoordinator`."""
         return self._direct.connect(received, closed)
 
     def lose(self, participant: str, cause: str = "its process has ended") -> None:
         """End a participant's session at once."""
         self.feed(ProcessEnded(session=self.ledger.state.participants[participant].session, cause=cause))
+
+    def fail(self, error: SnapshotError) -> None:
+        """End, and end all participants with this error."""
+        self._crash(error)
 
     def feed(self, event: Event) -> None:
         """Give the machine an event, then apply the commands that it has proposed."""

@@ -10,8 +10,11 @@ from protocol.limits import DECISION_SECONDS
 from protocol.offline.reader import shown_letter
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from participant.runtime.operators.failures import Failures
     from protocol.control.operator_requests import FailureRequest
+    from protocol.epochs.letters import Letter
 
 
 async def answer_failures(failures: Failures, what: FailureRequest) -> dict[str, Any]:
@@ -32,9 +35,14 @@ async def answer_failures(failures: Failures, what: FailureRequest) -> dict[str,
 
 
 def _page(failures: Failures, what: ListLetters) -> dict[str, Any]:
-    before = cursor_of(what.before)
-    placed = ((Cursor(each.at, each.message.id.hex()), host.id, each) for host, each in failures.find(agent=what.agent))
+    return letters_page(((host.id, each) for host, each in failures.find(agent=what.agent)), what.before, what.limit)
+
+
+def letters_page(letters: Iterable[tuple[str, Letter]], cursor: str, limit: int) -> dict[str, Any]:
+    """The newest of these agents' dead letters before a cursor, in the form of the API."""
+    before = cursor_of(cursor)
+    placed = ((Cursor(each.at, each.message.id.hex()), agent, each) for agent, each in letters)
     older = (each for each in placed if before is None or each[0] < before)
-    newest = heapq.nlargest(what.limit + 1, older, key=lambda each: each[0])
-    page = page_of(({**shown_letter(agent, letter), "cursor": str(at)} for at, agent, letter in newest), what.limit)
+    newest = heapq.nlargest(limit + 1, older, key=lambda each: each[0])
+    page = page_of(({**shown_letter(agent, letter), "cursor": str(at)} for at, agent, letter in newest), limit)
     return {"dead_letters": page.rows, "more": page.more}

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from participant.logs.segment import Batch, SegmentHeader
+    from participant.logs.turns.records import Record
 
 TRIES: Final = 5
 """After so many readings that were disturbed, reading the log is given up."""
@@ -184,6 +185,20 @@ def logged_agents(folder: Path) -> list[dict[str, Any]]:
         for agent, (turns, at) in sorted(_read(each / TURNS, _agents).items()):
             found.append({"agent": agent, "participant": each.name, "turns": turns, "last_turn_at_ms": at // 1_000_000})
     return found
+
+
+def records_after(participant: Path, position: int) -> list[Record]:
+    """Records of a participant's log of turns after this number, without the turns themselves. Raises as `history_page`."""
+
+    def read(files: FilesToRead) -> list[Record]:
+        return [
+            record
+            for batch in _batches(files)
+            for number, record in enumerate(decode_records(batch.body), batch.first)
+            if number > position and not isinstance(record, TurnRecord)
+        ]
+
+    return _read(participant / TURNS, read)
 
 
 def has_turn_log(participant: Path) -> bool:

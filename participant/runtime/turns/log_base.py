@@ -82,9 +82,11 @@ def read_base(folder: LocalFolder) -> TurnBase | None:
         StoreError: The system's error.
     """
     data = folder.get(BASE_NAME)
-    if data is None:
-        return None
-    path = str(folder.path / BASE_NAME)
+    return None if data is None else decode_base(data, str(folder.path / BASE_NAME))
+
+
+def decode_base(data: bytes, path: str) -> TurnBase:
+    """The base in the bytes of its file. Raises `CorruptLog`."""
     text, _, check = data.rpartition(b"\n")
     try:
         if hashlib.sha256(text).hexdigest().encode() != check:

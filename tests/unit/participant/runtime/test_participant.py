@@ -12,7 +12,8 @@ from protocol.errors import ConfigError
 FOR_USERS = {
     "address", "agents", "answer", "busy", "dead_letters", "dry_run", "effects", "events", "incarnation", "ingest",
     "ingest_nowait", "leave", "outgoing_bytes", "parked", "prune_effects", "questions", "record_ns_max", "retrying",
-    "session", "settle", "statistics", "wait_idle", "wait_member",
+    "session", "settle", "statistics", "wait_idle", "wait_member", "run", "stopped", "resume_agent",
+    "retry_dead_letters", "drop_dead_letters",
 }  # fmt: skip
 SETTINGS = {field.name: field for field in fields(ParticipantConfig)}
 
@@ -27,6 +28,8 @@ def test_each_setting_is_an_argument_with_its_type_and_default() -> None:
     taken = inspect.signature(Participant).parameters
     for name, field in SETTINGS.items():
         default = inspect.Parameter.empty if field.default is MISSING else field.default
+        if name in {"id", "cluster", "durability"}:
+            default = ""  # `folder` may say them
         assert (taken[name].annotation, taken[name].default) == (field.type, default), name
         assert taken[name].kind is inspect.Parameter.KEYWORD_ONLY
 

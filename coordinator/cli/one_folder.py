@@ -1,0 +1,71 @@
+"""``--dir`` with the folder of a program that runs alone.
+
+A running program answers through the socket in its folder. Otherwise this process reads the folder, and serves the same
+API to itself. It takes no lock for that, so it is never in the way of a program that starts.
+"""
+
+from __future__ import annotations
+
+import functools
+import socket
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from coordinator.cli.client import Place
+from coordinator.cli.output import note
+from coordinator.runtime.embedded import api_socket
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+    from pathlib import Path
+
+    from protocol.restore.last_program import LastProgram
+
+
+class OneFolder:
+    """The way to one such folder."""
+
+    def __init__(self, path: Path, description: Mapping[str, Any]) -> None:
+        self.path = path
+        if "grown_into" in description:
+            note(f"cleancut: {path} has grown into the cluster in {description['grown_into']}; this is how it was then")
+
+    @functools.cached_property
+    def runs(self) -> bool:
+        """Whether the program runs."""
+        try:
+            api_socket.connect(self.path).close()
+        except (FileNotFoundError, ConnectionRefusedError):
+            return False
+        return True
+
+    @functools.cached_property
+    def place(self) -> Place:
+        """Where the API answers."""
+        connect = functools.partial(api_socket.connect, self.path) if self.runs else self._serve_here()
+        return Place(host=str(self.path), port=0, connect=connect)
+
+    def last_program(self) -> LastProgram | None:
+        """The code that ran last; None: it is not known."""
+        from protocol.restore.last_program import read_last_program
+
+        return read_last_program(self.path)
+
+    def _serve_here(self) -> Callable[[], socket.socket]:
+        from coordinator.runtime.embedded.loop_thread import LoopThread
+        from coordinator.runtime.embedded.service import FolderService
+
+        service = FolderService(self.path.absolute(), writable=False)
+        thread = LoopThread()
+        context = click.get_current_context()
+        context.call_on_close(thread.close)
+        context.call_on_close(lambda: thread.submit(service.close()).result())
+        api = thread.submit(service.api()).result()
+
+        def connect() -> socket.socket:
+            ours, theirs = socket.socketpair()
+            thread.submit(thread.loop.connect_accepted_socket(api, theirs)).result()
+            return ours
+
+        return connect

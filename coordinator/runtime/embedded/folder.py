@@ -1,0 +1,157 @@
+"""Runs the coordinator of ``Participant(folder=)`` in the program's process.
+
+It has a thread of its own. So its writes never stop agents, and `cleancut status` gets an answer while a handler holds
+the agents' event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import shlex
+from functools import partial
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from coordinator.runtime.embedded import api_socket
+from coordinator.runtime.embedded.loop_thread import LoopThread
+from coordinator.runtime.embedded.service import FolderService
+from protocol.errors import RecoveryError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+    from coordinator.runtime.embedded.connections import DirectConnection
+    from protocol.control.embedded import LocalConnection, RunningFolder
+    from protocol.errors import SnapshotError
+
+log = logging.getLogger("cleancut.service")
+
+
+async def start(folder: Path, durability: str) -> RunningFolder:
+    """Begin to lead. The caller has the folder's lock.
+
+    Raises:
+        SnapshotError: The folder cannot be used.
+    """
+    coordinator = FolderCoordinator(folder, await asyncio.to_thread(FolderService, folder, writable=True))
+    try:
+        await coordinator.start(durability)
+    except BaseException:
+        await coordinator.close()
+        raise
+    return coordinator
+
+
+class FolderCoordinator:
+    """A `protocol.control.embedded.RunningFolder`. Its public methods are for the participant's event loop."""
+
+    def __init__(self, folder: Path, service: FolderService) -> None:
+        self._folder = folder
+        self._service = service
+        self.declared_before = tuple(agent for each in service.ledger.participants.all() for agent in each.declared)
+        self._thread = LoopThread()
+        self._server: asyncio.Server | None = None
+
+    async def start(self, durability: str) -> None:
+        """Lead, and serve the API."""
+        await asyncio.wrap_future(self._thread.submit(self._start(durability)))
+
+    def connect(self, received: Callable[[bytes], None], closed: Callable[[SnapshotError], None]) -> LocalConnection:
+        """See `LocalCoordinator.connect`."""
+        back: Callable[..., object] = asyncio.get_running_loop().call_soon_threadsafe
+        connect = partial(self._service.coordinator.connect, partial(back, received), partial(back, closed))
+        return _AcrossThreads(self._thread.loop, connect)
+
+    async def close(self) -> None:
+        """End."""
+        await asyncio.to_thread(self._close)
+
+    def _close(self) -> None:
+        try:
+            self._thread.submit(self._stop()).result()
+        finally:
+            self._thread.close()
+
+    # --- on the coordinator's thread ----------------------------------------------------------------------------------
+
+    async def _start(self, durability: str) -> None:
+        coordinator = self._service.coordinator
+        coordinator.lead()
+        policy = coordinator.ledger.policy
+        if coordinator.failure is None and policy.durability != durability:
+            await coordinator.change_policy(msgspec.structs.replace(policy, durability=durability))
+        if coordinator.failure is not None:
+            raise coordinator.failure
+        api = await self._service.api()
+        try:
+            self._server = await self._thread.loop.create_unix_server(api, sock=api_socket.bind(self._folder))
+        except OSError as error:
+            log.warning("%s takes no Unix socket, so `cleancut --dir` can only read its files: %s", self._folder, error)
+        self._watching = asyncio.create_task(self._watch())
+
+    async def _stop(self) -> None:
+        if self._server is not None:
+            self._server.close()
+            api_socket.remove(self._folder)
+        await self._service.close()
+
+    async def _watch(self) -> None:
+        """Tell the program why its agents do not start. There is no other process to wait for, and nobody reads a status."""
+        coordinator, told = self._service.coordinator, ""
+
+        def news() -> bool:
+            return bool(self._misfit()) or self._missing() != told
+
+        while not self._misfit():
+            told = self._missing()
+            if told:
+                log.error(
+                    "%s waits: %s. Put them back into the program, or give them up now: "
+                    "cleancut epoch restore latest --allow-unclaimed --yes --dir %s",
+                    self._folder, told, shlex.quote(str(self._folder)),
+                )  # fmt: skip
+            await coordinator.changes.wait_until(news, math.inf)
+        coordinator.fail(RecoveryError(f"{self._folder}: {self._misfit()}"))
+
+    def _misfit(self) -> str:
+        """Why the program cannot load its agents; "": nothing says so."""
+        ledger, coordinator = self._service.ledger, self._service.coordinator
+        if not ledger.participants.live_count:
+            return ""
+        troubles = map(coordinator.leader.live(coordinator.clock.now()).resume_trouble, ledger.state.suspended)
+        _, damaged, why = coordinator.leader.live(coordinator.clock.now()).recovery()[1].partition("no committed epoch")
+        return ledger.state.stopped or damaged + why or next(filter(None, troubles), "")
+
+    def _missing(self) -> str:
+        """Agents of the folder that the program does not have any more, in words."""
+        live = self._service.live
+        if live is None or not self._service.ledger.participants.live_count:
+            return ""
+        _, found, agents = live.recovery()[1].partition("no host for ")
+        return found + agents
+
+
+class _AcrossThreads:
+    """A connection whose other end is on the coordinator's thread."""
+
+    _connection: DirectConnection
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, connect: Callable[[], DirectConnection]) -> None:
+        self._there = loop.call_soon_threadsafe
+        self._there(self._open, connect)
+
+    def _open(self, connect: Callable[[], DirectConnection]) -> None:
+        self._connection = connect()
+
+    def send(self, data: bytes) -> None:
+        self._there(lambda: self._connection.send(data))
+
+    def hang_up(self) -> None:
+        self._there(self._hang_up)
+
+    def _hang_up(self) -> None:
+        self._connection.hang_up()

@@ -1,0 +1,151 @@
+"""Makes a cluster of the folder of a program that ran alone: ``cleancut keys init NEW --from OLD``.
+
+The cluster gets copies of the secret, the store and the participant's logs. Each coordinator begins with the ledger as
+its snapshot. So it is the same cluster, and its participant comes back as after any restart.
+
+The old folder is marked before the new one appears. If both could run, each would do the steps that are still open.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import time
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import TYPE_CHECKING, Self
+
+import msgspec
+
+from coordinator.ledger import ConfigureCommand, encode_command
+from coordinator.policy import PolicySettings
+from coordinator.runtime.embedded.journal import LedgerJournal
+from coordinator.runtime.embedded.service import POLICY
+from coordinator.runtime.raft.commands import NO_OP
+from coordinator.runtime.raft.files import RealFiles
+from coordinator.runtime.raft.journal import DurableJournal
+from coordinator.runtime.raft.replica import identity_of
+from coordinator.runtime.raft.snapshot_file import SNAPSHOT_NAME, Snapshot, encode_snapshot
+from protocol.errors import ConfigError, Refused
+from protocol.folder import (
+    COORDINATOR_NAME,
+    DESCRIPTION_NAME,
+    LOCAL_NAME,
+    LOCK_NAME,
+    SECRET_NAME,
+    STORE_NAME,
+    FolderLock,
+    read_description,
+    sync,
+    write_durably,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from protocol.ids import CoordinatorId
+
+
+class Growth:
+    """A context manager that has the old folder's lock.
+
+    Attributes:
+        cluster: The cluster's name.
+        description: What the new folder's description must say, so that the program needs no other setting.
+
+    Raises:
+        ConfigError: `source` is no such folder.
+        Refused: Its program runs, or it has grown before.
+    """
+
+    def __init__(self, source: Path, target: Path) -> None:
+        self._source = source
+        self._target = target.resolve()
+        self._lock = FolderLock(source)
+
+    def __enter__(self) -> Self:
+        source = self._source
+        if not read_description("--from", source).get("embedded"):
+            raise ConfigError("--from", f"{source} is a cluster already; name the folder of a program that ran alone")
+        if self._target.is_relative_to(source.resolve()):
+            raise ConfigError("--from", f"the cluster needs a new folder outside of {source}")
+        if not self._lock.acquire():
+            raise Refused("in-use", f"{source} is in use by {self._lock.holder}: end the program first")
+        try:
+            self._read()
+        except BaseException:
+            self._lock.release()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._lock.release()
+
+    def _read(self) -> None:
+        described = read_description("--from", self._source)
+        # The same target is allowed again, because the command may have been killed between its last two steps.
+        if described.get("grown_into", str(self._target)) != str(self._target):
+            raise Refused("grown", f"{self._source} has grown into the cluster in {described['grown_into']} already")
+        self.cluster: str = described["cluster"]
+        self._ledger = LedgerJournal(self._source, self.cluster, writable=False).ledger
+        if not self._ledger.state.session:
+            raise ConfigError("--from", f"no program has run in {self._source} yet; leave --from out")
+        self.description = {"participant": described["participant"], "durability": self._ledger.policy.durability}
+
+    @property
+    def other_files(self) -> list[str]:
+        """What the program itself keeps in the old folder. It is not copied."""
+        ours = {COORDINATOR_NAME, DESCRIPTION_NAME, LOCAL_NAME, LOCK_NAME, SECRET_NAME, STORE_NAME}
+        return sorted(each.name for each in self._source.iterdir() if each.name not in ours)
+
+    def finish(self, building: Path, store: str, data_dirs: Mapping[CoordinatorId, Path]) -> None:
+        """Fill the new folder, and give it its name. After an error the old folder is as it was.
+
+        Args:
+            building: The new folder, under a temporary name.
+            store: Its setting `store`.
+            data_dirs: Each coordinator's own folder.
+        """
+        objects = building / store.removeprefix("file://localhost").removeprefix("file:") / self.cluster
+        if objects.exists():
+            raise ConfigError("--store", f"{store} holds a cluster {self.cluster} already; name another folder")
+        description = self._source / DESCRIPTION_NAME
+        before = description.read_bytes()
+        with ExitStack() as undo:
+            undo.callback(shutil.rmtree, objects, ignore_errors=True)
+            shutil.copytree(self._source / STORE_NAME / self.cluster, objects)
+            shutil.copytree(self._source / LOCAL_NAME, building / LOCAL_NAME)
+            shutil.copy2(self._source / SECRET_NAME, building / SECRET_NAME)
+            self._take_policy_of_clusters()
+            for name, folder in data_dirs.items():
+                self._seed(folder, identity_of(name, self.cluster, tuple(sorted(data_dirs))))
+            for path in {building, objects.parent, objects, *building.rglob("*"), *objects.rglob("*")}:
+                sync(path)
+            undo.callback(write_durably, description, before)
+            marked = {**json.loads(before), "grown_into": os.fspath(self._target)}
+            write_durably(description, json.dumps(marked, indent=2).encode())
+            building.rename(self._target)
+            undo.pop_all()
+        sync(self._target.parent)
+
+    def _take_policy_of_clusters(self) -> None:
+        """Keep only the settings that somebody has changed."""
+        ledger = self._ledger
+        settings = msgspec.structs.asdict(ledger.policy)
+        policy = PolicySettings(**{name: value for name, value in settings.items() if value != getattr(POLICY, name)})
+        command = ConfigureCommand(id=("growth", 1), term=ledger.state.term, policy=policy)
+        ledger.apply(encode_command(command, at=time.time_ns()))
+
+    def _seed(self, data_dir: Path, identity: dict[str, object]) -> None:
+        """Write Raft's files as if the group had agreed on this ledger. Its next term is then above the ledger's."""
+        term = self._ledger.state.term
+        snapshot = Snapshot(state=self._ledger.dump(), previous=(NO_OP, 1, term), last=(NO_OP, 2, term))
+        data_dir.mkdir(mode=0o700)
+        (data_dir / "raft").mkdir(mode=0o700)
+        with closing(RealFiles(data_dir / "raft")) as files:
+            files.replace(SNAPSHOT_NAME, encode_snapshot(snapshot, identity))
+            journal = DurableJournal(files, identity)
+            journal.start_with([snapshot.previous, snapshot.last])
+            journal.setCurrentTerm(term, None)
+            journal.sync()

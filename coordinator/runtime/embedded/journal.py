@@ -1,0 +1,92 @@
+"""The embedded coordinator's ledger in one file: a dump, then the commands since.
+
+The file has the format of Raft's journal, which survives a power loss and notices damage.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from typing import TYPE_CHECKING, Final
+
+from coordinator.ledger import Ledger, MarkLostCommand, encode_command
+from coordinator.runtime.embedded.coordinator import COORDINATOR_ID
+from coordinator.runtime.raft.files import RealFiles
+from coordinator.runtime.raft.journal import JOURNAL_NAME, CorruptJournal, DurableJournal
+from coordinator.runtime.service import understood
+from protocol.errors import ObjectCorrupt
+from protocol.folder import COORDINATOR_NAME, LOCAL_NAME
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+COMMANDS_MAX: Final = 256
+"""After so many commands a new dump replaces the file, so that a start never has many to apply."""
+_WAY_OUT: Final = (
+    "put the whole folder back from a backup; `cleancut epoch state latest --offline` still reads its epochs"
+)
+
+
+class LedgerJournal:
+    """Reads a folder's ledger. Sessions in it are ended, because they were those of an earlier process. Blocks.
+
+    Args:
+        folder: The program's folder.
+        cluster: The cluster's name.
+        writable: False: the file stays as it is.
+
+    Raises:
+        ObjectCorrupt: The file is damaged or gone.
+        UnsupportedVersion: A newer build wrote it.
+    """
+
+    def __init__(self, folder: Path, cluster: str, *, writable: bool) -> None:
+        self._files = (RealFiles if writable else _FilesToRead)(folder / COORDINATOR_NAME)
+        where = str(self._files.path(JOURNAL_NAME))
+        identity: dict[str, object] = {"cluster": cluster, "coordinator": COORDINATOR_ID, "members": [COORDINATOR_ID]}
+        try:
+            self._journal = DurableJournal(self._files, identity, where)
+        except CorruptJournal as error:
+            raise ObjectCorrupt("open", where, f"it is damaged at byte {error.offset}; {_WAY_OUT}") from None
+        if self._journal.is_new and (folder / LOCAL_NAME).exists():
+            raise ObjectCorrupt("open", where, f"it is missing, and a program has run here; {_WAY_OUT}")
+        self.ledger = Ledger(cluster)
+        if len(self._journal):
+            self.ledger.load(self._journal[0][0].decode())
+        for command, _, _ in self._journal[1:]:
+            understood(self.ledger.apply(command.decode()))
+        for record in self.ledger.participants.all():
+            if record.live:
+                self._end_session(record.session)
+
+    def _end_session(self, session: int) -> None:
+        client = f"{COORDINATOR_ID}.{secrets.token_hex(8)}"
+        command = MarkLostCommand(
+            id=(client, 1), term=self.ledger.state.term, session=session, cause="its process has ended"
+        )
+        entry = encode_command(command, at=time.time_ns())
+        self._add(entry)  # written with the next command
+        self.ledger.apply(entry)
+
+    def keep(self, entry: str) -> None:
+        """Make a command durable that `ledger` is about to apply.
+
+        Raises:
+            StoreError: The disk has failed.
+        """
+        self._add(entry)
+        self._journal.sync()
+
+    def _add(self, entry: str) -> None:
+        if not 0 < len(self._journal) <= COMMANDS_MAX:
+            self._journal.start_with([(self.ledger.dump().encode(), 1, 0)])
+        self._journal.add(entry.encode(), len(self._journal) + 1, 0)
+
+    def close(self) -> None:
+        """Let go of the file."""
+        self._files.close()
+
+
+class _FilesToRead(RealFiles):
+    def truncate(self, name: str, size: int) -> None:
+        """An incomplete end stays: a process that has just started may be writing it."""

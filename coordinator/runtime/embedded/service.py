@@ -1,0 +1,160 @@
+"""The coordinator of a program's folder, as the routes of the API see it.
+
+The program runs one that leads. While no program runs, the command makes one that only reads. So both give the answers
+that a cluster gives.
+"""
+
+from __future__ import annotations
+
+import secrets
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from aiohttp import web
+
+from coordinator.config import STORE_FENCE, CoordinatorConfig
+from coordinator.leader.ages import Ages, epoch_sealed
+from coordinator.leader.fences import StoreFence
+from coordinator.policy import MILLISECOND_NS, PolicySettings
+from coordinator.runtime.ages_file import AgesFile
+from coordinator.runtime.api.app import build_app
+from coordinator.runtime.embedded.coordinator import COORDINATOR_ID, EmbeddedCoordinator
+from coordinator.runtime.embedded.journal import LedgerJournal
+from coordinator.runtime.http.errors import ApiError
+from coordinator.runtime.http.event_stream import EventLog
+from coordinator.runtime.http.leader_client import LeaderClient
+from coordinator.runtime.ledger_events import LedgerEvents
+from protocol.folder import COORDINATOR_NAME, read_description
+from protocol.ids import CoordinatorId
+from protocol.keys import ClusterKeys, read_secret
+from protocol.storage import ensure_format, open_store
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from coordinator.ledger import EpochRecord
+    from coordinator.runtime.api.views import LiveView
+    from coordinator.runtime.driver import Driver
+    from coordinator.runtime.http.access import AccessCounts
+
+POLICY: Final = PolicySettings(
+    pause_ns=0, takeover_after_ns=MILLISECOND_NS, max_rollbacks=0, rollback_window_ns=100 * MILLISECOND_NS
+)
+"""A program that runs alone waits for no other process, and its restarts cost nobody else anything."""
+NOT_RUNNING: Final = "the program of this folder does not run"
+
+
+class FolderService:
+    """A `coordinator.runtime.api.running.RunningCoordinator`. Making it reads the folder, and blocks.
+
+    Args:
+        folder: The program's folder.
+        writable: This process has the folder's lock.
+    """
+
+    access: AccessCounts
+
+    def __init__(self, folder: Path, *, writable: bool) -> None:
+        described = read_description("folder", folder)
+        self._folder = folder
+        self.config = config = CoordinatorConfig(
+            id=CoordinatorId(COORDINATOR_ID),
+            cluster=described["cluster"],
+            data_dir=folder / COORDINATOR_NAME,
+            store=described["store"],
+            secret_file=Path(described["secret_file"]),
+        )
+        self.keys = ClusterKeys.from_secret(read_secret(config.secret_file))
+        self.store = open_store(config.store, config.cluster, writable=writable)
+        self._journal = LedgerJournal(folder, config.cluster, writable=writable)
+        self.ledger = self._journal.ledger
+        self.events = EventLog(secrets.token_hex(8))
+        ages = AgesFile(config.data_dir)
+        self.coordinator = EmbeddedCoordinator(
+            self.ledger,
+            self.store,
+            self.keys,
+            policy=POLICY,
+            identity=ensure_format(self.store, config.cluster, create=False),
+            ages=Ages(ages.read()),
+            fences={STORE_FENCE: StoreFence(self.store, config.cluster)},
+            keep=self._journal.keep,
+            applied=LedgerEvents(self.ledger, self.events).applied,
+            keep_ages=ages.write,
+        )
+        self.driver: Driver = self.coordinator
+        self.clock = self.coordinator.clock
+        self.changes = self.coordinator.changes
+        self.forward: LeaderClient = _NoLeader(COORDINATOR_ID, lambda: None, seconds_max=0)
+        self.group = self.listener = _Alone()
+        self.caught_up = True
+        self.leader_url = None
+        self._runner: web.AppRunner | None = None
+
+    async def api(self) -> web.Server:
+        """Set the routes up. The result serves connections."""
+        self._runner = web.AppRunner(build_app(self), access_log=None, shutdown_timeout=1.0)
+        await self._runner.setup()
+        assert self._runner.server is not None
+        return self._runner.server
+
+    async def close(self) -> None:
+        """End."""
+        self.events.close()
+        await self.coordinator.close()
+        self._journal.close()
+        if self._runner is not None:
+            await self._runner.cleanup()
+
+    # --- what the API asks ---
+
+    @property
+    def leads(self) -> bool:
+        """Whether this is the running program's coordinator."""
+        return self.driver.leader.leading
+
+    @property
+    def live(self) -> LiveView | None:
+        """What only a leader knows."""
+        return self.driver.leader.live(self.clock.now()) if self.leads else None
+
+    @property
+    def leader_id(self) -> str | None:
+        """None: the program does not run."""
+        return COORDINATOR_ID if self.leads else None
+
+    def sealed_for(self, record: EpochRecord) -> int:
+        """Nanoseconds since this epoch was sealed."""
+        known = self.driver.leader.ages.of(epoch_sealed(record.epoch), self.clock.now())
+        return max(0, self.clock.wall() - record.sealed_at) if known is None else known
+
+    def coordinators(self) -> list[Mapping[str, Any]]:
+        """The only one."""
+        up = self.leads
+        return [{"id": COORDINATOR_ID, "address": str(self._folder), "up": up, "leader": up, "applied": None}]
+
+    def raft_numbers(self) -> dict[str, int]:
+        """There is no Raft."""
+        return {}
+
+    def unready(self) -> list[str]:
+        """Why this coordinator cannot do its part; empty: it can."""
+        return [] if self.leads else [NOT_RUNNING]
+
+    def probe_store(self) -> None:
+        """Write and delete a small object. Blocks, and raises `StoreError`."""
+        key = f"probes/{COORDINATOR_ID}-{secrets.token_hex(8)}"
+        self.store.put(key, b"can this coordinator write?")
+        self.store.delete(key)
+
+
+class _Alone:
+    turned_away = 0
+
+    async def barrier(self, timeout: float) -> None:
+        """The only ledger is never behind."""
+
+
+class _NoLeader(LeaderClient):
+    async def pass_on(self, *_: object, **__: object) -> web.Response:
+        raise ApiError(409, "not-running", f"{NOT_RUNNING}, and only it can do this", "start it, then try again")

@@ -1,0 +1,93 @@
+"""Takes a folder for this process, and sets it up if it is new."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import secrets
+from typing import TYPE_CHECKING, Final
+
+from protocol.errors import ConfigError
+from protocol.folder import (
+    COORDINATOR_NAME,
+    DESCRIPTION_NAME,
+    LOCAL_NAME,
+    SECRET_NAME,
+    STORE_NAME,
+    FolderLock,
+    how_to_grow,
+    sync,
+    write_durably,
+)
+from protocol.restore.last_program import LastProgram, write_last_program
+
+if TYPE_CHECKING:
+    from participant.config import ParticipantConfig
+    from participant.runtime.one_folder.settings import NamedFolder
+    from participant.runtime.program import Program
+
+_DYING_SECONDS: Final = 0.5
+"""A process that was just killed keeps its lock until the system has freed its memory."""
+_LOOK_SECONDS: Final = 0.01
+
+
+async def lock(folder: NamedFolder) -> FolderLock:
+    """Take the folder's lock.
+
+    Raises:
+        ConfigError: Another process has it.
+        OSError: The folder cannot be used.
+    """
+    folder.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    wanted = FolderLock(folder.path)
+    for _ in range(round(_DYING_SECONDS / _LOOK_SECONDS)):
+        if wanted.acquire():
+            return wanted
+        await asyncio.sleep(_LOOK_SECONDS)
+    way = how_to_grow(folder.path) if folder.alone else "give each further participant a name of its own with id="
+    raise ConfigError("folder", f"{folder.path} is in use by {wanted.holder}; {way}")
+
+
+def set_up(folder: NamedFolder, config: ParticipantConfig, program: Program) -> None:
+    """Make what a program that runs alone needs. Each step is safe to repeat after a crash. Blocks.
+
+    Raises:
+        ConfigError: The folder is not this program's.
+        OSError: The folder cannot be used.
+    """
+    path, described = folder.path, folder.read()
+    if "grown_into" in described:
+        raise ConfigError(
+            "folder",
+            f"{path} has grown into a cluster; go on with folder={described['grown_into']!r}, or steps happen twice",
+        )
+    for setting, key, value in (("cluster", "cluster", config.cluster), ("id", "participant", config.id)):
+        if described and described.get(key) != value:
+            raise ConfigError(
+                setting, f"{path} belongs to {key} {described.get(key)}, not {value}; {how_to_grow(path)}"
+            )
+    if not described:
+        _begin(folder, config)
+    for name in (STORE_NAME, COORDINATOR_NAME):
+        (path / name).mkdir(mode=0o700, exist_ok=True)
+    sync(path)
+    codes = tuple(cls.__cleancut_code__() for cls in dict.fromkeys(type(agent) for agent in program.agents))
+    write_last_program(path, LastProgram(codes=codes, here=dict.fromkeys(program.declared, config.id)))
+
+
+def _begin(folder: NamedFolder, config: ParticipantConfig) -> None:
+    path = folder.path
+    taken = [name for name in (STORE_NAME, LOCAL_NAME, COORDINATOR_NAME) if (path / name).exists()]
+    if taken:
+        raise ConfigError("folder", f"{path} has {taken[0]}/ but no {DESCRIPTION_NAME}; name a new folder")
+    if not (path / SECRET_NAME).exists():
+        write_durably(path / SECRET_NAME, f"{secrets.token_hex(32)}\n".encode())
+    description = {
+        "cluster": config.cluster,
+        "embedded": True,
+        "participant": config.id,
+        "secret_file": SECRET_NAME,
+        "store": STORE_NAME,
+    }
+    write_durably(path / DESCRIPTION_NAME, f"{json.dumps(description, indent=2)}\n".encode())
+    sync(path.parent)

@@ -1,0 +1,125 @@
+"""What a participant has open for its ``folder=``: the lock, and the coordinator if it runs alone."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import logging
+from contextlib import AsyncExitStack, aclosing
+from typing import TYPE_CHECKING, Final
+
+from participant.machine.events import EpochWanted
+from participant.runtime.local_control import LocalControl
+from participant.runtime.one_folder.claim import lock, set_up
+from participant.runtime.one_folder.more_agents import hand_over_logged_agents
+from participant.runtime.transports.memory import MemoryHub, MemoryTransport
+from protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    from participant.config import ParticipantConfig
+    from participant.runtime.driver import Driver
+    from participant.runtime.one_folder.settings import NamedFolder
+    from participant.runtime.program import Program
+    from protocol.control.embedded import RunningFolder
+
+log = logging.getLogger("cleancut.participant")
+
+_COORDINATOR: Final = "coordinator.runtime.embedded.folder"
+"""Loaded by name when it is needed, because the two packages do not import each other."""
+FIRST_EPOCH_SECONDS: Final = 1.0
+"""An epoch follows so soon after each start. A program that never runs for a whole interval gets epochs, too."""
+LEAVE_SECONDS: Final = 9.0
+"""For the end of ``async with``. Running turns get two thirds of it."""
+
+
+class OpenFolder:
+    """See the module.
+
+    Args:
+        folder: What the program has named.
+        named: The program has given an id, so others may share a cluster's folder with it.
+    """
+
+    def __init__(self, folder: NamedFolder, *, named: bool) -> None:
+        self._folder = folder
+        self._exclusive = folder.alone or not named
+        self._opened = AsyncExitStack()
+        self._coordinator: RunningFolder | None = None
+
+    async def open(self, config: ParticipantConfig, program: Program) -> None:
+        """Take the folder. Call `close` after an error, too.
+
+        Raises:
+            SnapshotError: It is in use, or cannot be used.
+        """
+        folder = self._folder
+        try:
+            if self._exclusive:
+                self._opened.callback((await lock(folder)).release)
+            if folder.alone:
+                await asyncio.to_thread(set_up, folder, config, program)
+                coordinator = await importlib.import_module(_COORDINATOR).start(folder.path, config.durability)
+                self._opened.push_async_callback(coordinator.close)
+                self._coordinator = coordinator
+        except OSError as error:
+            why = "it is a file" if isinstance(error, FileExistsError) else error.strerror
+            raise ConfigError("folder", f"{error.filename or folder.path} cannot be used: {why}") from None
+
+    async def connections(
+        self, config: ParticipantConfig, program: Program
+    ) -> tuple[LocalControl, MemoryTransport] | None:
+        """Control connection and transport of a program that runs alone; None: the settings name them."""
+        coordinator = self._coordinator
+        if coordinator is None:
+            return None
+        await hand_over_logged_agents(
+            config,
+            program,
+            coordinator.declared_before,
+            control=LocalControl(coordinator),
+            wire=MemoryTransport(config.id, MemoryHub()),
+            leave=self.leave,
+        )
+        return LocalControl(coordinator), MemoryTransport(config.id, MemoryHub())
+
+    async def started(self, driver: Driver, *, wait: bool) -> None:
+        """The driver has started. With `wait`, return when the agents of a program that runs alone have their state.
+
+        Raises:
+            SnapshotError: The participant has ended instead.
+        """
+        if self._coordinator is None:
+            return
+        driver.tasks.spawn(_first_epoch(driver), name="first epoch")
+        if wait:
+            with driver.events.kept():
+                await _wait_for_agents(driver)
+            driver.lifetime.check()
+
+    async def leave(self, driver: Driver) -> None:
+        """Let a program that runs alone end with an epoch, so that other code can go on from there."""
+        if self._coordinator is None or driver.lifetime.ended.is_set() or driver.machine.topology is None:
+            return
+        try:
+            await driver.departure.hand_over(seconds=LEAVE_SECONDS, drain=False)
+        except TimeoutError:
+            log.warning("%s has no last epoch; the next start is as after a crash", self._folder.path)
+
+    async def close(self) -> None:
+        """End the coordinator, then free the folder."""
+        await self._opened.aclose()
+
+
+async def _first_epoch(driver: Driver) -> None:
+    await driver.lifetime.member.wait()
+    await asyncio.sleep(FIRST_EPOCH_SECONDS)
+    driver.feed(EpochWanted(reason="the program has started"))
+
+
+async def _wait_for_agents(driver: Driver) -> None:
+    """Agents that had left in order come with a later topology than the first."""
+    declared = set(driver.program.declared)
+    async with aclosing(driver.events.listen()) as events:
+        while not (driver.lifetime.member.is_set() and declared <= {host.id for host in driver.hosts}):
+            if await anext(events, None) is None:
+                return

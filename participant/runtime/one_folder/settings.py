@@ -1,0 +1,73 @@
+"""The settings that ``folder=`` stands for."""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+from typing import Any, Final
+
+from protocol.errors import ConfigError, IllegalName
+from protocol.folder import DESCRIPTION_NAME, LOCAL_NAME, SECRET_NAME, STORE_NAME, how_to_grow, read_description
+from protocol.ids import cluster_name
+
+DEFAULT_ID: Final = "main"
+_FOR_CLUSTERS: Final = ("coordinators", "ca_file", "advertise", "targets", "store", "local", "secret", "secret_file")
+
+
+class NamedFolder:
+    """A folder of ``cleancut keys init``, or one in which a program runs alone. Nothing is written here.
+
+    Attributes:
+        path: The folder, absolute.
+        alone: The coordinator runs in this process.
+
+    Raises:
+        ConfigError: It is no folder, or its description is damaged.
+    """
+
+    def __init__(self, folder: str | os.PathLike[str]) -> None:
+        if not os.fspath(folder):
+            raise ConfigError("folder", "is empty: name the folder that keeps everything, such as './shop'")
+        self.path = Path(folder).expanduser().absolute()
+        self._described = self.read()
+        self.alone = not self._described or bool(self._described.get("embedded"))
+
+    def read(self) -> dict[str, Any]:
+        """The folder's description as it is now; empty: it has none yet."""
+        return read_description("folder", self.path) if os.path.exists(self.path / DESCRIPTION_NAME) else {}
+
+    def complete(self, given: dict[str, Any]) -> dict[str, Any]:
+        """The participant's settings: those that the program has given, and the folder's for the rest."""
+        described = self._described
+        if self.alone:
+            self._refuse_what_needs_a_cluster(given)
+            given = {**given, "transport": "memory"}
+        own = {
+            "id": described.get("participant", DEFAULT_ID),
+            "cluster": described.get("cluster") or self._cluster_name(),
+            "coordinators": tuple(described.get("coordinators") or ()),
+            "store": described.get("store", str(self.path / STORE_NAME)),
+            "local": str(self.path / LOCAL_NAME),
+            "durability": described.get("durability", "turn" if self.alone else "epoch"),
+            "ca_file": described.get("ca"),
+        }
+        if given["secret"] is None:
+            own["secret_file"] = described.get("secret_file", str(self.path / SECRET_NAME))
+        return given | {name: value for name, value in own.items() if not given[name]}
+
+    def _cluster_name(self) -> str:
+        try:
+            return cluster_name(re.sub(r"[^a-z0-9]+", "-", self.path.name.lower()).strip("-"))
+        except IllegalName:
+            return "cleancut"
+
+    def _refuse_what_needs_a_cluster(self, given: dict[str, Any]) -> None:
+        wrong = [name for name in _FOR_CLUSTERS if given[name]]
+        if given["transport"] not in {"websocket", "memory"}:
+            wrong.append("transport")
+        if given["listen"] != "127.0.0.1:0":
+            wrong.append("listen")
+        if wrong:
+            way = how_to_grow(self.path) if self._described else "`cleancut keys init` makes the folder of a cluster"
+            raise ConfigError(wrong[0], f"is for a cluster, and {self.path} has all that one process needs; {way}")

@@ -1,0 +1,37 @@
+"""Describes the program that ran last in a folder, so that a restore can be checked while it does not run."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from protocol.folder import COORDINATOR_NAME, write_durably
+from protocol.restore.plan import AgentCode
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+_NAME: Final = "program.json"
+
+
+class LastProgram(msgspec.Struct, frozen=True, kw_only=True):
+    """What `protocol.restore.plan.restore_plan` needs to know of a program."""
+
+    codes: tuple[AgentCode, ...]
+    here: dict[str, str]
+    """Agent -> participant."""
+
+
+def read_last_program(folder: Path) -> LastProgram | None:
+    """None: there is no description that can be read. The next start writes one."""
+    try:
+        return msgspec.json.decode((folder / COORDINATOR_NAME / _NAME).read_bytes(), type=LastProgram)
+    except (FileNotFoundError, msgspec.MsgspecError, UnicodeError):
+        return None
+
+
+def write_last_program(folder: Path, program: LastProgram) -> None:
+    """Keep the description, if it has changed. Raises `OSError`."""
+    if program != read_last_program(folder):
+        write_durably(folder / COORDINATOR_NAME / _NAME, msgspec.json.encode(program))

@@ -1,0 +1,203 @@
+"""A program with ``folder=`` in real processes: killed, changed, looked at, and grown into a cluster."""
+
+import json
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from coordinator.cli.root import run
+from protocol.limits import LEASE_NS
+from simulations.demo.ports import free_ports
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+
+PROGRAM = str(Path(__file__).with_name("folder_program.py"))
+
+
+class Process(subprocess.Popen):
+    def order(self, names=""):
+        print(names, file=self.stdin, flush=True)
+        line = self.stdout.readline()
+        assert line, self.stderr.read()
+        return json.loads(line)
+
+    def crash(self):
+        self.kill()
+        self.wait()
+
+    def end(self):
+        return self.communicate()[1]
+
+
+@pytest.fixture
+def start(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    started = []
+
+    def start(*arguments, program=PROGRAM):
+        pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+        started.append(Process([sys.executable, program, *arguments], text=True, **pipes))
+        return started[-1]
+
+    yield start
+    for process in started:
+        with process:
+            process.kill()
+
+
+@pytest.fixture
+def cleancut(capsys):
+    def cleancut(command, folder="shop", *, code=0):
+        ended = run([*command.split(), "--json", *(("--dir", folder) if folder else ())])
+        said = capsys.readouterr()
+        assert ended == code, said
+        return json.loads(said.out)
+
+    return cleancut
+
+
+def until(condition):
+    end = time.monotonic() + 60
+    while not (found := condition()):
+        assert time.monotonic() < end
+        time.sleep(0.02)
+    return found
+
+
+def lines(name):
+    return Path(name).read_text().replace('"', "").split() if Path(name).exists() else []
+
+
+def epoch(cleancut):
+    """Take one after the one that follows the first start."""
+    until(lambda: cleancut("status")["epochs"]["committed"])
+    cleancut("epoch trigger")
+
+
+@pytest.mark.parametrize("durability", ["turn", "epoch"])
+def test_it_goes_on_after_each_kill_also_with_more_agents_and_a_new_version(start, cleancut, durability):
+    def again(*more):
+        return start("shop", f"durability={durability}", *more)
+
+    program = again()
+    program.order("o1")
+    epoch(cleancut)
+    program.crash()
+    program = again()
+    before = program.order("o1 o2")
+    if durability == "turn":
+        until(lambda: lines("receipts") == ["o1", "o2"])  # so the turn is on the disk
+    program.crash()
+    program = again("agents=a,b")
+    more = program.order("o3")
+    if durability == "turn":
+        assert (more["buyer/a"], more["incarnation"]) == (before["buyer/a"], 1)
+    program.crash()
+    program = again("agents=a,b", "version=2")
+    new = program.order("o4")
+    assert (sorted(new["buyer/a"]), sorted(new["buyer/b"]), new["migrated"]) == (["o1", "o2"], ["o3", "o4"], True)
+    assert new["buyer/a"]["o1"] == before["buyer/a"]["o1"]
+    program.end()
+    assert lines("charges") == sorted(lines("receipts")) == ["o1", "o2", "o3", "o4"]
+
+
+def test_a_second_process_is_refused_and_neither_a_held_loop_nor_a_forked_child_is_in_the_way(start, cleancut):
+    folder = "a long name " * 12
+    program = start(folder)
+    assert program.order("block") == "blocking"
+    assert f"is in use by process {program.pid}; for several processes" in start(folder).end()
+    until(lambda: cleancut("participants", folder)["participants"][0]["heartbeat_age_ms"] > 1.2 * LEASE_NS / 1e6)
+    assert list(program.order()["buyer/a"]) == ["block"]
+    assert [(each["session"], each["state"]) for each in cleancut("participants", folder)["participants"]] == [
+        (1, "member")
+    ]
+    program.order("fork")
+    program.crash()
+    assert cleancut("status", folder)["leader"] is None
+    assert list(start(folder).order()["buyer/a"]) == ["block"]
+
+
+def test_the_commands_say_the_same_whether_it_runs_or_not(start, cleancut):
+    def look():
+        assert cleancut("epoch verify gold")["ok"]
+        assert cleancut("epoch restore gold --check")["ok"]
+        return {
+            "epochs": cleancut("epoch list")["epochs"][-2:],
+            "shown": cleancut("epoch show gold"),
+            "state": cleancut("epoch state gold buyer/a"),
+            "effects": [each["arguments"] for each in cleancut("effects list")["effects"]],
+            "questions": [each["token"] for each in cleancut("questions list")["questions"]],
+            "letters": cleancut("dead-letters list")["dead_letters"],
+        }
+
+    def files():
+        return {path: path.read_bytes() for path in Path("shop").rglob("*") if path.is_file()}
+
+    program = start("shop")
+    program.order("o1 bad1 bad2")
+    epoch(cleancut)
+    cleancut("epoch pin latest gold")
+    program.order("bad3 large")
+    cleancut(f"dead-letters drop {cleancut('dead-letters list')['dead_letters'][-1]['id']}")
+    running = look()
+    assert [each["body"]["name"] for each in running["letters"]] == ["bad3", "bad2"]
+    program.crash()
+    before = files()
+    assert look() == running
+    (token,) = running["questions"]
+    assert cleancut(f"questions answer {token} true", code=6)["error"]["code"] == "not-running"
+    assert files() == before
+    program = start("shop")
+    program.order()
+    cleancut(f"questions answer {token} true")
+    until(lambda: lines("receipts") == ["o1", "large"])
+    assert program.end() == ""
+    assert look()["letters"] == running["letters"]
+
+
+def test_an_agent_that_is_missing_after_a_kill_is_named_with_the_way_out(start, cleancut):
+    program = start("shop", "agents=b,a")
+    program.order("o1")
+    epoch(cleancut)
+    program.crash()
+    program = start("shop")
+    said = next(line for line in program.stderr if "no host for buyer/b" in line)
+    cleancut(said.partition(": cleancut ")[2], None)
+    assert list(program.order()["buyer/a"]) == ["o1"]
+
+
+@pytest.mark.parametrize(("count", "durability", "end"), [(1, "epoch", Process.end), (3, "turn", Process.crash)])
+def test_it_grows_into_a_cluster_with_its_epochs_steps_and_questions(start, cleancut, count, durability, end):
+    ports = free_ports(2 * count)
+    listed = ",".join(f"c{n}=127.0.0.1:{ports[2 * n]}:{ports[2 * n + 1]}" for n in range(count))
+    grow = f"keys init big --from shop --coordinators {listed}"
+    program = start("shop", f"durability={durability}")
+    program.order("o1")
+    epoch(cleancut)
+    before = program.order("o2 large")
+    (question,) = cleancut("questions list")["questions"]
+    assert f"in use by process {program.pid}" in cleancut(grow, None, code=6)["error"]["message"]
+    if durability == "turn":
+        until(lambda: "o2" in lines("receipts"))
+    end(program)
+    epochs = cleancut("epoch list")["epochs"]
+    cleancut(grow, None)
+    assert cleancut(grow.replace("big", "second"), None, code=6)["error"]["code"] == "grown"
+    for n in range(count):
+        start("coordinator.runtime.service", "--config", f"big/c{n}.toml", program="-m")
+    assert "has grown into a cluster" in start("shop").end()
+
+    program = start("big")
+    until(lambda: program.order() == before)
+    assert cleancut("epoch list", "big")["epochs"][-len(epochs) :] == epochs
+    assert cleancut("status", "big")["policy"]["max_rollbacks"] == 10
+    cleancut(f"questions answer {question['token']} true", "big")
+    until(lambda: "large" in program.order("o1")["buyer/a"])
+    other = start("big", "id=other", "agents=b")
+    assert list(other.order("o3")["buyer/b"]) == ["o3"]
+    cleancut("epoch restore 1 --yes", "big")
+    until(lambda: (now := program.order())["incarnation"] == 2 and len(now["buyer/a"]) == 3)
+    assert lines("charges") == ["o1", "o2", "large", "o3"]
