@@ -48,6 +48,10 @@ def add_blocked_loop(run: Run) -> None:
             faults.append(Fault(kind="cut-control", at_ns=during, who=who))
         case "joining":
             block.other, block.at_ns, block.for_ns = "joining", 300 * MS, max(length, 12 * SECOND)
+            # Other faults come afterwards. With the next leader or topology it would be no newcomer any more.
+            options.faults_ns += block.for_ns
+            for later in run.faults:
+                later.at_ns += block.for_ns
         case "freezes":
             block.other, block.for_ns = "freezes", min(length, 3 * SECOND)
         case meanwhile:

@@ -9,6 +9,7 @@ from contextlib import suppress
 import pytest
 
 from coordinator.runtime.http.access import allowed_roles
+from participant.runtime.liveness.watchdog import tell
 from protocol.keys import ROLES, ClusterKeys
 from tests.integration.coordinators import Scripted, cluster
 
@@ -211,3 +212,21 @@ async def test_a_connection_that_never_asks_or_dribbles_is_closed(monkeypatch):
         writer_of_silent.close()
         async with session.get(url) as response:
             assert await response.text() == "there"
+
+
+async def test_a_watchdog_speaks_only_for_its_own_process(tmp_path):
+    async with cluster(tmp_path) as running, Scripted(running, "p1") as p1:
+        leader = await running.leader()
+        own = p1.boot_id
+
+        async def shown(token_of, boot_id):
+            message = {"participant": "p1", "boot_id": boot_id, "sentence": "held\x1b[2J"}
+            report = {"token": running.keys.participant_token(token_of), "ca_file": None, "message": message}
+            await asyncio.to_thread(tell, f"http://{leader.http}", report)
+            return [each["detail"] for each in (await running.call("GET", "/v1/status"))[1]["alerts"]["listed"]]
+
+        assert await shown("p2", own) == []
+        assert await shown("p1", "an earlier process") == []
+        assert await shown("p1", own) == ["held\\x1b[2J"]
+        assert (await running.call("POST", "/v1/participant", {}, role="viewer"))[0] == 403
+        assert (await running.call("POST", "/v1/participant", {}, role="participant"))[0] == 400

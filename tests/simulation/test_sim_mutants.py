@@ -11,6 +11,10 @@ from simulations.sweeps.seeds import run_seed
 pytestmark = [pytest.mark.slow, pytest.mark.simulation, pytest.mark.timeout(300)]
 
 CAUGHT_BY = {
+    "busy-unheard": {"I43"},
+    "busy-needs-connection": {"I43"},
+    "busy-newcomer-hurried": {"I43"},
+    "busy-for-ever": {"I43"},
     "late-marker": {"I1", "I2", "I3", "I4"},
     "late-marker-seen": {"P1"},
     "no-fifo": {"I6"},
@@ -103,6 +107,10 @@ CAUGHT_BY = {
 }
 SEEDS = 60
 FIRST = {
+    "busy-unheard": 1,
+    "busy-needs-connection": 7,
+    "busy-newcomer-hurried": 11,
+    "busy-for-ever": 26,
     "retry-overtaken": 12,
     "letters-stale": 12,
     "letters-not-restored": 13,

@@ -28,7 +28,7 @@ NAMED_SECONDS: Final = 1.0
 BUSY_SECONDS_MAX: Final = 3600.0
 """A process whose event loop is held for this long without a break counts as frozen. It may be in a deadlock."""
 REQUEST_SECONDS: Final = 2.0
-GIL_HELD: Final = "a call into C code holds the GIL, and with it the event loop. The participant's log names the line when the call returns"
+GIL_HELD: Final = "a call into C code holds the GIL, and with it the event loop. If it was made on the loop, the log names its line afterwards"
 
 
 class Report(TypedDict):
