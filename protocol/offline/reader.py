@@ -33,7 +33,13 @@ from protocol.epochs.documents import decode_local_snapshot, decode_manifest
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.suspension import kept_with
 from protocol.errors import ObjectCorrupt, UnknownAgent
-from protocol.limits import CONTENT_BYTES_MAX, MANIFEST_BYTES_MAX, NESTING_MAX, SNAPSHOT_OBJECT_BYTES_MAX
+from protocol.limits import (
+    CONSULT_ROWS_MAX,
+    CONTENT_BYTES_MAX,
+    MANIFEST_BYTES_MAX,
+    NESTING_MAX,
+    SNAPSHOT_OBJECT_BYTES_MAX,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -221,6 +227,7 @@ class EpochReader:
     def document(self, agent: str) -> dict[str, Any]:
         """An agent as a JSON document, with its values in the forms of `shown`."""
         state = self.state(agent)
+        letters = self.dead_letters(agent)
         cause = self.agent_snapshot(agent).stop_cause
         return {
             "agent": agent,  # its id
@@ -238,7 +245,8 @@ class EpochReader:
             "outputs": [shown_output(output) for output in self.outputs(agent)],  # that had not left
             "steps": [shown_step(step) for step in self.journal(agent)],  # that its running turn had finished
             "questions": [shown_question(question) for question in self.questions(agent)],  # that nobody had answered
-            "dead_letters": [shown_letter(agent, letter) for letter in self.dead_letters(agent)],  # oldest first
+            "dead_letters": [shown_letter(agent, letter) for letter in letters[:CONSULT_ROWS_MAX]],  # the oldest 1,000
+            "dead_letters_count": len(letters),  # all of them
         }
 
     def _field(self, agent: str, field: FieldRef) -> Any:  # noqa: ANN401 - any value

@@ -82,11 +82,16 @@ async def test_an_operator_finds_what_has_failed_and_gets_it_going(tmp_path):
             assert (await world.refused("POST", "/v1/dead-letters/drop", body))[0] == 400, body
         assert (await world.refused("POST", "/v1/dead-letters/drop", {"all": True}, role="viewer"))[0] == 403
 
+        async def shown() -> bool:
+            return any(row["stopped"] for row in (await world.call("GET", "/v1/agents"))[1]["agents"])
+
+        await until(shown, "a heartbeat has told")
         till.broken = strict.broken = False
         for command, code, said in [
             ("dead-letters list", 0, "ValueError: no \\x1b[31mbank"),
             ("dead-letters drop", 2, "say which"),
             ("dead-letters drop --agent till/b", 0, "dropped 1 dead letter\n"),
+            ("agent list", 0, "resume: it has stopped"),
             ("epoch state latest till/a", 0, "dead letters: 1"),
             ("epoch verify latest --deep", 0, "dead letters"),
             (f"dead-letters retry {first} {'f' * 32}", 3, "retried 1 dead letter\n"),
@@ -95,6 +100,20 @@ async def test_an_operator_finds_what_has_failed_and_gets_it_going(tmp_path):
             ended = await cleancut(world, *command.split())
             assert (ended.code, said in ended.out + ended.err) == (code, True), (command, ended.out, ended.err)
         assert (till.paid, strict.paid, one.dead_letters, two.dead_letters) == (1, 8, (), ())
+
+
+async def test_a_deploy_keeps_dead_letters_and_the_list_says_who_is_away(tmp_path):
+    async with shop(tmp_path, recovery="auto") as world:
+        one = await world.join("p1", Till("a"), Strict("a"))
+        await one.ingest("till/a", Pay(1))
+        await one.ingest("strict/a", Pay(8))
+        await one.wait_idle()
+        await one.leave()
+        await world.crash("p1")
+        assert "has left" in (await world.call("GET", "/v1/dead-letters"))[1]["unanswered"][0]["why"]
+        mended = Mended("a")
+        one = await world.join("p1", Till("a"), mended)
+        await until(lambda: mended.paid == 8 and len(one.dead_letters) == 1, "both are back")
 
 
 async def test_a_sender_keeps_what_has_no_channel_and_sends_it_when_there_is_one(tmp_path):

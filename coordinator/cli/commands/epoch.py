@@ -582,13 +582,14 @@ def _tell_state(document: Any) -> None:  # noqa: ANN401 - JSON
             cut = True
     for name in ("mailbox", "timers", "dead_letters") if items(document, "dead_letters") else ("mailbox", "timers"):
         waiting = items(document, name)
-        say(f"  {name.replace('_', ' ')}: {len(waiting) or 'empty'}")
+        count = field(document, f"{name}_count") or len(waiting)
+        say(f"  {name.replace('_', ' ')}: {count or 'empty'}")
         for entry in waiting[:ENTRIES_SHOWN_MAX]:
             text, was_cut = _shortened(entry)
             say(f"    {text}")
             cut |= was_cut
         if len(waiting) > ENTRIES_SHOWN_MAX:
-            say(f"    and {len(waiting) - ENTRIES_SHOWN_MAX} more")
+            say(f"    and {count - ENTRIES_SHOWN_MAX} more")
             cut = True
     if cut:
         note("cleancut: long values and lists are cut; --json has all of it")

@@ -11,7 +11,7 @@ from coordinator.cli.commands.effects import tell_unanswered
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.kinds import AGENT
 from coordinator.cli.local import local_option, reader
-from coordinator.cli.output import field, items, moment, print_json, print_table, say, span
+from coordinator.cli.output import field, items, moment, plural, print_json, print_table, say, span
 from coordinator.cli.settings import looks_at_cluster
 
 if TYPE_CHECKING:
@@ -57,12 +57,22 @@ def list_agents(session: Session, *, local: Path | None) -> None:
                 field(each, "participant"),
                 field(each, "participant_state"),
                 field(each, "state_version"),
-                waits_for(field(each, "waiting")),
+                _needs(each),
             )
             for each in known
         ],
         numbers=("VERSION",),
     )
+
+
+def _needs(agent: object) -> str:
+    letters = field(agent, "dead_letters")
+    needs = (
+        waits_for(field(agent, "waiting")),
+        "resume: it has stopped" if field(agent, "stopped") else "",
+        f"retry or drop: {plural(letters, 'dead letter')}" if letters else "",
+    )
+    return "; ".join(filter(None, needs))
 
 
 @click.command()

@@ -293,6 +293,13 @@ class OperatorRequests:
             # A lost participant without agents does not matter: others have taken them over.
             if record.state == LOST and (agent in record.agents if agent else record.agents)
         ]
+        gone += [
+            Asked(
+                part.participant, None, f"it has left; `cleancut epoch state {part.epoch}` shows its suspended agents"
+            )
+            for part in ledger.state.suspended
+            if (agent in part.agents if agent else part.agents)
+        ]
         if len(live) > CLUSTER_MAX and agent:
             # Other hosts may know some of the agent's steps, too. But to ask all of them would take too long.
             live = [record for record in live if agent in record.agents]
@@ -367,6 +374,8 @@ class OperatorRequests:
                 f"{agent} was at {lost.id}, which is lost" + (f": {lost.cause}" if lost.cause else ""),
                 "start it again; on its machine, `cleancut agent history AGENT --local DIR` shows its turns",
             )
+        if agent in ledger.state.suspended_agents():
+            raise ApiError(503, "not-connected", f"{agent} is suspended: its participant has left", "start it again")
         raise ApiError(404, "no-agent", f"no participant hosts {agent}", "`cleancut agent list` says who is here")
 
     async def try_asking(self, record: ParticipantRecord, what: ConsultRequest) -> Asked:

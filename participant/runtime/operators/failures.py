@@ -70,7 +70,7 @@ class Failures(Part):
             if not host.dead:
                 continue
             cause = host.stop_cause
-            if cause is None or not (cause.full or cause.code == code_digest(type(host.agent))):
+            if cause is None or not (cause.full or cause.code == _code_of(host)):
                 self._resume(host, "its code has changed")
             else:
                 log.warning("agent %s is still stopped: %s", host.id, _way_out(host))
@@ -87,7 +87,7 @@ class Failures(Part):
                 turn_log.put_aside(letter)
             self._keep(host, letter)
             return
-        cause = StopCause(reason=reason, code=code_digest(type(host.agent)))
+        cause = StopCause(reason=reason, code=_code_of(host))
         letters.stop(host, cause)
         if turn_log is not None:
             turn_log.stopped(outcome, cause, tuple(host.journals.get(outcome.message.id, {}).values()))
@@ -311,6 +311,11 @@ def dead_lettered(host: AgentHost, letter: Letter) -> DeadLettered:
 def stop_reason(host: AgentHost) -> str:
     """Why an agent has stopped."""
     return "its handler failed" if host.stop_cause is None else host.stop_cause.reason
+
+
+def _code_of(host: AgentHost) -> str:
+    cls: type = type(host.agent)
+    return code_digest(cls)
 
 
 def _way_out(host: AgentHost) -> str:
