@@ -68,7 +68,7 @@ class Participant:
             the coordinator in its own process. A folder of ``cleancut keys init`` has the settings of that cluster.
             The default `id` is ``main``. The default `durability` is ``turn`` for a program that runs alone.
             Tests may give a `LocalFolder`, which replaces only the folder that `local` names.
-        messages: Types that no handler here takes, but that agents here send.
+        messages: Not needed. A message of a type that is named here is not refused if nobody hosts its target's kind: it waits.
         takes: Agents that may come here from a participant that stays away. Either their classes, which are called with
             the agent's name, or kind -> a function that makes such an agent from its name.
         sinks: Where agents here emit to (`Context.emit`). Each participant whose agents emit to a sink needs it, under
