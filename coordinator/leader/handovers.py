@@ -211,7 +211,8 @@ class Handovers:
             own = record.id == part.participant
             if not part.agents:
                 # The part has only messages. Any member that reaches all others can send them on.
-                if own or record.targets is None:
+                # One without agents could die with them, and no rollback would follow.
+                if own or (record.targets is None and not record.agentless):
                     yield record, True
             elif (own or waited) and share_of(part, record, adopt=True):
                 yield record, True

@@ -12,7 +12,7 @@ import signal
 import sys
 import threading
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from protocol.limits import SAME_SIGNAL_SECONDS
@@ -136,15 +136,30 @@ class Signals:
 
     def _forked(self) -> None:
         if self._loop is not None:
+            # A child that calls `sys.exit` in a handler comes out in `asyncio.run`. That would run and close the loop, whose
+            # selector is the parent's too.
+            for name in ("run_forever", "run_until_complete", "close"):
+                with suppress(AttributeError):  # a loop that is written in C takes no attributes
+                    setattr(self._loop, name, _end_child)
             self._forget()
             self._give_back()
             # With `loop.add_signal_handler`, the child would ignore a signal and pass it to the parent's loop.
             signal.set_wakeup_fd(-1)
-            for number, default in zip(_SIGNALS, (signal.SIG_DFL, signal.default_int_handler), strict=True):
+            for number in _SIGNALS:
                 handler = signal.getsignal(number)
                 if getattr(getattr(handler, "func", handler), "__module__", "").startswith("asyncio."):
-                    signal.signal(number, default)
+                    signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
         self._unblock()
+
+
+def _end_child(*_: object) -> None:
+    error = sys.exception()
+    code = (error.code or 0) if isinstance(error, SystemExit) else 1
+    try:
+        sys.stdout.flush()
+        sys.stderr.flush()
+    finally:
+        os._exit(code if isinstance(code, int) else 1)
 
 
 SIGNALS: Final = Signals()

@@ -77,6 +77,9 @@ class Worker(Agent, kind="worker"):
         inherited = near.recv()
         child.terminate()
         child.join()
+        if (pid := os.fork()) == 0:
+            sys.exit(7)
+        assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 7  # noqa: ASYNC222
         print("forked", connections(), inherited, child.exitcode, flush=True)
         own.close()
 
