@@ -72,6 +72,9 @@ def program(page: Path) -> str:
     """All Python of a page as one file; its line numbers are those of the page."""
     lines: list[str] = []
     for block in blocks(page, "python"):
+        if block.marker == "example":
+            assert any(path.read_text().endswith(block.text) for path in (ROOT / "examples").glob("*.py")), page
+            continue
         lines += [""] * (block.line - 1 - len(lines))
         lines += block.text.splitlines()
     return "\n".join(lines) + "\n" if lines else ""

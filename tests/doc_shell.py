@@ -17,7 +17,9 @@ PATIENCE = 30.0
 START_PATIENCE = 120.0
 """The same for commands in the background. One of them is a whole demo."""
 POLL_SECONDS = 0.1
-STAYS = re.compile(r"cleancut coordinator (?!.*--check)|cleancut demo .*--keep|python examples/(shop|ping_pong)\.py")
+STAYS = re.compile(
+    r"cleancut coordinator (?!.*--check)|cleancut demo .*--keep|python examples/(first|shop|ping_pong)\.py"
+)
 """Commands that do not end by themselves, and run in the background."""
 LOOKS = re.compile(
     r"cleancut (status|participants|topology|doctor|\w+ (list|show|state|why|verify|history))\b|(cat|tail|ls|curl -s) "
@@ -25,6 +27,8 @@ LOOKS = re.compile(
 """Commands that change nothing. They are run again until they show what the page shows."""
 PORT = re.compile(r"(?<=:)7[4-7]\d\d\b")
 """Ports of the pages; each stands for a free one."""
+KILL_PROGRAM = "kill -9 $(cat shop/cleancut.lock)"
+"""Names the process that the page has started in its own folder."""
 SHOP = """
 $ cleancut keys init ./shop --cluster shop --coordinators c1=127.0.0.1:7500:7400
 $ cleancut coordinator --config ./shop/c1.toml
@@ -63,7 +67,7 @@ class Shell:
             AssertionError: It ended otherwise, or said something else.
         """
         text = self._real(command.text)
-        assert text != command.text or not text.startswith("kill "), (
+        assert text != command.text or text == KILL_PROGRAM or not text.startswith("kill "), (
             f"line {command.line}: whose process would that be?"
         )
         if STAYS.match(text):
