@@ -15,6 +15,7 @@ Invariants: I1, I2, I7, I8.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -26,17 +27,15 @@ from protocol.epochs.documents import channel_table, decode_local_snapshot, pack
 from protocol.epochs.manifest import LocalSnapshot, Manifest, ManifestMember
 from protocol.errors import ConfigError, ObjectCorrupt, ObjectMissing, StoreError, UnsupportedVersion
 from protocol.ids import ParticipantId, TopologyVersion
+from protocol.keys import ClusterKeys
 from protocol.limits import SNAPSHOT_OBJECT_BYTES_MAX
+from protocol.members import Member
+from protocol.snapshot.cut import Violation
 from protocol.snapshot.topology import Topology
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
     from coordinator.ledger import EpochRecord, LedgerState
-    from protocol.keys import ClusterKeys
-    from protocol.members import Member
     from protocol.ports import ObjectStore
-    from protocol.snapshot.cut import Violation
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -13,12 +13,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from coordinator.leader.ages import epoch_started
-from coordinator.ledger.commands import ResumeCommand, SuspendCommand, sentence
+from coordinator.ledger.commands import ResumeCommand, SuspendCommand, command_bytes, sentence
 from coordinator.ledger.handovers import share_of
 from coordinator.ledger.records import MEMBER
 from protocol.control.messages import Left, Resume
 from protocol.ids import Instant
-from protocol.limits import RESUME_RETRY_NS
+from protocol.limits import COMMAND_BYTES_MAX, RESUME_RETRY_NS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -166,7 +166,10 @@ class Handovers:
                 context.send(session, Left(term=context.term, session=session, no_handover=why))
             else:
                 command = SuspendCommand(
-                    session=session, incarnation=asked.incarnation, holds_messages=asked.holds_messages
+                    session=session,
+                    incarnation=asked.incarnation,
+                    holds_messages=asked.holds_messages,
+                    need_ledger=_fitting(asked.need_ledger),
                 )
                 context.propose(("suspend", str(session)), command)
 
@@ -232,3 +235,8 @@ class Handovers:
         )
         self._attempts[record.session] = _Attempt(order, adopt)
         context.send(record.session, order)
+
+
+def _fitting(agents: tuple[str, ...] | None) -> tuple[str, ...] | None:
+    """The agents, if they fit an entry. None means all, which is always safe."""
+    return agents if command_bytes(agents) <= COMMAND_BYTES_MAX // 2 else None

@@ -21,6 +21,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final, assert_never
 
 from coordinator.leader import blame, series
+from coordinator.leader.ages import Ages
 from coordinator.leader.context import LeaderContext
 from coordinator.leader.epochs import Epochs
 from coordinator.leader.events import (
@@ -94,14 +95,13 @@ from protocol.control.messages import (
 )
 from protocol.ids import Instant
 from protocol.limits import LEASE_NS, TOPOLOGY_SETTLE_NS
+from protocol.restore.forks import Fork
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from coordinator.leader.ages import Ages
     from protocol.control.messages import ToCoordinator
     from protocol.epochs.suspension import SuspendedPart
-    from protocol.restore.forks import Fork
 
 _MS: Final = 1_000_000
 _RETRY_PAUSE_NS: Final = 200 * _MS
@@ -419,6 +419,9 @@ class Leader:
                 self._handovers.look_again()
             case ("resume", session):
                 self._handovers.ended(int(session))
+                if result["ok"] and result["former"] != result["participant"]:
+                    # A rollback to an earlier epoch would need the effect ledger of their former host.
+                    self._requested = self._requested or "agents have moved"
             case ("reports",):
                 self._epochs.reports_applied(result)
             case ("start",):

@@ -234,6 +234,7 @@ class SuspendCommand(CommandBase, frozen=True, kw_only=True, tag="suspend"):
     session: Positive
     incarnation: Positive
     holds_messages: bool = False
+    need_ledger: tuple[str, ...] | None = None
 
 
 class ResumeCommand(CommandBase, frozen=True, kw_only=True, tag="resume"):

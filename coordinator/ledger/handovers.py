@@ -17,7 +17,6 @@ from coordinator.ledger.records import MEMBER
 from coordinator.ledger.results import Result, no, yes
 from protocol.epochs.suspension import SuspendedPart
 from protocol.limits import AGENTS_PER_PARTICIPANT_MAX
-from protocol.restore.former_hosts import note_arrival
 
 if TYPE_CHECKING:
     from coordinator.ledger.commands import ResumeCommand, RollbackCommand, SuspendCommand
@@ -46,7 +45,7 @@ class Handovers:
         record = self._member(command.session, command.incarnation)
         if isinstance(record, dict):
             return record
-        record.hands_over, record.holds_messages = True, command.holds_messages
+        record.hands_over, record.holds_messages, record.need_ledger = True, command.holds_messages, command.need_ledger
         self._participants.membership_changed()
         return yes(participant=record.id)
 
@@ -69,6 +68,7 @@ class Handovers:
                     agents=member.agents,
                     fresh=member.fresh,
                     fresh_of=member.fresh_of,
+                    need_ledger=record.need_ledger,
                 )
                 self._state.suspended = (*self._state.suspended, part)
         if left:
@@ -93,7 +93,7 @@ class Handovers:
         self._participants.place(record, tuple(sorted((*record.agents, *agents))))
         self._participants.update_member(record)
         if record.id != part.participant:
-            note_arrival(state.stays, agents, record.id, state.incarnation)
+            state.moved.update(dict.fromkeys(agents, state.epoch))
         return yes(participant=record.id, agents=len(agents), former=part.participant)
 
     def _member(self, session: int, incarnation: int) -> ParticipantRecord | Result:
@@ -137,6 +137,9 @@ class Handovers:
             if rest is not None and part.session in surviving:
                 kept.append(rest)
         state.suspended = tuple(kept)
+        state.moved.update(
+            {new: max(state.moved[old], state.moved.get(new, 0)) for old, new in command.renames if old in state.moved}
+        )
         for record in participants.all():
             if record.live:
                 # Its agents run again. It asks to leave once more when it has stopped them.

@@ -60,7 +60,7 @@ from __future__ import annotations
 
 import json
 import re
-from typing import TYPE_CHECKING, Final, assert_never
+from typing import Final, assert_never
 
 import msgspec
 from blake3 import blake3
@@ -114,11 +114,9 @@ from coordinator.ledger.registration import Registration
 from coordinator.ledger.results import Result, no, yes
 from coordinator.ledger.rollbacks import Rollbacks
 from coordinator.ledger.savepoints import Savepoints
+from coordinator.policy import PolicySettings
 from protocol.errors import RecoveryError
 from protocol.limits import CLIENTS_REMEMBERED_MAX, COMMAND_BYTES_MAX, LEDGER_RESULTS_REMEMBERED_MAX
-
-if TYPE_CHECKING:
-    from coordinator.policy import PolicySettings
 
 
 class _Head(msgspec.Struct):

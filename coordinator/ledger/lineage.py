@@ -80,10 +80,13 @@ class Lineage:
     def elsewhere(self, participant: str) -> dict[str, tuple[str, ...]]:
         """Agents of a participant -> other hosts where they have run since this incarnation's epoch (`protocol.restore.former_hosts`)."""
         record = self._state.participants.get(participant)
-        if record is None or not self._state.stays:
+        if record is None or not (self._state.stays or self._state.moved):
             return {}
         base = self._state.epochs.get(self._state.base)
-        return elsewhere(self._state.stays, record.agents, participant, 0 if base is None else base.incarnation)
+        found = elsewhere(self._state.stays, record.agents, participant, 0 if base is None else base.incarnation)
+        # Each deploy may bring new hosts, so their names are not kept.
+        moved = tuple(agent for agent in record.agents if self._state.moved.get(agent, -1) >= self._state.base)
+        return {"": moved, **found} if moved else found
 
     def descends_from(self, epoch: int) -> bool:
         """Whether what runs now comes from this epoch: no rollback has given it up by going back further.

@@ -97,6 +97,7 @@ class ParticipantRecord(msgspec.Struct, kw_only=True):
     hands_over: bool = False
     """It leaves, or has left, and its agents are kept (`coordinator.ledger.handovers`)."""
     holds_messages: bool = False
+    need_ledger: tuple[str, ...] | None = None
     """See `protocol.control.messages.Suspend`."""
     resumed: str = ""
     """See `protocol.members.Member.resumed`."""
@@ -392,6 +393,8 @@ class LedgerState(msgspec.Struct, kw_only=True):
     """By name."""
     suspended: tuple[SuspendedPart, ...] = ()
     """Agents whose hosts have left in order, oldest first."""
+    moved: dict[str, int] = {}
+    """Agent -> newest epoch when it was last resumed by another participant than the one that had left it."""
 
     def suspended_agents(self) -> tuple[str, ...]:
         """The agents of all these parts."""

@@ -143,6 +143,11 @@ class Entry(msgspec.Struct, array_like=True):
         return FencingToken(self.participant, self.incarnation, self.session)
 
     @property
+    def spent(self) -> bool:
+        """Only a rollback can make a turn ask for it again: its turn has committed, and it has no key."""
+        return self.ended and self.closed_after >= 0 and not self.key and bool(self.had_by[-1].participant)
+
+    @property
     def ended(self) -> bool:
         """It has a result of some kind."""
         return self.state in {State.DONE, State.FAILED, State.EXPIRED}

@@ -122,6 +122,9 @@ class LogSynced(Plain, frozen=True):
 class SuspendRequested(Plain, frozen=True, kw_only=True):
     """The participant is to leave, and its agents are to be kept. No turn runs and no input enters any more."""
 
+    need_ledger: tuple[str, ...] | None = None
+    """See `protocol.epochs.suspension.SuspendedPart`."""
+
 
 class SuspendedLoaded(Plain, frozen=True, kw_only=True):
     """The answer to `LoadSuspended`."""

@@ -164,6 +164,7 @@ class ParticipantMachine:
         self.leaving = False
         self.suspending = False
         """The agents have stopped, to be handed over. A rollback ends that."""
+        self._need_ledger: tuple[str, ...] | None = None
         self._handed_over = False
         self._leader_hands_over = False
         self._arrivals = Arrivals(self._router)
@@ -380,7 +381,7 @@ class ParticipantMachine:
                 if self.session:
                     out.append(SendControl(message=Leave(session=self.session)))
             case SuspendRequested():
-                self.suspending = True
+                self.suspending, self._need_ledger = True, event.need_ledger
                 self._ask_to_suspend(out)
             case SuspendedLoaded():
                 self._arrivals.loaded(event, out)
@@ -517,7 +518,9 @@ class ParticipantMachine:
             return
         # An order that was answered may still bring messages.
         holds = bool(self._router.unrouted) or self._arrivals.order is not None
-        asked = Suspend(session=self.session, incarnation=self.incarnation, holds_messages=holds)
+        asked = Suspend(
+            session=self.session, incarnation=self.incarnation, holds_messages=holds, need_ledger=self._need_ledger
+        )
         out.append(SendControl(message=asked))
 
     def _enter(self, incarnation: Incarnation, newest_epoch: int, out: list[Effect]) -> None:

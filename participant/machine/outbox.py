@@ -93,7 +93,7 @@ class OutputsEmitted(Plain, frozen=True, kw_only=True):
 
 
 class OutputsRestored(Plain, frozen=True, kw_only=True):
-    """An agent was restored from an epoch with these outputs. `OutboxReset` came first, so nothing older counts."""
+    """An agent has come from a committed epoch with these outputs. They leave at once, unless others are held before them."""
 
     agent: AgentId
     outputs: Sequence[Output]
@@ -358,8 +358,10 @@ class Outbox:
                 self._emitted(event, out)
             case OutputsRestored():
                 self._newest_cut = max(self._newest_cut, event.through)
+                none_held = self.released == self.newest
                 self._take(event.agent, event.outputs, out)
-                self.released = self.newest
+                if none_held:
+                    self.released = self.newest
                 self._deliver(now, out)
             case OutboxReset():
                 self._reset(out)

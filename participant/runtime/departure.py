@@ -10,6 +10,8 @@ import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from participant.effects.entries import State
+from participant.effects.reach import SHARED
 from participant.machine.events import EpochWanted, LeaveRequested, SuspendRequested
 
 if TYPE_CHECKING:
@@ -84,8 +86,9 @@ class Departure:
                 driver.scheduler.paused = True
                 await self._until(lambda: not driver.scheduler.active, after(_TURNS_UNTIL))
                 await self._release_outputs(after(_OUTPUTS_UNTIL))
+                need_ledger = await self._need_ledger(after(_OUTPUTS_UNTIL))
                 if machine.incarnation == incarnation and not driver.lifetime.ended.is_set():
-                    self._suspend()
+                    self._suspend(need_ledger)
         finally:
             # Once the agents are suspended, the halted scheduler and the machine keep them so.
             driver.input.closed = driver.scheduler.paused = self.waits = False
@@ -110,7 +113,21 @@ class Departure:
             driver.feed(EpochWanted(reason=f"{driver.id} leaves, and {outputs.waiting} outputs are to be released"))
         await self._until(lambda: not outputs.waiting, end)
 
-    def _suspend(self) -> None:
+    async def _need_ledger(self, end: float) -> tuple[str, ...] | None:
+        """See `SuspendedPart.need_ledger`. Without it, each step at a host with another ledger would be in doubt."""
+        driver, steps, ancestry = self._driver, self._driver.steps, self._driver.machine.ancestry
+        if steps is None or steps.ledger_name == SHARED or ancestry is None or ancestry.named:
+            return None
+        if not await self._until(lambda: not steps.busy, end):
+            return None
+        # No turn begins any more. So only those that run now can add entries while the ledger is read.
+        agents: set[str] = {
+            host.id for host in driver.hosts if host.turn is not None or host.undone is not None or host.letters
+        }
+        agents.update(entry.had_by[-1].agent for entry in await steps.entries(tuple(State)) if not entry.spent)
+        return tuple(sorted(agents))
+
+    def _suspend(self, need_ledger: tuple[str, ...] | None) -> None:
         driver = self._driver
         if driver.scheduler.active:
             running = [host.id for host in driver.hosts if host.turn is not None]
@@ -123,7 +140,7 @@ class Departure:
         driver.scheduler.halt()
         if driver.steps is not None:
             driver.steps.stay(())
-        driver.feed(SuspendRequested())
+        driver.feed(SuspendRequested(need_ledger=need_ledger))
 
     async def _until(self, condition: Callable[[], bool], end: float = float("inf")) -> bool:
         """Wait for a condition. Returns False if the loop's time has reached `end` before, or the participant has ended."""

@@ -238,6 +238,8 @@ class Suspend(Control, frozen=True, kw_only=True, tag="suspend"):
     incarnation: int
     holds_messages: bool
     """It may hold messages for agents without a host. They are kept even if it has no agents."""
+    need_ledger: tuple[str, ...] | None = None
+    """See `SuspendedPart.need_ledger`."""
 
 
 class ResumeReady(Control, frozen=True, kw_only=True, tag="resume-ready"):

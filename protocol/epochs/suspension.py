@@ -34,6 +34,8 @@ class SuspendedPart(msgspec.Struct, frozen=True, kw_only=True):
     fresh: int = 0
     fresh_of: tuple[tuple[str, int], ...] = ()
     """See `protocol.members.Member`."""
+    need_ledger: tuple[str, ...] | None = None
+    """Agents that may still ask the participant's effect ledger for a step; None: all. The others can go on without it."""
 
     def row(self) -> ManifestMember:
         """As a manifest names it. The participant may be a member again, so the row has a name of its own."""

@@ -10,10 +10,12 @@ from __future__ import annotations
 import base64
 import datetime
 import math
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from protocol.envelope import Envelope
 from protocol.epochs.contents import (
     decode_channel,
     decode_journal,
@@ -30,6 +32,8 @@ from protocol.epochs.contents import (
 )
 from protocol.epochs.digests import manifest_key, snapshot_key
 from protocol.epochs.documents import decode_local_snapshot, decode_manifest
+from protocol.epochs.journal import FinishedStep, OpenQuestion
+from protocol.epochs.manifest import AgentSnapshot, ChunkRef, FieldRef, LocalSnapshot, Manifest
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.suspension import kept_with
 from protocol.errors import ObjectCorrupt, UnknownAgent
@@ -40,16 +44,11 @@ from protocol.limits import (
     NESTING_MAX,
     SNAPSHOT_OBJECT_BYTES_MAX,
 )
+from protocol.outputs.output import Output
+from protocol.ports import ObjectStore
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from protocol.envelope import Envelope
-    from protocol.epochs.journal import FinishedStep, OpenQuestion
     from protocol.epochs.letters import Letter
-    from protocol.epochs.manifest import AgentSnapshot, ChunkRef, FieldRef, LocalSnapshot, Manifest
-    from protocol.outputs.output import Output
-    from protocol.ports import ObjectStore
 
 _INTEGER_MAX: Final = 2**53
 """Larger integers are text in JSON documents: JavaScript would round them."""

@@ -46,19 +46,19 @@ from protocol.epochs.documents import (
 from protocol.epochs.tombstones import is_forsaken
 from protocol.errors import ConfigError, StoreError
 from protocol.ids import ParticipantId, TopologyVersion
+from protocol.keys import ClusterKeys
 from protocol.limits import KIB, MANIFEST_BYTES_MAX, SNAPSHOT_OBJECT_BYTES_MAX
 from protocol.members import Member
 from protocol.offline.findings import EnoughFound, Finding, Findings, VerifyReport
 from protocol.offline.verify_contents import ContentVerifier
+from protocol.ports import ObjectStore
 from protocol.snapshot.cut import violations
 from protocol.snapshot.topology import Topology
 
 if TYPE_CHECKING:
     from protocol.epochs.manifest import LocalSnapshot, Manifest, ManifestChannel, ManifestMember
     from protocol.ids import Epoch
-    from protocol.keys import ClusterKeys
     from protocol.offline.findings import SignatureState
-    from protocol.ports import ObjectStore
     from protocol.snapshot.cut import Violation
 
 __all__ = ["Finding", "Verifier", "VerifyReport", "committed_epochs", "newest_epoch", "verify_all", "verify_epoch"]

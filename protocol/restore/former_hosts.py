@@ -9,8 +9,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, TypeAlias
 
-from protocol.limits import LEDGERS_CARRIED_MAX
-
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
@@ -47,17 +45,6 @@ def note_stays(
                 merged[host] = max(last, merged.get(host, 0))
         if merged:
             stays[old], stays[new] = dict(merged), merged
-
-
-def note_arrival(stays: Stays, agents: Iterable[str], host: str, incarnation: int) -> None:
-    """Remember that agents have come to another host within an incarnation. Its earlier epochs do not know that."""
-    for agent in agents:
-        hosts = stays.setdefault(agent, {})
-        hosts.pop(host, None)
-        hosts[host] = incarnation + 1
-        # Each deploy may bring new names. One unknown ledger is enough to make a restore careful.
-        for name in list(hosts)[:-LEDGERS_CARRIED_MAX]:
-            del hosts[name]
 
 
 def elsewhere(stays: Stays, agents: Iterable[str], host: str, since: int) -> dict[str, tuple[str, ...]]:

@@ -15,7 +15,7 @@ def works_on(patcher: Patcher) -> None:
     from participant.machine.events import SuspendRequested
     from participant.runtime.departure import Departure
 
-    def restless(self: Any) -> None:  # noqa: ANN401 - as the method
+    def restless(self: Any, _need_ledger: object) -> None:  # noqa: ANN401 - as the method
         self._driver.scheduler.paused = False
         self._driver.feed(SuspendRequested())
 

@@ -14,6 +14,7 @@ from protocol.ids import cluster_name
 from protocol.offline.reader import EpochReader
 from protocol.offline.verify import verify_all
 from protocol.restore.forks import make_fork
+from protocol.storage import ensure_format
 from protocol.storage.memory import MemoryStore
 from tests.integration import coordinators
 from tests.integration.fleet import KEYS, Fleet, until
@@ -51,6 +52,8 @@ class Book(Agent, kind="book"):
             return
         if note.how in {"charge", "slow", "ask"}:
             await ctx.step(self.charge, note.number)
+        if note.how == "keyed":
+            await ctx.step(self.charge, note.number, key="once")
         if note.how == "slow":
             await self.go.wait()
         if note.how == "ask":
@@ -197,6 +200,35 @@ async def test_outputs_reach_their_sink_before_the_end_and_only_once(world):
     assert (len(before.outputs), len(after.outputs)) == (1, 0)
 
 
+async def test_without_its_effect_ledger_only_an_agent_that_may_need_it_has_steps_in_doubt(world):
+    old = await world.start("c", Book("plain"), Book("keyed"))
+    await old.ingest("book/plain", Note(5, "charge"))
+    await old.ingest("book/keyed", Note(5, "keyed"))
+    await world.leave("c")
+    new = await world.start("pod-2", Book("plain"), Book("keyed"), disk="new disk")
+    await new.ingest("book/plain", Note(6, "charge"))
+    await new.ingest("book/keyed", Note(5, "keyed"))
+    await world.has("plain", 5, 6)
+    assert [(each.agent, each.cause) for each in new.parked] == [("book/keyed", "in-doubt")]
+    assert [each.charged for each in new.agents] == [[6], []]
+
+
+async def test_a_step_at_a_host_in_between_is_not_repeated_after_a_rollback_to_before_it(world):
+    early = await world.coordinator.epoch()
+    await world.leave("a")
+    await world.start("pod-2", Book("a"))
+    await world.b.ingest("book/a", Note(2, "charge"))
+    await world.has("a", 1, 2)
+    await world.leave("pod-2")
+    again = await world.start("a", Book("a"))
+    await world.coordinator.roll_back(await world.coordinator.epoch())
+    await world.b.ingest("book/a", Note(3, "charge"))
+    await world.has("a", 1, 2, 3)
+    await world.coordinator.roll_back(early)
+    await until(lambda: again.parked)
+    assert again.agents[0].charged == [3]
+
+
 async def test_a_stopped_agent_starts_again_with_mended_code(world):
     broken = await world.start("c", Broken("c"))
     await broken.ingest("book/c", Note(5))
@@ -301,6 +333,7 @@ async def test_a_crash_right_after_the_deploy_is_recovered_from_the_log_and_a_ne
 async def test_a_fork_has_the_suspended_agents(world):
     await world.leave("a")
     epoch, target = await world.coordinator.epoch(), MemoryStore(cluster_name("fork"))
+    ensure_format(target, cluster_name("fork"))
     make_fork(world.store, epoch, KEYS, target, cluster_name("fork"), KEYS, identity="")
     assert EpochReader.open(target, epoch).state("book/a").fields["notes"] == [1]
     assert [report.findings for report in verify_all(target, KEYS)] == [()]
@@ -315,7 +348,7 @@ async def test_beside_an_older_participant_the_end_counts_as_a_crash_and_says_so
         await world.start("old", Book("old"))
     await world.leave("a")
     assert "recovered as after a crash: old has an older version" in caplog.text
-    await until(lambda: world.coordinator.lost() == ("a",))
+    assert (world.state.participants["a"].state, world.state.suspended) == ("member", ())
 
 
 async def test_without_an_epoch_the_wait_ends_and_says_what_follows(world):

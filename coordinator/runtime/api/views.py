@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from typing import TypeAlias
 
     from coordinator.ledger import EpochRecord, Ledger, MemberRecord, OriginRecord, ParticipantRecord, RollbackRecord
+    from protocol.epochs.suspension import SuspendedPart
 
     SealedFor: TypeAlias = Callable[[EpochRecord], int]
     """An epoch -> nanoseconds since it was sealed."""
@@ -52,6 +53,10 @@ class LiveView(Protocol):
 
     def trouble(self, epoch: int) -> str:
         """What holds up an open epoch; "": nothing."""
+        ...
+
+    def resume_trouble(self, part: SuspendedPart) -> str:
+        """Why a member could not load these suspended agents; "": none has failed."""
         ...
 
     def recovery(self) -> tuple[str, str]:

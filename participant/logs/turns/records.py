@@ -199,6 +199,8 @@ class ArrivedRecord(msgspec.Struct, array_like=True, tag=15):
     at: int
     uptime: int
     """The clocks when the order came (`protocol.uptime`)."""
+    ledger: str
+    """The effect ledger that the agents have here."""
 
 
 Record: TypeAlias = (

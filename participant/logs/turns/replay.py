@@ -55,7 +55,6 @@ if TYPE_CHECKING:
     from participant.logs.inputs import TokenPair
     from participant.logs.turns.records import EmittedOutput, Send
     from participant.state.serializers import PickleAllowed
-    from protocol.control.messages import Resume
 
 
 Unacknowledged: TypeAlias = tuple[int, bytes, bool]
@@ -63,7 +62,7 @@ Unacknowledged: TypeAlias = tuple[int, bytes, bool]
 are an encoded envelope if a turn sent it, otherwise an encoded item. A plain tuple, since there may be many."""
 
 
-LoadResumed: TypeAlias = "Callable[[Resume, Clocks], tuple[list[AgentHost], list[bytes], list[TokenPair]]]"
+LoadResumed: TypeAlias = "Callable[[ArrivedRecord, Clocks], tuple[list[AgentHost], list[bytes], list[TokenPair]]]"
 """Loads the agents of an order that came at that time. Returns them, the messages that their former host held for others,
 and all outside input with tokens that the log's base and these agents have received."""
 
@@ -395,7 +394,7 @@ class Replay:
                     for positions in (self._received, self._sent, self._flying, self._acknowledged):
                         positions.pop(record.peer, None)
             case ArrivedRecord() if self._load_resumed is not None:
-                self._resumed(*self._load_resumed(record.order, Clocks(record.at, record.uptime, self._boot)))
+                self._resumed(*self._load_resumed(record, Clocks(record.at, record.uptime, self._boot)))
                 self._check_versions(record.versions)
             case LifeRecord():
                 self._begun(record)

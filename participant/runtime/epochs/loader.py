@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar, ca
 import msgspec
 
 from participant.agents.restoration import Restoration
-from participant.effects.reach import unnamed
+from participant.effects.reach import NONE, unnamed
 from participant.logs.inputs import NO_DIGEST, HadInputs, came_with_token, digests_as_sent, message_digest
 from participant.runtime.base.backoff import Backoff
 from participant.runtime.base.collector import collector_off
@@ -111,6 +111,8 @@ class _Sources(NamedTuple):
     """Snapshots of suspended agents -> ns by which they are older than the epoch."""
     session: int = 0
     """See `Restoration.session`."""
+    need_ledger: tuple[str, ...] | None = None
+    """See `SuspendedPart.need_ledger`. After a rollback all do, since they may have run on with that ledger."""
 
 
 class Beginning:
@@ -217,13 +219,15 @@ class EpochLoader:
         """Load suspended agents. Raises as `load`."""
         return await self._load(_as_restore(order), await self._retried(lambda: self._read_suspended(order)))
 
-    def load_suspended_now(self, order: Resume) -> Loaded:
-        """As `load_suspended`, for the thread that replays a log of turns. Blocks."""
+    def load_suspended_now(self, order: Resume, ledger: str) -> Loaded:
+        """As `load_suspended`, for the thread that replays a log of turns. The agents then ran with this effect ledger. Blocks."""
         sources, reader, restore = self._read_suspended(order), ChunkReader(self._store), _as_restore(order)
         hosts = {agent: self._host_of(agent) for agent in order.agents}
         for batch in _batches(sources):
             for (source, snapshot), saved in zip(batch, _read_batch(batch, reader), strict=True):
                 self._load_one(hosts[snapshot.id], source, snapshot, saved, sources, restore)
+                if ledger and not self._covers(ledger):
+                    hosts[snapshot.id].has_done((ledger,))
         return Loaded(list(hosts.values()), "", tuple(sources.unrouted), None, sources.tokens)
 
     async def _load(self, order: Restore, sources: _Sources) -> Loaded:
@@ -337,7 +341,10 @@ class EpochLoader:
                 msgspec.structs.replace(each, message=renamed_envelope(each.message, renames)) for each in letters
             ]
         host.descend(snapshot.was or snapshot.id)
-        self._note_ledgers(host, sources.snapshots[source], snapshot)
+        part = sources.snapshots[source]
+        if sources.need_ledger is not None and snapshot.id not in sources.need_ledger:
+            part = msgspec.structs.replace(part, ledger=NONE)
+        self._note_ledgers(host, part, snapshot)
         self._note_stays(host, order)
         host.load(
             saved.fields,
@@ -458,6 +465,7 @@ class EpochLoader:
             tokens=_read_tokens(snapshot, reader),
             renames={},
             older={},
+            need_ledger=part.need_ledger,
             session=order.session,
         )
 

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import msgspec
 
+from participant.agents.failure import RetryAfter, Stopped
 from participant.agents.host import decode_envelope
 from participant.logs.segment import CorruptLog
 from participant.logs.turns.records import ArrivedRecord, ResumedRecord
@@ -45,7 +46,6 @@ from protocol.uptime import read_clocks
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
-    from participant.agents.failure import RetryAfter, Stopped
     from participant.agents.host import AgentHost
     from participant.logs.inputs import TokenPair
     from participant.logs.turns.records import DecidedRecord, UndeliveredRecord
@@ -281,9 +281,10 @@ class TurnLog(Part):
                 start_fresh(host, cluster, base.fresh_of.get(host.id, base.fresh))
         self._resumed = base.resumed
 
-        def load_resumed(order: Resume, came: Clocks) -> tuple[list[AgentHost], list[bytes], list[TokenPair]]:
+        def load_resumed(record: ArrivedRecord, came: Clocks) -> tuple[list[AgentHost], list[bytes], list[TokenPair]]:
+            order = record.order
             aged = msgspec.structs.replace(order, elapsed_ns=order.elapsed_ns + read_clocks().since(came))
-            found = loader.load_suspended_now(aged)
+            found = loader.load_suspended_now(aged, record.ledger)
             hosts.update((host.id, host) for host in found.hosts)
             tokens.extend(found.input_tokens)
             self._resumed = order.ticket
@@ -494,7 +495,7 @@ class TurnLog(Part):
         for host in hosts:
             host.state.logged = True
         versions: dict[str, int] = {host.id: host.agent.state_version for host in hosts}
-        self._logger.writer.arrived(ArrivedRecord(order, versions, came.wall, came.uptime))
+        self._logger.writer.arrived(ArrivedRecord(order, versions, came.wall, came.uptime, self._ledger()))
         self._agents, self._resumed = tuple(sorted((*self._agents, *order.agents))), order.ticket
 
     async def left(self) -> None:

@@ -323,3 +323,9 @@ def test_a_sink_that_gives_too_few_receipts_is_our_own_bug():
     batch = released(box, 1, 2)
     with pytest.raises(AssertionError, match="one receipt per output"):
         box.step(answered(batch, DELIVERED), 0)
+
+
+def test_an_agent_that_arrives_releases_no_output_of_the_others():
+    outbox = Outbox(["out"])
+    outbox.step(OutputsEmitted(agent="a/here", outputs=[(b"1" * 16, "out", b"held")]), 0)
+    assert outbox.step(OutputsRestored(agent="a/new", outputs=(), through=3), 0) == []
