@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from participant.agents import letters
 from participant.agents.code_digest import code_digest
@@ -35,6 +35,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.participant")
 
+_REPORT_SECONDS: Final = 0.1
+"""New trouble is reported after this time, so that many agents that fail together cost one heartbeat."""
+
 
 class Decided(Plain, frozen=True, kw_only=True):
     """What a retry, a drop or a resume has done."""
@@ -54,6 +57,7 @@ class Failures(Part):
         self._running = False
         self._waiting: dict[asyncio.Future[bool], set[int]] = {}
         """Decisions that wait to be durable, each with the epochs whose cuts have it."""
+        self._reporting: asyncio.TimerHandle | None = None
         self.count = 0
         """Dead letters since this process began."""
 
@@ -116,6 +120,8 @@ class Failures(Part):
             host.id, letter.message.type, letter.reason, event.id,
         )  # fmt: skip
         self._driver.events.tell(event)
+        if len(host.letters) == 1:
+            self._report_soon()
         if host.dead and not was_stopped:
             reason = stop_reason(host)
             self._tell_stopped(
@@ -125,6 +131,16 @@ class Failures(Part):
     def _tell_stopped(self, host: AgentHost, event: Stopped) -> None:
         log.error("agent %s has stopped: %s", host.id, _way_out(host))
         self._driver.events.tell(event)
+        self._report_soon()
+
+    def _report_soon(self) -> None:
+        """Whoever reads the log and then asks `status` must not have to wait for the next heartbeat."""
+        if self._reporting is None:
+            self._reporting = asyncio.get_running_loop().call_later(_REPORT_SECONDS, self._report)
+
+    def _report(self) -> None:
+        self._reporting = None
+        self._driver.coordinators.say_who_waits()
 
     # --- looking ------------------------------------------------------------------------------------------------------
 
@@ -293,6 +309,8 @@ class Failures(Part):
     def stop(self) -> None:
         """See `Part`."""
         self.halt()
+        if self._reporting is not None:
+            self._reporting.cancel()
 
 
 def dead_lettered(host: AgentHost, letter: Letter) -> DeadLettered:
