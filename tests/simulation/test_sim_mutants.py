@@ -112,7 +112,7 @@ FIRST = {
     "busy-newcomer-hurried": 11,
     "busy-for-ever": 26,
     "retry-overtaken": 12,
-    "letters-stale": 12,
+    "letters-stale": 15,
     "letters-not-restored": 13,
     "decision-unlogged": 4,
     "left-on-the-way": 8,
