@@ -17,7 +17,6 @@ and look at it::
 """
 
 import asyncio
-import json
 import sys
 from dataclasses import dataclass
 from pathlib import Path
@@ -66,15 +65,10 @@ async def tell(participant: Participant) -> None:
 
 async def main(folder: Path, name: str, other: str) -> None:
     """Host one player until Ctrl-C or SIGTERM, then leave in order."""
-    cluster = json.loads((folder / "cleancut.json").read_text())
     participant = Participant(
         Player(name, other=other),
         id=name,
-        cluster=cluster["cluster"],
-        coordinators=cluster["coordinators"],
-        store=str(folder / cluster["store"]),
-        secret_file=str(folder / cluster["secret_file"]),
-        ca_file=str(folder / cluster["ca"]) if "ca" in cluster else None,
+        folder=folder,
     )
     telling = asyncio.create_task(tell(participant))
     try:

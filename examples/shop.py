@@ -17,7 +17,6 @@ The pages under docs/ show what else can be done with it.
 """
 
 import asyncio
-import json
 import os
 import sqlite3
 import sys
@@ -122,17 +121,11 @@ async def tell(participant: Participant) -> None:
 
 async def main(folder: Path, host: str) -> None:
     """Host one half of the shop until Ctrl-C or SIGTERM, then leave in order."""
-    cluster = json.loads((folder / "cleancut.json").read_text())
     BANK.open(folder / "bank.db")
     participant = Participant(
         Till("main") if host == "host-1" else Books("main"),
         id=host,
-        cluster=cluster["cluster"],
-        coordinators=cluster["coordinators"],
-        store=str(folder / cluster["store"]),
-        secret_file=str(folder / cluster["secret_file"]),
-        ca_file=str(folder / cluster["ca"]) if "ca" in cluster else None,
-        local=str(folder / "local"),
+        folder=folder,
         takes=[Till, Books],
         sinks=[FileSink("receipts", folder / "receipts.jsonl")],
     )

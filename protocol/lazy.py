@@ -18,6 +18,33 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
+    from types import ModuleType
+
+
+def import_quickly(module: str) -> ModuleType:
+    """Import with the garbage collector off. What an import makes stays for good, so collecting only takes time."""
+    collects = gc.isenabled()
+    gc.disable()
+    try:
+        return importlib.import_module(module)
+    finally:
+        if collects:
+            gc.enable()
+
+
+class LazyModule:
+    """Stands for a module, and imports it when a name of it is first used.
+
+    aiohttp is a quarter of a start, and a program that runs alone in its folder starts without it.
+    """
+
+    def __init__(self, module: str) -> None:
+        self._module = module
+
+    def __getattr__(self, name: str) -> Any:  # noqa: ANN401 - whatever the module has
+        value = getattr(import_quickly(self._module), name)
+        setattr(self, name, value)
+        return value
 
 
 def lazy_exports(
@@ -35,15 +62,7 @@ def lazy_exports(
         module = module_of.get(name)
         if module is None:
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
-        # Objects that an import makes stay for good. The garbage collector would look through them some hundred times, which takes a
-        # twentieth of the import.
-        collects = gc.isenabled()
-        gc.disable()
-        try:
-            value = getattr(importlib.import_module(module), name)
-        finally:
-            if collects:
-                gc.enable()
+        value = getattr(import_quickly(module), name)
         # Kept, so that the next use is an ordinary attribute and two uses are one object.
         setattr(sys.modules[package], name, value)
         return value

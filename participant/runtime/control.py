@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Final, Literal, Protocol
 from urllib.parse import urlsplit
 
 from participant.runtime.base.backoff import Backoff
-from participant.runtime.base.late_trust import aiohttp
 from participant.runtime.base.pings import pings_of, stream_of
 from participant.runtime.base.sockets import private_socket
 from participant.runtime.base.tasks import TaskSet
@@ -37,13 +36,18 @@ from protocol.control.messages import (
 )
 from protocol.errors import ConfigError, FencedError, MalformedFrame, Refused, SnapshotError
 from protocol.failpoints import armed, fp
+from protocol.lazy import LazyModule, import_quickly
 from protocol.limits import CONTROL_BYTES_MAX, CONTROL_WAITING_MAX, HEARTBEAT_NS, LEASE_NS, RECONNECT_NS
 
 if TYPE_CHECKING:
     import ssl
     from collections.abc import Sequence
 
+    import aiohttp
+
     from protocol.control.messages import FromCoordinator, FromParticipant, Heartbeat, Register
+else:
+    aiohttp = LazyModule("aiohttp")
 
 log = logging.getLogger("cleancut.participant.control")
 
@@ -159,6 +163,7 @@ class WebSocketDialer:
     """
 
     def __init__(self, token: str, tls: ssl.SSLContext | None) -> None:
+        import_quickly("participant.runtime.base.late_trust")  # before any other use of aiohttp
         self._token = token
         self._tls: ssl.SSLContext | Literal[True] = True if tls is None else tls
         self._session: aiohttp.ClientSession

@@ -24,16 +24,21 @@ from __future__ import annotations
 import socket
 import ssl
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-import aiohttp
 import msgspec
 
 from participant.machine.outbox import DELIVERED, DUPLICATE, Outcome, Receipt
 from participant.sinks.base import SinkError, SinkOutput, sink_name
 from protocol.descriptors import keep_from_children
 from protocol.errors import ConfigError, printable
+from protocol.lazy import LazyModule
 from protocol.outputs.output import FencingToken, OlderIncarnation
+
+if TYPE_CHECKING:
+    import aiohttp
+else:
+    aiohttp = LazyModule("aiohttp")
 
 KEY_HEADER: Final = "Idempotency-Key"
 FENCE_HEADER: Final = "Cleancut-Fence"

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import importlib
 from typing import TYPE_CHECKING, Protocol
 
 from protocol.control.embedded import LocalCoordinator
+from protocol.lazy import import_quickly
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -54,6 +54,6 @@ class Coordinator(LocalCoordinator, Protocol):
 
 def coordinator_in_memory(cluster: ClusterName, store: ObjectStore, keys: ClusterKeys) -> Coordinator:
     """A new coordinator with an empty ledger."""
-    module = importlib.import_module("coordinator.runtime.embedded.in_memory")
+    module = import_quickly("coordinator.runtime.embedded.in_memory")
     made: Coordinator = module.InMemoryCoordinator(cluster=cluster, store=store, keys=keys)
     return made

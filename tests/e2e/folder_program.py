@@ -64,13 +64,15 @@ async def main() -> None:
                 if not os.fork():
                     os.read(0, 1)
                     os._exit(0)
-            else:
+            elif line != "-\n":
                 for name in line.split():
                     await participant.ingest(agents[-1].id, Order(name), token=name)
             while participant.busy:  # noqa: ASYNC110 - `wait_idle` also waits for answers to questions
                 await asyncio.sleep(0.005)
             state = {agent.id: dict(agent.drawn) for agent in agents}
             more = {"incarnation": participant.incarnation, "migrated": getattr(agents[0], "migrated", None)}
+            if line == "-\n":
+                more["modules"] = [*sys.modules]
             print(json.dumps(state | more), flush=True)
 
 

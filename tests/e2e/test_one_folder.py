@@ -87,6 +87,7 @@ def test_it_goes_on_after_each_kill_also_with_more_agents_and_a_new_version(star
     epoch(cleancut)
     program.crash()
     program = again()
+    assert not {"aiohttp", "networkx"} & {*program.order("-")["modules"]}, "a start has no time for them"
     before = program.order("o1 o2")
     if durability == "turn":
         until(lambda: lines("receipts") == ["o1", "o2"])  # so the turn is on the disk
@@ -201,3 +202,13 @@ def test_it_grows_into_a_cluster_with_its_epochs_steps_and_questions(start, clea
     cleancut("epoch restore 1 --yes", "big")
     until(lambda: (now := program.order())["incarnation"] == 2 and len(now["buyer/a"]) == 3)
     assert lines("charges") == ["o1", "o2", "large", "o3"]
+
+
+def test_the_first_example_goes_on_where_it_was_killed(start):
+    example = str(Path(__file__).parents[2] / "examples/first.py")
+    first = start(program=example)
+    assert [first.stdout.readline() for _ in range(2)] == ["charging order 1\n", "charging order 2\n"]
+    first.crash()
+    last = 2 + len(first.stdout.readlines())
+    # A charge whose answer was not recorded yet is repeated, with its token.
+    assert int(start(program=example).stdout.readline().split()[-1]) in {last, last + 1}

@@ -23,7 +23,9 @@ _CONNECT_SECONDS: Final = 3.0
 def bind(folder: Path) -> socket.socket:
     """The listening end. The caller has the folder's lock. Raises `OSError`."""
     remove(folder)
-    return _open(folder, socket.socket.bind)
+    listening = _open(folder, socket.socket.bind)
+    listening.listen()
+    return listening
 
 
 def connect(folder: Path) -> socket.socket:

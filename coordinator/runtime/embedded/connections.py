@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
-from aiohttp import WSMsgType
-
 from coordinator.runtime.participants.connections import Connection, ParticipantHub
 from protocol.errors import Refused
 
@@ -79,7 +77,7 @@ class DirectHub(ParticipantHub):
 
     def take(self, connection: DirectConnection, data: bytes) -> None:
         """Check a participant's message, and pass it on."""
-        self._take(connection, WSMsgType.BINARY, data)
+        self._take(connection, data)
 
     def drop(self, connection: DirectConnection) -> None:
         """Forget a connection that has ended."""

@@ -10,6 +10,7 @@ import asyncio
 import logging
 import math
 import shlex
+from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -21,6 +22,7 @@ from coordinator.runtime.embedded.service import FolderService
 from protocol.errors import RecoveryError
 
 if TYPE_CHECKING:
+    import socket
     from collections.abc import Callable
     from pathlib import Path
 
@@ -54,7 +56,8 @@ class FolderCoordinator:
         self._service = service
         self.declared_before = tuple(agent for each in service.ledger.participants.all() for agent in each.declared)
         self._thread = LoopThread()
-        self._server: asyncio.Server | None = None
+        self._socket: socket.socket | None = None
+        self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self, durability: str) -> None:
         """Lead, and serve the API."""
@@ -86,16 +89,31 @@ class FolderCoordinator:
             await coordinator.change_policy(msgspec.structs.replace(policy, durability=durability))
         if coordinator.failure is not None:
             raise coordinator.failure
-        api = await self._service.api()
         try:
-            self._server = await self._thread.loop.create_unix_server(api, sock=api_socket.bind(self._folder))
+            self._socket = api_socket.bind(self._folder)
         except OSError as error:
             log.warning("%s takes no Unix socket, so `cleancut --dir` can only read its files: %s", self._folder, error)
-        self._watching = asyncio.create_task(self._watch())
+        else:
+            self._tasks.append(asyncio.create_task(self._serve(self._socket)))
+        self._tasks.append(asyncio.create_task(self._watch()))
+
+    async def _serve(self, listening: socket.socket) -> None:
+        """Load the API when the first command connects, so that a start does not wait for it."""
+        loop, wanted = self._thread.loop, asyncio.Event()
+        loop.add_reader(listening, wanted.set)
+        try:
+            await wanted.wait()
+        finally:
+            loop.remove_reader(listening)
+        with closing(await loop.create_unix_server(await self._service.api(), sock=listening)):
+            await loop.create_future()
 
     async def _stop(self) -> None:
-        if self._server is not None:
-            self._server.close()
+        for task in self._tasks:
+            task.cancel()
+            await asyncio.wait({task})
+        if self._socket is not None:
+            self._socket.close()
             api_socket.remove(self._folder)
         await self._service.close()
 

@@ -10,14 +10,11 @@ import secrets
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from aiohttp import web
-
 from coordinator.config import STORE_FENCE, CoordinatorConfig
 from coordinator.leader.ages import Ages, epoch_sealed
 from coordinator.leader.fences import StoreFence
 from coordinator.policy import MILLISECOND_NS, PolicySettings
 from coordinator.runtime.ages_file import AgesFile
-from coordinator.runtime.api.app import build_app
 from coordinator.runtime.embedded.coordinator import COORDINATOR_ID, EmbeddedCoordinator
 from coordinator.runtime.embedded.journal import LedgerJournal
 from coordinator.runtime.http.errors import ApiError
@@ -31,6 +28,8 @@ from protocol.storage import ensure_format, open_store
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+
+    from aiohttp import web
 
     from coordinator.ledger import EpochRecord
     from coordinator.runtime.api.views import LiveView
@@ -93,6 +92,10 @@ class FolderService:
 
     async def api(self) -> web.Server:
         """Set the routes up. The result serves connections."""
+        from aiohttp import web
+
+        from coordinator.runtime.api.app import build_app
+
         self._runner = web.AppRunner(build_app(self), access_log=None, shutdown_timeout=1.0)
         await self._runner.setup()
         assert self._runner.server is not None

@@ -10,8 +10,6 @@ import asyncio
 import json
 from typing import TYPE_CHECKING, Any, Final
 
-from aiohttp import web
-
 from protocol import exact_json
 from protocol.errors import (
     ConfigError,
@@ -25,10 +23,15 @@ from protocol.errors import (
     Unreachable,
     WireError,
 )
+from protocol.lazy import LazyModule
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
     from logging import Logger
+
+    from aiohttp import web
+else:
+    web = LazyModule("aiohttp.web")
 
 BODY_BYTES_MAX: Final = 64 << 10
 """Request bodies are a few settings; more is refused before it is read."""

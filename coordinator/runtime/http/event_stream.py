@@ -13,12 +13,15 @@ from collections import deque
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
-from aiohttp import web
-
 from coordinator.runtime.http.errors import ApiError, query_number
+from protocol.lazy import LazyModule
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+    from aiohttp import web
+else:
+    web = LazyModule("aiohttp.web")
 
 EVENTS_KEPT_MAX: Final = 2_000
 """A day of epochs every minute, or some minutes of a busy demo."""

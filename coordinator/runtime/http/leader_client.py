@@ -10,14 +10,18 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any, Final
 
-import aiohttp
-from aiohttp import web
-
 from coordinator.runtime.http.errors import ApiError, read_body
+from protocol.lazy import LazyModule
 
 if TYPE_CHECKING:
     import ssl
     from collections.abc import Callable
+
+    import aiohttp
+    from aiohttp import web
+else:
+    aiohttp = LazyModule("aiohttp")
+    web = LazyModule("aiohttp.web")
 
 FORWARDED: Final = "Cleancut-Forwarded-By"
 LEADER: Final = "Cleancut-Leader"

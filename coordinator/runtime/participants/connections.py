@@ -17,9 +17,6 @@ import logging
 from collections import deque
 from typing import TYPE_CHECKING, Final, Protocol
 
-from aiohttp import WSMessage, WSMsgType, web
-
-from coordinator.runtime.http.access import PARTICIPANT_KEY
 from coordinator.runtime.http.errors import ApiError
 from coordinator.runtime.participants.alerts import bounded
 from coordinator.runtime.participants.inputs import Inputs
@@ -41,13 +38,20 @@ from protocol.control.messages import (
 from protocol.control.operator_requests import FailureRequest
 from protocol.errors import MalformedFrame
 from protocol.failpoints import armed, fp
+from protocol.lazy import LazyModule
 from protocol.limits import CONTROL_BYTES_MAX, MIB, PARTICIPANTS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    import aiohttp
+    from aiohttp import web
+
     from protocol.control.busy import Busy
     from protocol.control.messages import Consult, Ingest, Inspect, ToCoordinator, ToParticipant
+else:
+    aiohttp = LazyModule("aiohttp")
+    web = LazyModule("aiohttp.web")
 
 log = logging.getLogger("cleancut.connections")
 
@@ -177,7 +181,7 @@ class HubListener(Protocol):
 class Socket(Protocol):
     """One connection that was taken: messages both ways, as aiohttp's WebSocket of a server."""
 
-    async def receive(self) -> WSMessage:
+    async def receive(self) -> aiohttp.WSMessage:
         """The next message, or news of the end."""
         ...
 
@@ -335,6 +339,8 @@ class ParticipantHub:
 
     async def serve(self, request: web.Request) -> web.StreamResponse:
         """`GET /v1/participant`."""
+        from coordinator.runtime.http.access import PARTICIPANT_KEY
+
         self.admit()
         socket = web.WebSocketResponse(max_msg_size=CONTROL_BYTES_MAX, compress=False, autoping=True)
         if not socket.can_prepare(request):
@@ -415,12 +421,12 @@ class ParticipantHub:
                 return
             finally:
                 connection.silence = None
-            if received.type in {WSMsgType.CLOSE, WSMsgType.CLOSING, WSMsgType.CLOSED}:
+            if received.type in {aiohttp.WSMsgType.CLOSE, aiohttp.WSMsgType.CLOSING, aiohttp.WSMsgType.CLOSED}:
                 return
-            if received.type is WSMsgType.ERROR:
+            if received.type is aiohttp.WSMsgType.ERROR:
                 self.counts["malformed"] += 1
                 return
-            if not self._take(connection, received.type, received.data):
+            if not self._take(connection, received.data if received.type is aiohttp.WSMsgType.BINARY else None):
                 return
             bound = connection.session != 0
             deadline = self._clock() + (IDLE_SECONDS_MAX if bound else ANSWER_SECONDS_MAX)
@@ -432,13 +438,13 @@ class ParticipantHub:
             self.counts["handshake"] += 1
             connection.close(CLOSE_HANDSHAKE, "not registered in time")
 
-    def _take(self, connection: Connection, kind: WSMsgType, data: object) -> bool:
+    def _take(self, connection: Connection, data: object) -> bool:
         """One message. False: the connection is being closed for it."""
         if not connection.may_receive(self._clock()):
             self.counts["flood"] += 1
             connection.close(CLOSE_FLOOD, f"more than {MESSAGES_PER_SECOND} messages a second")
             return False
-        if kind is not WSMsgType.BINARY or not isinstance(data, bytes):
+        if not isinstance(data, bytes):
             return self._malformed(connection, "only binary messages are taken")
         try:
             message = decode_from_participant(data)

@@ -1,4 +1,4 @@
-"""Imports aiohttp without reading the system's certificates. Import aiohttp from here.
+"""Imports aiohttp without reading the system's certificates. Import this module before aiohttp is used.
 
 When aiohttp is imported, it makes two TLS contexts, and each reads all authorities of the system. That takes 80 ms of
 CPU, a fifth of a participant's start, and after a crash everybody waits for that start. Participants use plain HTTP, or

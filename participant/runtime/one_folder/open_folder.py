@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import importlib
 import logging
 from contextlib import AsyncExitStack, aclosing
 from typing import TYPE_CHECKING, Final
@@ -14,6 +13,7 @@ from participant.runtime.one_folder.claim import lock, set_up
 from participant.runtime.one_folder.more_agents import hand_over_logged_agents
 from participant.runtime.transports.memory import MemoryHub, MemoryTransport
 from protocol.errors import ConfigError
+from protocol.lazy import import_quickly
 
 if TYPE_CHECKING:
     from participant.config import ParticipantConfig
@@ -58,7 +58,7 @@ class OpenFolder:
                 self._opened.callback((await lock(folder)).release)
             if folder.alone:
                 await asyncio.to_thread(set_up, folder, config, program)
-                coordinator = await importlib.import_module(_COORDINATOR).start(folder.path, config.durability)
+                coordinator = await import_quickly(_COORDINATOR).start(folder.path, config.durability)
                 self._opened.push_async_callback(coordinator.close)
                 self._coordinator = coordinator
         except OSError as error:
