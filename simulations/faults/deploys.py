@@ -36,5 +36,14 @@ def with_deploys(options: Options, faults: list[Fault]) -> list[Fault]:
         for name in names_of(options):
             if at < options.faults_ns and random.chance(3, 4):
                 found.append(Fault(kind="deploy", at_ns=at, for_ns=log_uniform(random, 50 * MS, 6 * SECOND), who=name))
+                other = random.pick([each for each in names_of(options) if each != name])
+                if random.chance(1, 4):
+                    # Messages are then on their way at its last cut.
+                    found.append(
+                        Fault(kind="slow", at_ns=at - SECOND // 2, for_ns=SECOND, who=other, other=name, rate=600)
+                    )
+                later = at + random.between(SECOND, 4 * SECOND)
+                if later < options.faults_ns and random.chance(1, 4):
+                    found.append(Fault(kind="crash", at_ns=later, for_ns=50 * MS, who=other))
             at += apart
     return sorted(found, key=lambda fault: (fault.at_ns, fault.kind))
