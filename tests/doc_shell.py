@@ -94,11 +94,11 @@ class Shell:
         Raises:
             AssertionError: It does not end by that.
         """
-        for process in reversed(self._background):
-            process.send_signal(signal.SIGINT)
         until = time.monotonic() + START_PATIENCE
         stuck = []
         for process in reversed(self._background):
+            # One after the other, since participants need the coordinators to leave.
+            process.send_signal(signal.SIGINT)
             try:
                 process.wait(max(0.0, until - time.monotonic()))
             except subprocess.TimeoutExpired:

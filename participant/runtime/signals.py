@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant")
 
 _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
+_SLOW_SECONDS: Final = 5.0
 
 
 class Signals:
@@ -111,12 +112,17 @@ class Signals:
             os._exit(128 + number)  # PID 1 cannot be ended by the signal itself
 
     def _leave(self, number: int) -> None:
-        log.info("%s: leaving in order; a second signal ends the process at once", signal.Signals(number).name)
+        log.info("%s: leaving in order", signal.Signals(number).name)
+        asyncio.get_running_loop().call_later(_SLOW_SECONDS, self._tell_slow)
         if self._runs and not (number == signal.SIGTERM and self._would_kill and self._ends.keys() - self._runs.keys()):
             for stop in self._runs.values():
                 stop.set()
         else:
             self._exit = asyncio.create_task(self._end_process(), name="SIGTERM")
+
+    def _tell_slow(self) -> None:
+        if self._first_at is not None:
+            log.warning("still leaving, which needs running turns to end and an epoch; a second signal ends at once")
 
     async def _end_process(self) -> None:
         outcomes = await asyncio.gather(*(end() for end in self._ends.values()), return_exceptions=True)

@@ -266,4 +266,5 @@ def _tell_keep(folder: Path, say: Callable[[str], None]) -> None:
         "epoch state latest account/a1",
     ):
         say(f"  cleancut {command}")
-    say("a participant or coordinator that ends is started again; Ctrl-C ends it")
+    say("a participant or coordinator that ends is started again")
+    say("Ctrl-C ends it")

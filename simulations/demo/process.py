@@ -149,8 +149,10 @@ async def run(spec: Spec) -> int:
     ):
         times |= {"entered": loop.time(), "entered_cpu": time.process_time()}
         returns = Returns(participant, times)
+        running = group.create_task(participant.run())
+        running.add_done_callback(lambda _: stopped.set())
         tasks = (
-            group.create_task(participant.run()),
+            running,
             group.create_task(_watch(participant, meter, returns, stopped)),
             # From the start, so that a process without coordinator ends, too, if its parent has ended.
             group.create_task(_serve(participant, commands, meter, returns, stopped)),
