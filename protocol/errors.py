@@ -172,7 +172,7 @@ class IllegalName(ConfigError):
         if why:
             super().__init__(what, f"{shown} is not allowed: {why}")
             return
-        rule = "kind/name, each half" if what == "agent" else "a name is"
+        rule = "an id is kind/name, and a kind is" if what == "agent" else "a name is"
         if what == "channel":
             super().__init__(what, f"{shown} is not allowed: source and target must differ")
             return

@@ -1,9 +1,10 @@
 """Names, numbers and identities that every part agrees on, and what a legal one is.
 
 Rules:
-    * A *name* (cluster, participant, agent kind, agent name) is ``[a-z0-9][a-z0-9._-]{0,62}``. It is safe as a file name
+    * A *name* (cluster, participant, agent kind) is ``[a-z0-9][a-z0-9._-]{0,62}``. It is safe as a file name
       on every file system (no separators, no case folding), as an MQTT topic level and as an HTTP path segment.
-    * An agent id is ``kind/name``; both halves are names.
+    * An agent id is ``kind/name``. The agent's name is users' text, such as an e-mail address, and is compared exactly. It is
+      never part of a path or a topic. Whoever puts it into a URL or a shell command quotes it.
     * A savepoint's name is a name that cannot be mistaken for another way to name an epoch: no number, no word such as ``latest``.
     * Epochs, incarnations, sessions and topology versions are positive integers that only grow. They come from the
       ledger, never from a clock: two in one millisecond differ, and a clock that steps back changes nothing.
@@ -18,6 +19,7 @@ import re
 from typing import NamedTuple, NewType
 
 from protocol.errors import IllegalName
+from protocol.limits import AGENT_NAME_BYTES_MAX
 
 ClusterName = NewType("ClusterName", str)
 """The cluster's name; part of every key in the store and of every frame."""
@@ -51,6 +53,13 @@ Digest = NewType("Digest", str)
 """``b3:`` and 64 lower-case hex digits: BLAKE3-256. The prefix names the algorithm, so that it can change."""
 
 NAME_PATTERN = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}")
+_NOT_IN_NAMES = r"/\x00-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ud800-\udfff\ufeff"
+"""The slash, control characters, and marks that hide or reorder text. Joiners are allowed: Persian and emoji need them.
+
+`str.isprintable` depends on Python's version, and all replicas of the ledger must agree."""
+AGENT_PATTERN = re.compile(rf"{NAME_PATTERN.pattern}/(?!\.\.?\Z| )[^{_NOT_IN_NAMES}]{{1,{AGENT_NAME_BYTES_MAX}}}(?<! )")
+"""HTTP clients remove ``.`` and ``..`` from a path, and nobody sees a space at the end of a name."""
+_SIMPLE_AGENT = re.compile(f"{NAME_PATTERN.pattern}/{NAME_PATTERN.pattern}")
 EPOCH_WORDS = ("latest", "start")
 """Words that name an epoch without its number."""
 SAVEPOINT_PATTERN = re.compile(rf"(?!(?:[0-9_]+|{'|'.join(EPOCH_WORDS)})\Z){NAME_PATTERN.pattern}")
@@ -121,14 +130,27 @@ def agent_id(text: object) -> AgentId:
     """A checked agent id, ``kind/name``.
 
     Raises:
-        IllegalName: Not two legal names with one slash between them.
+        IllegalName: Not a kind and an agent's name with one slash between them.
     """
     if not isinstance(text, str):
         raise IllegalName("agent", text)
     kind, slash, name = text.partition("/")
-    if not slash or NAME_PATTERN.fullmatch(kind) is None or NAME_PATTERN.fullmatch(name) is None:
+    if AGENT_PATTERN.fullmatch(text) and len(name.encode()) <= AGENT_NAME_BYTES_MAX:
+        return AgentId(text)
+    if not slash or NAME_PATTERN.fullmatch(kind) is None:
         raise IllegalName("agent", text)
-    return AgentId(text)
+    if found := re.search(f"[{_NOT_IN_NAMES}]", name):
+        why = f"a name cannot hold {found[0]!a}; encode it, with urllib.parse.quote(name, safe='') for instance"
+    elif not 0 < len(name.encode()) <= AGENT_NAME_BYTES_MAX:
+        why = f"a name has 1 to {AGENT_NAME_BYTES_MAX} bytes in UTF-8"
+    else:
+        why = "a name does not begin or end with a space, and is not . or .."
+    raise IllegalName("agent", text, why)
+
+
+def has_free_name(agent: str) -> bool:
+    """Whether an agent's name goes beyond `NAME_PATTERN`. Older builds refuse whatever holds such a name."""
+    return _SIMPLE_AGENT.fullmatch(agent) is None
 
 
 def channel_id(source: ParticipantId, target: ParticipantId) -> ChannelId:

@@ -90,6 +90,8 @@ CLIENTS_REMEMBERED_MAX: Final = 1_024
 PARTICIPANTS_MAX: Final = 10_000
 AGENTS_PER_PARTICIPANT_MAX: Final = 20_000
 """With ids of 100 characters this is 2 MB of the topology that every member is sent."""
+AGENT_NAME_BYTES_MAX: Final = 254
+"""An agent's name in UTF-8: the longest e-mail address fits."""
 ANNOUNCED_MAX: Final = 16
 """Participants that send their list of agents in several commands, and are not registered yet. The oldest goes first."""
 PARTICIPANTS_ENDED_MAX: Final = 1_000
@@ -159,6 +161,8 @@ RENAMES_CARRIED_MAX: Final = 1_024
 """The same of a rollback that carries on what earlier ones have renamed."""
 DROPPED_MAX: Final = 64
 """Agents that one restore gives up because nobody takes them."""
+RESTORE_NAMES_BYTES_MAX: Final = COMMAND_BYTES_MAX - 7 * KIB
+"""Ids that one restore renames or gives up, as ASCII JSON. The rest of its command holds the longest cause and all fences."""
 FENCES_MAX: Final = 16
 """Fence points of a cluster: stores and sinks."""
 KINDS_MAX: Final = 256

@@ -216,6 +216,7 @@ class FakeParticipant:
     """A firewall between the coordinators and its machine refuses all connections."""
     probes: list[str] = field(default_factory=list)
     """Results of the leader's probes of its address, in order."""
+    handovers: bool = True
     identities: bool = True
     """Its build is not older than clusters' identities."""
     dry_run: bool | None = None
@@ -266,6 +267,7 @@ class FakeParticipant:
                 resumes=self.resumes,
                 dry_run=self.dry_run if self.dry_run is not None else self.world.fork is not None,
                 identities=self.identities,
+                handovers=self.handovers,
             )
         )
 

@@ -95,11 +95,12 @@ class RenameKind(click.ParamType[tuple[str, str]]):
         """Both checked ids."""
         if isinstance(value, tuple):
             return value
-        old, equals, new = str(value).partition("=")
-        if not equals:
+        # A name may hold "=", and a kind may not.
+        found = re.fullmatch(r"(.*)=([^=/]*/[^/]*)", str(value)) or re.fullmatch(r"(.*)=(.*)", str(value))
+        if found is None:
             self.fail(f"{str(value)[:120]!a} is not OLD=NEW, each kind/name", param, ctx)
         try:
-            return agent_id(old), agent_id(new)
+            return agent_id(found[1]), agent_id(found[2])
         except IllegalName as error:
             return self.fail(error.problem, param, ctx)
 

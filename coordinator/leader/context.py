@@ -8,8 +8,11 @@ from coordinator.leader.ages import Ages
 from coordinator.leader.events import Answer, CloseConnection, Send
 from coordinator.leader.leases import Leases
 from coordinator.leader.proposals import Proposals
+from protocol.ids import has_free_name
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from coordinator.leader.ages import Spacing
     from coordinator.leader.events import Effect
     from coordinator.leader.proposals import Slot
@@ -63,3 +66,12 @@ class LeaderContext:
     def refuse(self, request: str, code: str, text: str) -> None:
         """Answer a request with a refusal."""
         self.answer(request, ok=False, code=code, sentence=text)
+
+    def too_early_for(self, agents: Iterable[str], *, but: str = "") -> str:
+        """Why these agents cannot exist yet: an older participant could not read an epoch that names them. "": they can."""
+        free = None if self.ledger.state.identity else next(filter(has_free_name, agents), None)
+        if free is not None:
+            for each in self.ledger.state.participants.values():
+                if each.live and each.id != but and not self.knows_handovers.get(each.session, True):
+                    return f"upgrade {each.id} first: its older version of Cleancut refuses a name such as {free}"
+        return ""

@@ -28,7 +28,7 @@ from coordinator.ledger import (
     RegisterStandbyCommand,
     TopologyCommand,
 )
-from coordinator.ledger.commands import command_bytes, sentence, word
+from coordinator.ledger.commands import agents_that_fit, command_bytes, sentence, word
 from coordinator.ledger.records import JOINING, LEFT
 from protocol.control.messages import (
     PROTOCOL_VERSION,
@@ -172,7 +172,8 @@ class Members:
             if message.participant in self._proposed:
                 continue  # another process of this name is being registered: its outcome decides
             state = context.ledger.state
-            if (state.identity and not message.identities) or (not message.handovers and state.hands_over):
+            needs_new = state.hands_over or state.free_names
+            if (state.identity and not message.identities) or (needs_new and not message.handovers):
                 del self._waiting[connection]
                 self._refuse(connection, "wrong-version", f"{message.participant} {_OLDER}")
                 continue
@@ -192,6 +193,10 @@ class Members:
                 yield from self._attach(known.id, known.session, connection, now)
                 continue
             if known is not None and self._is_replaced(known, message, now):
+                continue
+            if problem := context.too_early_for(message.agents, but=message.participant):
+                del self._waiting[connection]
+                self._refuse(connection, "bad-name", problem)
                 continue
             epoch, until = self._epoch_first
             if not message.agents and context.ledger.state.epoch < epoch and now < until:
@@ -253,7 +258,7 @@ class Members:
         rest = agents[offset:]
         command = _command(message, rest, announced=offset, standby=self._stands_by(message))
         frame = msgspec.structs.replace(command, agents=())
-        fit = _that_fit(rest, COMMAND_BYTES_MAX - _HEAD_BYTES - command_bytes(frame))
+        fit = agents_that_fit(rest, COMMAND_BYTES_MAX - _HEAD_BYTES - command_bytes(frame))
         if fit == len(rest):
             context.propose(("register", message.participant), command)
             return
@@ -612,15 +617,6 @@ def _short(resumption: Resumption | None) -> Resumption | None:
     if resumption is None or command_bytes(resumption) > COMMAND_BYTES_MAX // 4:
         return None
     return resumption
-
-
-def _that_fit(agents: tuple[str, ...], size: int) -> int:
-    """How many of these ids fit into so many bytes of JSON."""
-    for i, agent in enumerate(agents):
-        size -= len(agent) + 3  # quotes and comma
-        if size < 0:
-            return i
-    return len(agents)
 
 
 def _listed(names: list[str]) -> str:

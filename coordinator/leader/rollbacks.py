@@ -28,12 +28,13 @@ from coordinator.ledger import (
     AdoptCommand,
     RollbackCommand,
 )
-from coordinator.ledger.commands import sentence
+from coordinator.ledger.commands import agents_that_fit, command_bytes, sentence
 from coordinator.ledger.records import COMMITTED, FAILED, SEALED
 from protocol.ids import Instant
 from protocol.limits import (
     COMMAND_BYTES_MAX,
     DROPPED_MAX,
+    RESTORE_NAMES_BYTES_MAX,
 )
 from protocol.restore.renames import rename_problem
 
@@ -269,6 +270,11 @@ class Rollbacks:
             if len(dropped) > DROPPED_MAX:
                 self._give_up("not-placed", f"{len(dropped)} agents would be given up; at most {DROPPED_MAX} can be")
                 return
+        renames = tuple(sorted((names if epoch else self._since_the_start(names)).items()))
+        if self._request is not None and (size := command_bytes((renames, dropped))) > RESTORE_NAMES_BYTES_MAX:
+            why = f"the ids to rename or give up take {size} bytes, and {RESTORE_NAMES_BYTES_MAX} fit one restore"
+            self._give_up("bad-map", f"{why}: do it in parts, with an epoch between them")
+            return
         awaited = self._awaited(now)
         if placement.missing or awaited or not live:
             self._not_placed(missing_in_words(placement.missing) or awaited or "any participant")
@@ -287,8 +293,7 @@ class Rollbacks:
             self._adopt({**placement.adoptions, **_by_target(moves)}, move=bool(moves))
             return
         self.waiting = ""
-        renames = names if epoch else self._since_the_start(names)
-        self._propose(epoch, cause, now, renames=tuple(sorted(renames.items())), dropped=dropped)
+        self._propose(epoch, cause, now, renames=renames, dropped=dropped)
 
     def _with_suspended(
         self, epoch: int, agents: Mapping[str, str], *, renames: bool
@@ -341,7 +346,7 @@ class Rollbacks:
         assert request is not None
         renames = dict(request.renames)
         hosted = {agent for each in self._ledger.participants.all() if each.live for agent in each.agents}
-        problem = rename_problem(renames, agents, hosted)
+        problem = rename_problem(renames, agents, hosted) or self._context.too_early_for(renames.values())
         if problem:
             self._give_up("bad-map", problem)
             return None
@@ -387,14 +392,9 @@ class Rollbacks:
         if any(context.proposals.busy("adopt", name) for name in self._ledger.state.participants):
             return  # Wait for the results: else the same agents would be placed once more, and unevenly.
         for name, agents in adoptions.items():
-            size, part = 0, []
-            for agent in agents:
-                size += len(agent) + 3
-                if size > _BATCH_BYTES:
-                    break
-                part.append(agent)
+            part = agents[: agents_that_fit(agents, _BATCH_BYTES)]
             session = self._ledger.state.participants[name].session
-            context.propose(("adopt", name), AdoptCommand(session=session, agents=tuple(part), move=move))
+            context.propose(("adopt", name), AdoptCommand(session=session, agents=part, move=move))
 
     def _propose(
         self,

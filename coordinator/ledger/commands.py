@@ -36,12 +36,14 @@ import msgspec
 from coordinator.policy import PolicySettings
 from protocol.channels.resumption import Resumption
 from protocol.errors import LimitExceeded
-from protocol.ids import IDENTITY_CHARS, SAVEPOINT_PATTERN
+from protocol.ids import AGENT_PATTERN, IDENTITY_CHARS, SAVEPOINT_PATTERN, has_free_name
 from protocol.limits import COMMAND_BYTES_MAX, DROPPED_MAX, FENCES_MAX, KINDS_MAX, RENAMES_CARRIED_MAX
 
 COMMAND_VERSION: Final = 1
 LATER_KINDS: Final = 2
 """Version of the kinds of commands that the first builds do not know."""
+FREE_NAMES: Final = 3
+"""Version of a command that names an agent whose name older builds refuse. They must stop before it, as before a newer kind."""
 SENTENCE_CHARS_MAX: Final = 400
 """A cause or reason. In ASCII JSON a character takes up to 12 bytes: two sentences and their notes fit a command."""
 WAITING_NOTES_MAX: Final = 16
@@ -56,7 +58,7 @@ Count = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 ClientName = Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9][a-z0-9._:-]{0,79}\Z")]
 Name = Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9][a-z0-9._-]{0,62}\Z")]
 SavepointName = Annotated[str, msgspec.Meta(pattern=rf"\A{SAVEPOINT_PATTERN.pattern}\Z")]
-AgentName = Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9][a-z0-9._-]{0,62}/[a-z0-9][a-z0-9._-]{0,62}\Z")]
+AgentName = Annotated[str, msgspec.Meta(pattern=rf"\A{AGENT_PATTERN.pattern}\Z")]
 DigestText = Annotated[str, msgspec.Meta(pattern=r"\Ab3:[0-9a-f]{64}\Z")]
 Identity = Annotated[str, msgspec.Meta(pattern=rf"\A[0-9a-f]{{{IDENTITY_CHARS}}}\Z")]
 BootId = Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
@@ -73,7 +75,7 @@ class CommandBase(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", f
 
     kind: ClassVar[str]
     command_version: ClassVar[int] = COMMAND_VERSION
-    """What `v` must be."""
+    """See `version_of`."""
     v: int = COMMAND_VERSION
     id: tuple[ClientName, Positive] = ("", 0)
     """`id`, `done` and `term` are the head of a command. `coordinator.leader.proposals` fills it in. The ledger refuses a command
@@ -500,6 +502,25 @@ def to_ascii_json(value: Any) -> str:  # noqa: ANN401 - any msgspec structure
     )
 
 
+def version_of(command: Command) -> int:
+    """What a command's ``v`` must be in the log."""
+    agents: tuple[str, ...] = ()
+    if isinstance(command, AnnounceCommand | RegisterCommand | AdoptCommand):
+        agents = command.agents
+    elif isinstance(command, RollbackCommand):
+        agents = (*command.dropped, *(agent for pair in command.renames for agent in pair))
+    return FREE_NAMES if any(map(has_free_name, agents)) else command.command_version
+
+
+def agents_that_fit(agents: tuple[str, ...], size: int) -> int:
+    """How many of these ids fit into so many bytes of a command."""
+    for count, agent in enumerate(agents):
+        size -= len(json.dumps(agent)) + 1  # with escapes, quotes and comma
+        if size < 0:
+            return count
+    return len(agents)
+
+
 def encode_command(command: Command, *, at: int) -> str:
     """A command as it goes into the log.
 
@@ -510,7 +531,7 @@ def encode_command(command: Command, *, at: int) -> str:
     Raises:
         LimitExceeded: Over `COMMAND_BYTES_MAX`.
     """
-    text = to_ascii_json(msgspec.structs.replace(command, at=max(0, at)))
+    text = to_ascii_json(msgspec.structs.replace(command, at=max(0, at), v=max(command.v, version_of(command))))
     if len(text) > COMMAND_BYTES_MAX:
         raise LimitExceeded(f"ledger command {command.kind!r} of {len(text)} bytes; at most {COMMAND_BYTES_MAX} fit")
     return text

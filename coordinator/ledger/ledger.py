@@ -67,6 +67,7 @@ from blake3 import blake3
 
 from coordinator.ledger.commands import (
     COMMAND_VERSION,
+    FREE_NAMES,
     VERSIONS,
     AbortCommand,
     AdoptCommand,
@@ -96,6 +97,7 @@ from coordinator.ledger.commands import (
     TopologyCommand,
     UnpinCommand,
     to_ascii_json,
+    version_of,
 )
 from coordinator.ledger.epochs import Epochs
 from coordinator.ledger.handovers import Handovers
@@ -205,6 +207,8 @@ class Ledger:
             if number <= client.floor:
                 return to_ascii_json(no("stale-id", f"command {number} of {client_name} was answered and forgotten"))
         result = self._fenced(command) or self._execute(command)
+        if command.v == FREE_NAMES and result["ok"]:
+            self.state.free_names = True
         text = to_ascii_json(result)
         if not result["ok"] and result["code"] == "stale-term" and command.term < self.state.term:
             # This refusal is not remembered. Terms only grow, so the command is refused for ever, and a deposed leader costs no
@@ -472,7 +476,10 @@ def _decode(text: object) -> Command | Result:
         command = _commands.decode(text)
     except (msgspec.MsgspecError, UnicodeError, RecursionError, ValueError) as error:
         return _refusal(text, error)
-    if command.v != command.command_version:
+    if command.v == command.command_version != version_of(command):
+        # Older builds refuse this entry and go on, so this one does the same.
+        return no("malformed", f"command {command.kind!a} names an agent that needs version {FREE_NAMES}")
+    if command.v != version_of(command):
         return _unsupported(command.kind, command.v)
     if command.headless:
         return no("malformed", f"command {command.kind!a} without an id or a term")

@@ -25,7 +25,9 @@ IDENTITY_FORMAT: Final = 3
 So it has to refuse the dump, and the format makes it do so."""
 HANDOVER_FORMAT: Final = 4
 """The same for a dump with suspended agents."""
-FORMATS: Final = (LEDGER_FORMAT, SAVEPOINTS_FORMAT, IDENTITY_FORMAT, HANDOVER_FORMAT)
+FREE_NAMES_FORMAT: Final = 5
+"""The same for a cluster whose epochs an older build cannot read, because of its agents' names."""
+FORMATS: Final = (LEDGER_FORMAT, SAVEPOINTS_FORMAT, IDENTITY_FORMAT, HANDOVER_FORMAT, FREE_NAMES_FORMAT)
 """Formats that this build reads."""
 
 # States of a session. `LIVE` ones hold their participant's id and agents against others.
@@ -395,6 +397,8 @@ class LedgerState(msgspec.Struct, kw_only=True):
     """Agents whose hosts have left in order, oldest first."""
     moved: dict[str, int] = {}
     """Agent -> newest epoch when it was last resumed by another participant than the one that had left it."""
+    free_names: bool = False
+    """An agent has had a name that older builds refuse (`protocol.ids.has_free_name`)."""
 
     def suspended_agents(self) -> tuple[str, ...]:
         """The agents of all these parts."""
@@ -413,6 +417,8 @@ class LedgerState(msgspec.Struct, kw_only=True):
     @property
     def format_needed(self) -> int:
         """The lowest that holds all of this."""
+        if self.free_names:
+            return FREE_NAMES_FORMAT
         if self.hands_over:
             return HANDOVER_FORMAT
         if self.identity or self.topology.dismissed:

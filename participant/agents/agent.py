@@ -44,6 +44,7 @@ from participant.agents.restoration import Restoration
 from participant.agents.unsaved import warn_of_unsaved
 from participant.state.fields import AgentState, Field, Serializer, whole_cell
 from participant.state.serializers import SERIALIZERS
+from protocol.errors import IllegalName
 from protocol.ids import AgentId, agent_id, check_name
 from protocol.restore.plan import AgentCode
 
@@ -207,12 +208,14 @@ class Agent:
         return agent
 
     def __init__(self, name: str) -> None:
+        if not isinstance(name, str):
+            raise IllegalName("agent name", name, "a name is text; write str(...)")
         kind = self.kind
         for known in self.__cleancut_kinds__:
-            if str(name).startswith(f"{known}/"):
+            if name.startswith(f"{known}/"):
                 kind, name = known, name[len(known) + 1 :]
                 break
-        self.id = agent_id(f"{kind}/{check_name('agent name', name)}")
+        self.id = agent_id(f"{kind}/{name}")
         self._cc_state.agent_id = self.id
 
     def __repr__(self) -> str:

@@ -81,7 +81,10 @@ class Tables(FenceTable):
         if new:
             write(cursor, new)
             marks = ", ".join([self.mark] * 6)
-            rows = [(each.token, sink, each.agent, each.digest.hex(), each.after, writer.incarnation) for each in new]
+            # The agent is noted for people only. A longer id must not make the database refuse the output.
+            rows = [
+                (each.token, sink, each.agent[:160], each.digest.hex(), each.after, writer.incarnation) for each in new
+            ]
             columns = "token, sink, agent, digest, after_epoch, incarnation"
             cursor.executemany(f"INSERT INTO {self.outputs} ({columns}) VALUES ({marks})", rows)  # noqa: S608 - checked prefix
         return receipts

@@ -19,13 +19,15 @@ from typing import Annotated, TypeAlias
 
 import msgspec
 
+from protocol.ids import AGENT_PATTERN
+
 FORMAT_VERSION = 1
 
 _NAME = "[a-z0-9][a-z0-9._-]{0,62}"
 # `\Z`, not `$`, which would let a line break follow.
 Name: TypeAlias = Annotated[str, msgspec.Meta(pattern=rf"\A{_NAME}\Z")]
-AgentName: TypeAlias = Annotated[str, msgspec.Meta(pattern=rf"\A{_NAME}/{_NAME}\Z")]
-MaybeAgentName: TypeAlias = Annotated[str, msgspec.Meta(pattern=rf"\A({_NAME}/{_NAME})?\Z")]
+AgentName: TypeAlias = Annotated[str, msgspec.Meta(pattern=rf"\A{AGENT_PATTERN.pattern}\Z")]
+MaybeAgentName: TypeAlias = Annotated[str, msgspec.Meta(pattern=rf"\A({AGENT_PATTERN.pattern})?\Z")]
 DigestText: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"\Ab3:[0-9a-f]{64}\Z")]
 MaybeDigest: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"\A(b3:[0-9a-f]{64})?\Z")]
 Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]

@@ -341,7 +341,7 @@ async def test_what_is_no_message_for_an_agent_is_refused_with_its_reason(tmp_pa
             ("till/nobody", good, 404, "no-agent"),
             ("till", good, 400, "bad-agent"),
             ("till/a/b", good, 400, "bad-agent"),
-            ("till/A", good, 400, "bad-agent"),
+            ("Till/a", good, 400, "bad-agent"),
             ("till/a", {"type": "Other", "body": {}}, 400, "bad-message"),
             ("till/a", {"type": "Pay", "version": 9, "body": {}}, 400, "bad-message"),
             ("till/a", {"type": "Pay", "body": {"cents": "many"}}, 400, "bad-message"),

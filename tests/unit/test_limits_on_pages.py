@@ -19,6 +19,7 @@ POLICY = PolicySettings()
 assert SENDS_MAX == OUTPUTS_MAX
 
 NAMED = [
+    ("agents.md", f"| an agent's name | {limits.AGENT_NAME_BYTES_MAX} bytes"),
     ("agents.md", f"| one message, one output | {limits.MESSAGE_BYTES_MAX // MIB} MiB"),
     ("agents.md", f"| messages, outputs of one turn | {SENDS_MAX:,} each"),
     ("agents.md", f"| one value of an agent's state | {limits.VALUE_BYTES_MAX // MIB:,} MiB"),

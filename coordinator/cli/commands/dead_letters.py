@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -70,7 +71,7 @@ def list_letters(session: Session, *, agent: AgentId | None, limit: int, before:
             ],
             numbers=("ATTEMPTS",),
         )
-        tell_more(document, f"dead-letters list --agent {agent}" if agent else "dead-letters list")
+        tell_more(document, f"dead-letters list --agent {shlex.quote(agent)}" if agent else "dead-letters list")
     else:
         say("no dead letters")
     tell_unanswered(document)

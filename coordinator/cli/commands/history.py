@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -109,7 +110,7 @@ def history(session: Session, *, name: AgentId, limit: int, before: int | None, 
     if not turns:
         say(f"no turn of {name} is in the log of {field(document, 'participant')}")
     elif field(document, "more"):
-        say(f"older ones: cleancut agent history {name} --before {field(turns[0], 'number')}")
+        say(f"older ones: cleancut agent history {shlex.quote(name)} --before {field(turns[0], 'number')}")
     for turn in turns:
         for line in lines_of(turn):
             say(line)

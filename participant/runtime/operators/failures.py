@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import shlex
 from typing import TYPE_CHECKING, Final
 
 from participant.agents import letters
@@ -339,4 +340,4 @@ def _code_of(host: AgentHost) -> str:
 def _way_out(host: AgentHost) -> str:
     if host.stop_cause is not None and host.stop_cause.full:
         return stop_reason(host)
-    return f"{stop_reason(host)}. It starts again with changed code, or with `cleancut agent resume {host.id}`"
+    return f"{stop_reason(host)}. It starts again with changed code, or with `cleancut agent resume {shlex.quote(host.id)}`"

@@ -57,9 +57,23 @@ def test_hostile_names_are_refused_by_each_kind_of_id(name: str):
     for make in (cluster_name, participant_id, coordinator_id):
         with pytest.raises(IllegalName):
             make(name)
-    for text in (f"{name}/a", f"a/{name}", f"{name}/{name}"):
+    for text in (f"{name}/a", f"{name}/{name}"):
         with pytest.raises(IllegalName):
             agent_id(text)
+
+
+@pytest.mark.parametrize(
+    ("name", "why"),
+    [
+        *((name, "cannot hold") for name in ("../etc", "a\x00b", "a\n", "\x1b[31m", "\x9b", "\u202eabc", "a\ud800")),
+        *((name, "1 to 254 bytes") for name in ("", "x" * 255, "é" * 128)),
+        *((name, "does not begin or end") for name in (".", "..", " a", "a ")),
+    ],
+    ids=ascii,
+)
+def test_an_agents_name_is_refused_with_the_reason(name: str, why: str):
+    with pytest.raises(IllegalName, match=why):
+        agent_id(f"a/{name}")
 
 
 @pytest.mark.parametrize("value", [None, 7, b"a", ["a"]])

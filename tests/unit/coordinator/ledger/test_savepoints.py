@@ -264,6 +264,6 @@ def test_dump_that_an_older_build_would_read_wrongly_says_so_and_any_other_does_
     older = Ledger("shop")
     older.load(json.dumps(document))
     assert older.digest() == log.ledger.digest()
-    document["state"]["format"] = 5
-    with pytest.raises(RecoveryError, match="format 5; this build reads 1, 2, 3, 4"):
+    document["state"]["format"] = 99
+    with pytest.raises(RecoveryError, match="format 99; this build reads 1, 2, 3, 4"):
         older.load(json.dumps(document))

@@ -48,7 +48,7 @@ def test_the_kind_is_the_class_name_in_lower_case_by_default():
     assert Seller("x").id == "seller/x"
 
 
-@pytest.mark.parametrize("name", ["", "A", "../x", "a/b", "x" * 300, "a\0", "\x1b[31m", "<b>", 7])
+@pytest.mark.parametrize("name", ["", "..", "../x", "a/b", "x" * 300, "a\0", "\x1b[31m", 7])
 def test_hostile_names_are_refused(name):
     with pytest.raises(IllegalName):
         Plain(name)
