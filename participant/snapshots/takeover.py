@@ -93,7 +93,11 @@ def plan(
         here = tuple(agent for agent in sorted(old.agents) if placed.get(renames.get(agent, agent)) == me)
         if here:
             agents[old.participant] = here
-        if heir_of(old.participant, renamed_ids(old.agents, renames), names, placed) == me:
+        # The loss of a member without agents brings no rollback, so what it inherits would be lost with it. Older builds do
+        # not know this rule. None of them is there if the cluster has an identity, or has suspended agents.
+        prefer_hosts = placed and old.participant not in names and (manifest.identity or old.left)
+        able = {*placed.values()} if prefer_hosts else names
+        if heir_of(old.participant, renamed_ids(old.agents, renames), able, placed) == me:
             inherits.append(old.participant)
     return Plan(agents, tuple(agent for agent in sorted(mine) if agent not in held), tuple(inherits))
 

@@ -285,6 +285,15 @@ async def test_input_that_a_participant_without_agents_holds_goes_on_once(world)
     await world.has("a", 1, 2, 3, 4)
 
 
+async def test_after_a_rollback_a_member_with_agents_holds_the_messages_of_one_that_is_gone(world):
+    await world.start("0-without-agents")
+    await (await world.start("gate")).ingest("book/absent", Note(2))
+    epoch = await world.coordinator.epoch()
+    await world.leave("gate", keep_agents=False)
+    await world.coordinator.roll_back(epoch)
+    assert [name for name, each in world.participants.items() if each.statistics()["unrouted"]] == ["a"]
+
+
 async def test_the_whole_cluster_leaves_at_once_and_comes_back(world):
     for number in range(2, 30):
         world.b.ingest_nowait("book/b", Note(number, to="book/a"))
