@@ -157,6 +157,9 @@ def test_the_commands_say_the_same_whether_it_runs_or_not(start, cleancut):
     until(lambda: lines("receipts") == ["o1", "large"])
     assert program.end() == ""
     assert look()["letters"] == running["letters"]
+    assert [(each["agent"], each["participant_state"]) for each in cleancut("agent list")["agents"]] == [
+        ("buyer/a", "left")
+    ]
 
 
 def test_an_agent_that_is_missing_after_a_kill_is_named_with_the_way_out(start, cleancut):

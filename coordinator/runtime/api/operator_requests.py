@@ -163,19 +163,22 @@ class OperatorRequests:
         await self._api.fresh(request)
         service = self._service
         board = service.driver.hub.waiting if service.leads else None
+        suspended: dict[str, set[str]] = {}
+        for part in service.ledger.state.suspended:
+            suspended.setdefault(part.participant, set()).update(part.agents)
         rows = []
         for record in service.ledger.participants.all():
-            if not (record.live or record.state == LOST):
-                continue
+            left = suspended.get(record.id, set())
+            hosted = record.agents if record.live or record.state == LOST else ()
             waits = {} if board is None else {each.agent: each for each in board.of(record.session).agents}
             alerts = service.driver.hub.alerts_of(record.session)
             counts = {} if isinstance(alerts, str) else {(each.kind, each.agent): each.count for each in alerts.listed}
-            for agent in record.agents:
+            for agent in left.union(hosted):
                 turn = waits.get(agent)
                 rows.append({
                     "agent": agent,  # its id
                     "participant": record.id,  # that hosts it
-                    "participant_state": record.state,  # member, joining, leaving or lost
+                    "participant_state": "left" if agent in left else record.state,  # member, joining, leaving, lost or left
                     "state_version": record.agent_versions.get(agent.partition("/")[0]),  # of the saved state
                     # null if it waits for no decision
                     "waiting": None if turn is None else {"step": turn.step, "token": turn.token, "cause": turn.cause},
