@@ -37,6 +37,7 @@ from protocol.epochs.manifest import AgentSnapshot, ChunkRef, FieldRef, LocalSna
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.suspension import kept_with
 from protocol.errors import ObjectCorrupt, UnknownAgent
+from protocol.epochs.letters import Letter
 from protocol.limits import (
     CONSULT_ROWS_MAX,
     CONTENT_BYTES_MAX,
@@ -48,7 +49,6 @@ from protocol.outputs.output import Output
 from protocol.ports import ObjectStore
 
 if TYPE_CHECKING:
-    from protocol.epochs.letters import Letter
 
 _INTEGER_MAX: Final = 2**53
 """Larger integers are text in JSON documents: JavaScript would round them."""
