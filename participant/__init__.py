@@ -13,11 +13,13 @@ from protocol.lazy import lazy_exports
 if TYPE_CHECKING:
     from participant.agents.agent import Agent, handler
     from participant.agents.blocking import BlockingContext
+    from participant.agents.codec import Codec
     from participant.agents.context import Context
     from participant.agents.failure import Backoff, DeadLetter, DeadLettered, Retry, Stop, Stopped
     from participant.agents.messages import message
     from participant.agents.migrations import migration
     from participant.agents.restoration import Restoration
+    from participant.agents.running import current
     from participant.agents.steps import (
         DidNotHappen,
         DoubtfulStep,
@@ -60,6 +62,7 @@ __all__ = [
     "AnswerResult",
     "Backoff",
     "BlockingContext",
+    "Codec",
     "Context",
     "DeadLetter",
     "DeadLettered",
@@ -98,6 +101,7 @@ __all__ = [
     "Stopped",
     "TakeRecorded",
     "TurnDiverged",
+    "current",
     "handler",
     "keyed",
     "message",
@@ -113,7 +117,9 @@ if not TYPE_CHECKING:  # a type checker that saw __getattr__ would let every mis
             "agents.messages": ("message",),
             "config": ("ParticipantConfig",),
             "agents.blocking": ("BlockingContext",),
+            "agents.codec": ("Codec",),
             "agents.context": ("Context",),
+            "agents.running": ("current",),
             "effects.entries": ("State",),
             "events": (
                 "EpochAborted",

@@ -209,13 +209,17 @@ EFFECTS_MAX: Final = 1_000_000
 LEDGERS_CARRIED_MAX: Final = 64
 """Effect ledgers that are remembered by name for one agent: those of lost disks and former hosts. More are remembered as one."""
 EFFECT_RESULT_BYTES_MAX: Final = 1 * MIB
-"""One step's result, or one answer. Larger things belong into a store, with a reference in the result."""
+"""One answer, or one result that a person gives or is shown."""
+STEP_RESULT_BYTES_MAX: Final = 500 * MIB
+"""One step's result. It is one value in Redis, which takes 512 MiB."""
+TURN_RESULTS_BYTES_MAX: Final = VALUE_BYTES_MAX
+"""The results of all steps of one turn: an epoch that meets the turn holds them as one value."""
 EFFECT_KEY_BYTES_MAX: Final = 1_024
 """Key of one step or question: it is kept with its entry, and in cuts."""
 EFFECT_SHOWN_CHARS_MAX: Final = 1_000
 """A step's arguments as people are shown them."""
 CONSULT_BYTES_MAX: Final = 2 * MIB
-"""One page of a participant's answer to an operator. The longest result of a step fits, and the control connection is not held up."""
+"""One page of a participant's answer to an operator. The longest result that is shown fits, and the control connection is not held up."""
 CONSULT_ROW_BYTES_MAX: Final = 256 * KIB
 """One effect, question or turn in such an answer; longer ones lose their longest parts."""
 CONSULT_ROWS_MAX: Final = 1_000

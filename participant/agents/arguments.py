@@ -12,6 +12,7 @@ import msgspec
 from participant.effects.entries import UNKNOWN_ARGUMENTS, intent_digest
 from participant.state.models import is_pydantic
 from participant.state.schema import type_name
+from protocol import arrays
 from protocol.errors import LimitExceeded, Unsavable
 from protocol.limits import EFFECT_KEY_BYTES_MAX
 
@@ -27,6 +28,12 @@ def _hook_out(value: Any) -> Any:  # noqa: ANN401 - msgspec's hook takes and giv
     raise TypeError(type_name(value))
 
 
+def _hook_of_intents(value: Any) -> Any:  # noqa: ANN401 - as above
+    return arrays.written(value) if arrays.library_of(type(value)) else _hook_out(value)
+
+
+_encode_intent: Final = msgspec.msgpack.Encoder(enc_hook=_hook_of_intents, order="deterministic").encode
+"""Outside of an intent an array counts by its type, as it does in the entries of released versions."""
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=_hook_out, order="deterministic").encode
 """Equal values have equal encodings: the order of a dict's keys or a set's items does not count."""
 _NOTHING: Final = frozenset(map(_encode, (None, "", b"", (), {})))
@@ -41,7 +48,7 @@ def encoded_intent(agent: str, step: str, counts: object) -> bytes:
         Unsavable: It cannot be compared.
     """
     try:
-        return _encode(counts)
+        return _encode_intent(counts)
     except _ENCODE_ERRORS as error:
         raise Unsavable(
             agent,

@@ -17,6 +17,7 @@ from participant.agents.steps import (
     BY_PLACE,
     DEFAULT_LIMIT,
     EVERYTHING,
+    NOT_GIVEN,
     Calls,
     DoubtfulStep,
     OnDiverged,
@@ -25,6 +26,7 @@ from participant.agents.steps import (
 )
 from participant.state.lenient import encode_plain
 from participant.state.schema import Schema
+from protocol.arrays import holds_array
 from protocol.envelope import Envelope
 from protocol.errors import ConfigError, LimitExceeded, LocalProtocolError, Overloaded, Unsavable
 from protocol.ids import MESSAGE_ID_BYTES, AgentId, MessageId, agent_id
@@ -87,7 +89,10 @@ def encode_payload(payload: object, agent: str = "") -> bytes:
     schema = _PLAIN
     if is_message_type(type(payload)):
         schema = _schemas.get(type(payload)) or _schema_of(type(payload), agent)
-    return encode_plain(schema, payload, agent, "output")
+    data = encode_plain(schema, payload, agent, "output")
+    if holds_array(data):
+        raise Unsavable(agent, "output", type(payload).__qualname__, "sinks take no arrays: write .tolist()")
+    return data
 
 
 def _schema_of(cls: type, agent: str) -> Schema:
@@ -297,6 +302,8 @@ class Context:
         retry: Retry | None = None,
         resolve: Callable[[str], Any] | None = None,
         idempotent: bool = False,
+        repeatable: object = NOT_GIVEN,
+        codec: object = NOT_GIVEN,
         intent: object = EVERYTHING,
         diverged: OnDiverged = "refuse",
         timeout: object = DEFAULT_LIMIT,
@@ -313,6 +320,8 @@ class Context:
         retry: Retry | None = None,
         resolve: Callable[[str], Any] | None = None,
         idempotent: bool = False,
+        repeatable: object = NOT_GIVEN,
+        codec: object = NOT_GIVEN,
         intent: object = EVERYTHING,
         diverged: OnDiverged = "refuse",
         timeout: object = DEFAULT_LIMIT,
@@ -328,6 +337,8 @@ class Context:
         retry: Retry | None = None,
         resolve: Callable[[str], Any] | None = None,
         idempotent: bool = False,
+        repeatable: object = NOT_GIVEN,
+        codec: object = NOT_GIVEN,
         intent: object = EVERYTHING,
         diverged: OnDiverged = "refuse",
         timeout: object = DEFAULT_LIMIT,
@@ -357,6 +368,9 @@ class Context:
                 end, or that the agent may have made at a participant whose effect ledger is not known here. It returns
                 the result, `DidNotHappen()` or `InDoubt()`.
             idempotent: The call may be repeated: the other side acts on a token only once, or the function only reads.
+            repeatable: True: the call may be repeated because its answer varies anyway, as a model's does. It has the
+                effect of `idempotent`. A result that was recorded is never made again.
+            codec: A `Codec` for a result that cannot be saved as it is.
             intent: What must be the same when the turn runs again; default: all arguments.
             diverged: What happens when the intent is not the same. ``refuse`` parks the turn with `StepDiverged`.
                 ``replay`` takes the recorded result. ``ask`` asks a question: the answer ``replay`` takes the result,
@@ -365,8 +379,8 @@ class Context:
                 knows then whether the step happened. It is resolved, repeated, or in doubt, as if the function had
                 raised. Default: 15 minutes; None: no limit.
             keywords: More arguments of the function. An argument with the name of a setting above needs
-                `functools.partial`; only ``key`` and ``timeout`` are passed on to a function that has such an argument
-                itself.
+                `functools.partial`; only ``key``, ``timeout``, ``repeatable`` and a ``codec`` that is no `Codec` are
+                passed on to a function that has such an argument itself, or ``**keywords``.
 
         Returns:
             What the function returned, as it was recorded.
@@ -391,6 +405,8 @@ class Context:
             retry=retry,
             resolve=resolve,
             idempotent=idempotent,
+            repeatable=repeatable,
+            codec=codec,
             intent=intent,
             diverged=diverged,
             timeout=timeout,

@@ -41,6 +41,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from participant.state.schema import encode
 from participant.state.serializers import pickle_bytes, unpickle
+from protocol import arrays
 from protocol.epochs.contents import decode_keys, decode_segment, decode_value
 from protocol.errors import RecoveryError, describe
 from protocol.offline.reader import hashable
@@ -253,15 +254,17 @@ def plain_field(agent: str, name: str, field: SavedField, allowed: PickleAllowed
             f"agent {agent}: field {name} was saved with cloudpickle, and loading it runs code: allow_cloudpickle is off"
         )
 
+    has_arrays = field.shape != "keyed" or any(arrays.MARK in segment for segment in field.segments)
+
     def item(value: Any) -> Any:  # noqa: ANN401 - any value
         if not pickled:
-            return value
+            return arrays.with_arrays(value) if has_arrays else value
         assert allowed is not None, "checked above"
         return unpickle(value, allowed)
 
     if field.shape != "keyed":
         data = b"".join(field.segments)
-        return item(data) if pickled else decode_value(data, where)
+        return item(data if pickled else decode_value(data, where))
     values = {hashable(key): item(value) for segment in field.segments for key, value in decode_segment(segment, where)}
     for key in decode_keys(field.removed, where):
         values.pop(hashable(key), None)

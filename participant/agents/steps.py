@@ -42,15 +42,17 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, NamedTuple, Pro
 import msgspec
 
 from participant.agents.arguments import all_arguments, encoded_intent, encoded_key, tells
+from participant.agents.codec import Codec
 from participant.agents.failure import Retry
 from participant.agents.messages import is_message_type
 from participant.effects.entries import Kind, State, intent_digest, shown_arguments
 from participant.state.lenient import encode_equal, encode_plain
 from participant.state.schema import Schema, type_name
-from protocol.errors import LimitExceeded, LocalProtocolError, SnapshotError, Unsavable
+from protocol.errors import LimitExceeded, LocalProtocolError, SnapshotError, Unsavable, describe
 from protocol.limits import (
     EFFECT_RESULT_BYTES_MAX,
     QUESTION_BYTES_MAX,
+    STEP_RESULT_BYTES_MAX,
     STEP_SECONDS,
     STEPS_PER_TURN_MAX,
 )
@@ -97,6 +99,16 @@ class _DefaultLimit:
 
 
 DEFAULT_LIMIT: Final = _DefaultLimit()
+
+
+class _NotGiven:
+    """Default of a setting that may be an argument of the step's function, for which None and False mean something."""
+
+    def __repr__(self) -> str:
+        return "NOT_GIVEN"
+
+
+NOT_GIVEN: Final = _NotGiven()
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,7 +214,18 @@ class Cancellable(Protocol):
 class Calls:
     """The steps and questions of one running turn; most turns have none."""
 
-    __slots__ = ("asked", "futures", "parking", "positions", "running", "timed_out", "tokens", "total", "waiting")
+    __slots__ = (
+        "asked",
+        "futures",
+        "parking",
+        "positions",
+        "result_bytes",
+        "running",
+        "timed_out",
+        "tokens",
+        "total",
+        "waiting",
+    )
 
     def __init__(self) -> None:
         self.positions: dict[tuple[Kind, str], int] = {}
@@ -210,6 +233,7 @@ class Calls:
         self.asked: set[Position] = set()
         """Positions that the turn came to."""
         self.total = 0
+        self.result_bytes = 0
         self.running = 0
         """How many calls have begun and are not over."""
         self.waiting = 0
@@ -290,6 +314,8 @@ class StepCall(Call):
     keywords: dict[str, Any]
     wants_token: bool
     result: Schema
+    """Of what is recorded: with a codec, of what that makes of the result."""
+    codec: Codec | None
     retry: Retry
     resolve: Callable[[str], Any] | None
     idempotent: bool
@@ -360,6 +386,8 @@ def step_call(
     diverged: OnDiverged,
     key: object = BY_PLACE,
     timeout: object = DEFAULT_LIMIT,
+    repeatable: object = NOT_GIVEN,
+    codec: object = NOT_GIVEN,
 ) -> StepCall:
     """Check a step before anything of it takes effect, and give it its place.
 
@@ -382,12 +410,28 @@ def step_call(
         raise ValueError(f"step: {ascii(shown_name)[:80]} is no name for a step; give one with name=...")
     if diverged not in {"refuse", "replay", "ask"}:
         raise ValueError(f"step {shown_name}: diverged is {diverged!r}; it must be refuse, replay or ask")
+    signature = _signature(function)
+    if repeatable is not NOT_GIVEN:
+        if len(arguments) <= signature.repeatable_after:
+            keywords = {**keywords, "repeatable": repeatable}
+        elif repeatable:
+            idempotent = True
+    if not isinstance(codec, Codec):
+        if codec is not NOT_GIVEN and len(arguments) <= signature.codec_after:
+            keywords = {**keywords, "codec": codec}
+        elif codec is not NOT_GIVEN and codec is not None:
+            raise TypeError(f"step {shown_name}: its codec is a {type_name(codec)}; write codec=Codec(encode, decode)")
+        codec = None
+    result = signature.result if codec is None else _signature(codec.encode).result
+    if isinstance(result, str):
+        raise TypeError(
+            f"step {shown_name}: what it returns cannot be recorded: {result}; or give codec=Codec(encode, decode)"
+        )
     if retry is not None and retry.attempts > 1 and resolve is None and not idempotent:
         raise ValueError(
             f"step {shown_name}: a call that raised may have been done. To have it tried again, say idempotent=True (the other "
-            "side does a token's thing only once) or give resolve=... to ask whether it was"
+            "side does a token's thing only once), repeatable=True (a second call does no harm), or give resolve=... to ask whether it was"
         )
-    signature = _signature(function)
     if key is not BY_PLACE and len(arguments) <= signature.key_after:
         keywords, key = {**keywords, "key": key}, BY_PLACE
     default_seconds: float | None = STEP_SECONDS if timeout is DEFAULT_LIMIT else None
@@ -409,7 +453,8 @@ def step_call(
         arguments=arguments,
         keywords=keywords,
         wants_token=signature.wants_token and "token" not in keywords,
-        result=signature.result,
+        result=result,
+        codec=codec,
         retry=retry or _ONCE,
         resolve=resolve,
         idempotent=idempotent,
@@ -483,7 +528,7 @@ def encode_given(schema: Schema | None, value: object, what: str) -> bytes:
     """
     if schema is not None:
         with contextlib.suppress(Unsavable):
-            return encode_result(schema, value, "", what)
+            return _bounded(encode_result(schema, value, "", what), value, "", what)
     own = Schema(type(value)) if is_message_type(type(value)) else PLAIN
     data = encode_plain(own, value, "", what)
     if schema is not None:
@@ -496,22 +541,28 @@ def encode_given(schema: Schema | None, value: object, what: str) -> bytes:
     return _bounded(data, value, "", what)
 
 
-def encode_result(schema: Schema, value: object, agent: str, step: str) -> bytes:
+def encode_result(schema: Schema, value: object, agent: str, step: str, codec: Codec | None = None) -> bytes:
     """Encode a step's result for the record.
 
     Raises:
         Unsavable: It cannot be saved, or is too long.
     """
-    return _bounded(encode_equal(schema, value, agent, f"result of {step}"), value, agent, step)
+    what = f"result of {step}"
+    if codec is not None:
+        try:
+            value = codec.encode(value)
+        except Exception as error:
+            raise Unsavable(agent, what, type_name(value), f"its codec raised {describe(error)}") from error
+    return _bounded(encode_equal(schema, value, agent, what), value, agent, step, STEP_RESULT_BYTES_MAX)
 
 
-def _bounded(data: bytes, value: object, agent: str, step: str) -> bytes:
-    if len(data) > EFFECT_RESULT_BYTES_MAX:
+def _bounded(data: bytes, value: object, agent: str, step: str, size_max: int = EFFECT_RESULT_BYTES_MAX) -> bytes:
+    if len(data) > size_max:
         raise Unsavable(
             agent,
             f"result of {step}",
             type_name(value),
-            f"{len(data)} bytes; at most {EFFECT_RESULT_BYTES_MAX} are kept",
+            f"{len(data)} bytes; at most {size_max} are kept",
         )
     return data
 
@@ -579,11 +630,14 @@ class _Signature(NamedTuple):
     """What a step's function takes and returns."""
 
     wants_token: bool
-    result: Schema
+    result: Schema | str
+    """Text: why the declared result cannot be recorded."""
     key_after: int
     """``key=...`` belongs to the function if at most so many arguments come without a name. -1: it never does."""
     timeout_after: int
-    """The same for ``timeout=...``."""
+    """The same for ``timeout=...``, and so on."""
+    repeatable_after: int
+    codec_after: int
 
 
 def _signature(function: Callable[..., Any]) -> _Signature:
@@ -615,11 +669,11 @@ def _signature_cached(function: Callable[..., Any]) -> _Signature:
     except Exception:  # noqa: BLE001 - annotations are the user's code, and may name what is not there at run time
         declared = Any
     try:
-        return _Signature(
-            wants_token, Schema(declared), *(_after(name, parameters, bound) for name in ("key", "timeout"))
-        )
+        result: Schema | str = Schema(declared)
     except TypeError as error:
-        raise TypeError(f"step {_name_of(function)}: what it returns cannot be recorded: {error}") from None
+        result = str(error)
+    shared = ("key", "timeout", "repeatable", "codec")
+    return _Signature(wants_token, result, *(_after(name, parameters, bound) for name in shared))
 
 
 def _nanoseconds(timeout: object, what: str) -> int:

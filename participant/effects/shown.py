@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 from participant.effects.entries import Kind, State
 from protocol.control.operator_requests import CLAIMED, DIVERGED, IN_DOUBT, OPEN, UNDER_WAY, Cursor
 from protocol.epochs.contents import decode_value
+from protocol.epochs.journal import result_for_people
 from protocol.errors import ObjectCorrupt
 from protocol.offline.reader import shown
 
@@ -75,7 +76,7 @@ def shown_effect(entry: Entry, stands: str, turn: Parked | None = None) -> dict[
         "why": entry.reason if turn is None else turn.reason,  # reason of the doubt, or of the failure
     }
     if entry.state is State.DONE:
-        found["result"] = _shown(entry.result)
+        found["result"] = _shown(result_for_people(entry.result))
     return found
 
 

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from participant.snapshots.packing import PRODUCTION, Chunk, ChunkWriter, EncodingLimits, Pack
+from participant.snapshots.packing import PIECE_BYTES, PRODUCTION, Chunk, ChunkWriter, EncodingLimits, Pack
 from participant.snapshots.segments import SavedCell, encode_cell
 from participant.state.forms import container_header
 from participant.state.schema import ENCODER
@@ -70,12 +70,18 @@ class FrozenAgent(NamedTuple):
 _IDLE: Final = FrozenAgent((), (), running=False, dead=False)
 
 
+class _SavedList(NamedTuple):
+    items: tuple[Letter | FinishedStep, ...] = ()
+    chunks: tuple[Chunk, ...] = ()
+
+
 class _SavedAgent(NamedTuple):
     host: AgentHost
     """The host itself, not its id: another host with the same id has a history of its own."""
     cells: dict[str, SavedCell]
-    letters: tuple[Letter, ...] = ()
-    letter_chunks: tuple[Chunk, ...] = ()
+    letters: _SavedList = _SavedList()
+    journal: _SavedList = _SavedList()
+    """Only a large one is remembered."""
 
 
 class Capturer:
@@ -346,26 +352,31 @@ class Frozen:
             timers = yield from self._steps(_array(self._timers(agent), self._writer, len(agent.timers)))
             held = map(ENCODER.encode, agent.outputs)
             outputs = yield from self._steps(_array(held, self._writer, len(agent.outputs)))
-            steps = map(ENCODER.encode, agent.journal)
-            journal = yield from self._steps(_array(steps, self._writer, len(agent.journal)))
+            if sum(len(step.result) for step in agent.journal) > PIECE_BYTES:
+                kept = yield from self._steps(self._lasting(agent.journal, before.journal if before else _SavedList()))
+                self.saved[host.id], journal = self.saved[host.id]._replace(journal=kept), kept.chunks
+            else:
+                steps = map(ENCODER.encode, agent.journal)
+                journal = yield from self._steps(_array(steps, self._writer, len(agent.journal)))
             asked = map(ENCODER.encode, agent.questions)
             questions = yield from self._steps(_array(asked, self._writer, len(agent.questions)))
             self._mailboxes[host.id] = (mailbox, timers, outputs, journal, questions)
             if agent.letters:
-                chunks = yield from self._steps(self._letters(agent.letters, before))
-                self.saved[host.id] = _SavedAgent(host, cells, agent.letters, chunks)
+                kept = yield from self._steps(self._lasting(agent.letters, before.letters if before else _SavedList()))
+                self.saved[host.id] = self.saved[host.id]._replace(letters=kept)
         return worked
 
-    def _letters(
-        self, letters: tuple[Letter, ...], before: _SavedAgent | None
-    ) -> Generator[None, None, tuple[Chunk, ...]]:
-        """Dead letters may lie for weeks, so only those are written that the epoch before does not have."""
-        if before is not None and before.letters is letters:
-            return before.letter_chunks
-        known = {} if before is None else {chunk.digest: chunk for chunk in before.letter_chunks}
-        # The header has a chunk of its own, so that the other chunks stay the same when letters are added.
-        header = self._writer.put(container_header(len(letters), is_map=False), known)
-        return header, *(yield from _joined_parts(b"", map(ENCODER.encode, letters), self._writer, known))
+    def _lasting(
+        self, items: tuple[Letter | FinishedStep, ...], before: _SavedList
+    ) -> Generator[None, None, _SavedList]:
+        """Dead letters and the steps of a waiting turn may lie for weeks, so only what the epoch before lacks is written."""
+        if before.items is items or before.items == items:
+            return _SavedList(items, before.chunks)
+        known = {chunk.digest: chunk for chunk in before.chunks}
+        # The header has a chunk of its own, so that the other chunks stay the same when items are added.
+        header = self._writer.put(container_header(len(items), is_map=False), known)
+        chunks = yield from _joined_parts(b"", _in_pieces(map(ENCODER.encode, items)), self._writer, known)
+        return _SavedList(items, (header, *chunks))
 
     def _timers(self, agent: FrozenAgent) -> Iterator[bytes]:
         # Take timers from a heap, one by one. To sort a hundred thousand at once would block the event loop.
@@ -433,7 +444,7 @@ class Frozen:
             timers_count=len(agent.timers),
             dead=agent.dead,
             stop_cause=agent.stop_cause,
-            letters=self._refs(self.saved[host.id].letter_chunks),
+            letters=self._refs(self.saved[host.id].letters.chunks),
             letters_count=len(agent.letters),
             outputs=self._refs(outputs),
             outputs_count=len(agent.outputs),
@@ -466,6 +477,11 @@ def _array(parts: Iterable[bytes], writer: ChunkWriter, count: int) -> Generator
     if not count:
         return ()
     return (yield from _joined_parts(container_header(count, is_map=False), parts, writer, {}))
+
+
+def _in_pieces(parts: Iterable[bytes]) -> Iterator[bytes]:
+    """The same bytes in parts that fit a chunk, which a step's result may not."""
+    return (part[start : start + PIECE_BYTES] for part in parts for start in range(0, len(part), PIECE_BYTES))
 
 
 def _items(items: Iterable[bytes], writer: ChunkWriter) -> Generator[None, None, tuple[Chunk, ...]]:

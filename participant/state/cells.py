@@ -14,6 +14,7 @@ from participant.state.changes import NOTHING, Change
 from participant.state.exact import step_into
 from participant.state.forms import Form, container_header
 from participant.state.history import DELETED, MISSING, RELEASED, Cell
+from participant.state.key_order import KeyOrder, prefix_type
 from participant.state.schema import ENCODER, INT_MAX, INT_MIN
 from participant.state.serializers import PickleAllowed, Serializer
 from protocol.errors import RecoveryError, Unsavable, describe
@@ -245,7 +246,18 @@ class KeyedState(Cell, MutableMapping[K, V]):
     Iteration is in order of insertion; after a restore it is in another order, so nothing may depend on it.
     """
 
-    __slots__ = ("data", "encodings", "form", "key_schema", "live", "mutable", "prepared", "replayed", "writes")
+    __slots__ = (
+        "data",
+        "encodings",
+        "form",
+        "key_schema",
+        "live",
+        "mutable",
+        "order",
+        "prepared",
+        "replayed",
+        "writes",
+    )
 
     shape = "keyed"
 
@@ -266,6 +278,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
         """Decoded copies of committed values."""
         self.replayed: set[Any] = set()
         """Keys that a replay has set, until it is checked."""
+        self.order: KeyOrder | None = None
 
     @property
     def serializer(self) -> Serializer:
@@ -355,6 +368,20 @@ class KeyedState(Cell, MutableMapping[K, V]):
         kept.extend(key for key, value in writes.items() if value is not DELETED and key not in data)
         return iter(kept)
 
+    def scan(self, prefix: str | bytes | tuple[Any, ...]) -> Iterator[tuple[K, V]]:
+        """The items whose keys begin with the prefix, in the order of their keys. You may change the field meanwhile.
+
+        Raises:
+            TypeError: The keys are not text, bytes or tuples; the prefix has another type; or the keys cannot be sorted.
+        """
+        if not isinstance(prefix, prefix_type(self.key_schema.info)):
+            raise TypeError(
+                f"{self.name}.scan({prefix!r}): keys and prefix must both be str, bytes or tuple, and the keys are "
+                f"{self.key_schema.shown}"
+            )
+        order = self.order = KeyOrder(self.data) if self.order is None else self.order.renewed(self.data)
+        return ((key, self[key]) for key in order.with_prefix(prefix, self.writes) if key in self)
+
     def __len__(self) -> int:
         size = len(self.data)
         for key, value in self.writes.copy().items():
@@ -408,6 +435,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
     def replay(self, payload: msgspec.Raw, removed: msgspec.Raw, allowed: PickleAllowed | None) -> None:
         """See `Cell`."""
         spec = cast("Keyed[K, V]", self.spec)
+        self.order = None
         data = self.data
         form = self.form
         if form is None:
@@ -439,6 +467,10 @@ class KeyedState(Cell, MutableMapping[K, V]):
     def apply(self) -> None:
         """See `Cell`."""
         data, live = self.data, self.live
+        if self.order is not None:
+            self.order.changed.update(key for key, new in self.writes.items() if new is DELETED or key not in data)
+            if self.order.outdated:
+                self.order = None
         source = self.writes if self.form is None else self.prepared
         # As `Cell.note`, for many keys at once.
         noted = self.clock.generation > 0
@@ -547,6 +579,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
         for key in self.data:
             self.note(key, RELEASED)
         self.data = {}
+        self.order = None
         self.live = {}
 
 

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 import msgspec
 import msgspec.inspect as shape
 
+from protocol import arrays
 from protocol.limits import NESTING_MAX
 from protocol.moments import same_zone, with_zone_info
 
@@ -134,6 +135,8 @@ class _Source:
                 return f"(type({part}) is dict and {self._each(info.key_type, part)} and {values})"
             case shape.StructType() | shape.DataclassType():
                 return self._record(info, part)
+            case shape.CustomType() if library := arrays.library_of(info.cls):
+                return f"{self._name(arrays.library_of)}(type({part})) == {library!r}"
             case shape.CustomType():
                 from participant.state.model_fields import sure_of_model
 
@@ -353,6 +356,8 @@ def _same_leaf(value: Any, copy: Any) -> bool:  # noqa: ANN401 - of one type
         return bool(value.as_tuple() == copy.as_tuple())
     if isinstance(value, set | frozenset):
         return value == copy and {(type(item), item) for item in value} == {(type(item), item) for item in copy}
+    if arrays.library_of(type(value)):
+        return arrays.written(value) == arrays.written(copy)
     by_identity: Any = object.__eq__
     if type(value).__eq__ is by_identity and not isinstance(value, enum.Enum):
         return True

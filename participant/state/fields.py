@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, Protocol, TypeV
 import msgspec
 
 from participant.state.cells import KeyedState, ObjectCell, PlainCell, WholeCell
-from participant.state.forms import BlocksForm, Form, PickleForm, WholeForm
+from participant.state.forms import BlocksForm, Form, PickleForm, whole_form
 from participant.state.history import MISSING, Cell, CutClock
 from participant.state.lenient import CapturedForm
 from participant.state.schema import Kind, Schema
@@ -240,7 +240,7 @@ class Value(Field[T]):
             return ObjectCell(self, state, PickleForm(self.declared))
         if self.schema.kind is Kind.PLAIN:
             return PlainCell(self, state)
-        form = BlocksForm(self.schema) if BlocksForm.fits(self.schema) else WholeForm(self.schema)
+        form = BlocksForm(self.schema) if BlocksForm.fits(self.schema) else whole_form(self.schema)
         return ObjectCell(self, state, form)
 
 
@@ -279,7 +279,7 @@ class Keyed(Field[V], Generic[K, V]):
         """See `Field`."""
         if serializer == "cloudpickle":
             return KeyedState(self, state, PickleForm(self.declared))
-        return KeyedState(self, state, None if self.schema.kind is Kind.PLAIN else WholeForm(self.schema))
+        return KeyedState(self, state, None if self.schema.kind is Kind.PLAIN else whole_form(self.schema))
 
 
 _WHOLE_FIELD: Final = Field[Any](Any)

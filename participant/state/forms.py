@@ -1,7 +1,7 @@
 """How a value that is not plain is kept between turns: the committed form and the ways to and from it.
 
 Three forms, chosen per field:
-    * `WholeForm`: the msgpack bytes of the value.
+    * `WholeForm`: the msgpack bytes of the value. `ArrayForm` is the same, and compares faster.
     * `BlocksForm`: for a `value` declared as list or dict: blocks of 32 items, each a msgpack array or map. What a turn did
       not change keeps its bytes *and* its identity: a list that grows by one item encodes as a whole (fast, in C), but
       only its last block is checked, kept and, in an epoch, written.
@@ -17,6 +17,7 @@ import msgspec
 
 from participant.state.schema import ENCODER, Kind, Schema, check_size, type_name
 from participant.state.serializers import PickleAllowed, pickle_bytes, unpickle, unpickle_own
+from protocol import arrays
 from protocol.errors import Unsavable
 
 if TYPE_CHECKING:
@@ -141,6 +142,27 @@ class WholeForm:
     def check(self, stored: bytes) -> None:
         """See `Form`."""
         self._schema.load(stored)
+
+
+class ArrayForm(WholeForm):
+    """Of one array. It is compared where it lies, because each turn that reads a large one would copy it four times."""
+
+    def again(self, value: Any, before: bytes, agent: str, path: str) -> bytes:  # noqa: ANN401 - an array
+        """See `Form`."""
+        return before if self.is_form_of(before, value) else self.save(value, agent, path)
+
+    def is_form_of(self, stored: bytes, value: Any) -> bool:  # noqa: ANN401 - an array
+        """See `Form`."""
+        try:
+            header, elements = arrays.parts(value)
+        except TypeError:
+            return False
+        return stored.startswith(header, stored.index(arrays.MARK)) and stored.endswith(elements)
+
+
+def whole_form(schema: Schema) -> WholeForm:
+    """The form for values of this type that are kept in one piece."""
+    return ArrayForm(schema) if arrays.library_of(schema.declared) else WholeForm(schema)
 
 
 class BlocksForm:

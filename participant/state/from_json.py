@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import difflib
+from importlib import import_module
 from types import UnionType
 from typing import TYPE_CHECKING, Annotated, Any, Final, Union, get_args, get_origin
 
@@ -13,6 +14,7 @@ import msgspec.inspect as shape
 from participant.state.exact import LEAVES, step_into
 from participant.state.model_fields import TYPE
 from participant.state.models import MARKS, aliases_of, computed_names, is_pydantic, rewrites_input
+from protocol.arrays import library_of
 from protocol.exact_json import Digits
 
 if TYPE_CHECKING:
@@ -22,14 +24,16 @@ if TYPE_CHECKING:
 def json_decoder(declared: Any, *, has_models: bool) -> Callable[[bytes], Any]:  # noqa: ANN401 - a type form
     """What makes a value of a type out of JSON; raises what decoding and validation raise."""
     if not has_models:
-        return msgspec.json.Decoder(declared).decode
+        return msgspec.json.Decoder(declared, dec_hook=validated).decode
     # Of a float, pydantic makes a Decimal by its text.
     decode = msgspec.json.Decoder(declared, dec_hook=validated, float_hook=Digits).decode
     return lambda text: _without_digits(decode(text))
 
 
 def validated(cls: Any, plain: Any) -> Any:  # noqa: ANN401 - a model's class, plain data
-    """Decoder hook: pydantic models validate what comes from outside."""
+    """Decoder hook: pydantic models validate what comes from outside, and lists become arrays."""
+    if library := library_of(cls):
+        return import_module(library).asarray(plain)
     if is_pydantic(cls):
         return cls.model_validate(plain)
     raise NotImplementedError(f"{cls.__qualname__} has no schema")

@@ -31,7 +31,7 @@ from participant.state.exact import LEAVES, NOT_SET, difference, record_class, s
 from participant.state.from_json import json_decoder, unknown_field, validated
 from participant.state.models import is_pydantic, model_in, model_out
 from participant.state.records import maker_of, parts_of, runs_inside
-from protocol import moments
+from protocol import arrays, moments
 from protocol.errors import Unsavable, describe
 from protocol.limits import NESTING_MAX, VALUE_BYTES_MAX
 
@@ -67,18 +67,22 @@ def _hook_out(value: Any) -> Any:  # noqa: ANN401 - msgspec's hook takes and giv
         return value.extension
     if is_pydantic(type(value)):
         return model_out(value)
+    if arrays.library_of(type(value)):
+        return arrays.written(value)
     raise NotImplementedError(f"objects of type {type_name(value)} have no schema")
 
 
 def _hook_in(declared: type, value: Any) -> Any:  # noqa: ANN401 - msgspec's hook takes and gives anything
     if is_pydantic(declared):
         return model_in(declared, value)
+    if arrays.library_of(declared):
+        return value  # the decoder checks its type
     raise NotImplementedError(f"{declared.__qualname__} has no schema")
 
 
 ENCODER: Final = msgspec.msgpack.Encoder(enc_hook=_hook_out)
 """Stateless; the one encoder of states and messages."""
-_decode_plain: Final = msgspec.msgpack.Decoder(ext_hook=moments.read).decode
+_decode_plain: Final = msgspec.msgpack.Decoder(ext_hook=arrays.read).decode
 
 
 def copy_of_plain(plain: Any) -> Any:  # noqa: ANN401 - what the encoder takes
@@ -97,7 +101,7 @@ def encode(value: Any, hook: Callable[[Any], Any] = _hook_out) -> bytes:  # noqa
     return ENCODER.encode(_with_moments(plain))
 
 
-_KEPT: Final = (bytes, bytearray, datetime.datetime, datetime.time)
+_KEPT: Final = (bytes, bytearray, datetime.datetime, datetime.time, msgspec.msgpack.Ext)
 
 
 def released_encoding(value: Any) -> bytes:  # noqa: ANN401 - any value that can be saved
@@ -108,7 +112,7 @@ def released_encoding(value: Any) -> bytes:  # noqa: ANN401 - any value that can
 def _released_hook(value: Any) -> Any:  # noqa: ANN401 - msgspec's hook takes and gives anything
     if is_pydantic(type(value)):
         return value.model_dump(mode="json")
-    raise NotImplementedError(f"objects of type {type_name(value)} have no schema")
+    return _hook_out(value)
 
 
 _RELEASED: Final = msgspec.msgpack.Encoder(enc_hook=_released_hook)
@@ -162,7 +166,7 @@ class Schema:
         self.declared = Any if declared is object else declared
         try:
             self.info = msgspec.inspect.type_info(self.declared)
-            self._native = msgspec.msgpack.Decoder(self.declared, dec_hook=_hook_in, ext_hook=moments.read).decode
+            self._native = msgspec.msgpack.Decoder(self.declared, dec_hook=_hook_in, ext_hook=arrays.read).decode
         except (TypeError, NameError) as error:
             raise TypeError(f"{declared!r} cannot be declared as state or message: {error}") from None
         survey = _Survey()
@@ -357,6 +361,8 @@ class _Survey:
             self.loose = True
             return False
         if isinstance(info, msgspec.inspect.CustomType):
+            if arrays.library_of(info.cls):
+                return False
             if not is_pydantic(info.cls):
                 raise TypeError(
                     f"{info.cls.__qualname__} has no schema: make it a dataclass, a msgspec Struct or a pydantic model"

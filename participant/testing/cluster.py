@@ -40,6 +40,7 @@ from participant.runtime.steps.settlement import AnswerResult, Question, Settlem
 from participant.runtime.transports.memory import Faults, MemoryHub, MemoryTransport
 from participant.sinks.base import Sink
 from participant.testing.coordinator import coordinator_in_memory
+from protocol.arrays import with_arrays
 from protocol.epochs.contents import decode_value
 from protocol.epochs.journal import FinishedStep
 from protocol.epochs.manifest import Manifest
@@ -142,7 +143,7 @@ class EpochView:
 
     def state(self, agent: str) -> dict[str, Any]:
         """Fields of an agent at the cut, as plain Python."""
-        return self._reader.state(agent).fields
+        return {name: with_arrays(each) for name, each in self._reader.state(agent).fields.items()}
 
     def mailbox(self, agent: str) -> list[Any]:
         """Messages that the agent had not handled, the next one first."""

@@ -10,6 +10,8 @@ from typing import TypeAlias
 
 import msgspec
 
+from protocol.limits import EFFECT_RESULT_BYTES_MAX
+
 Position: TypeAlias = tuple[str, str, int, bytes]
 """Identifies a step or question within its turn: kind, name, ordinal, key."""
 
@@ -55,3 +57,13 @@ class OpenQuestion(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """msgpack of the question."""
     left_ns: int
     """Nanoseconds until it expires; -1: it does not."""
+
+
+def result_for_people(result: bytes) -> bytes:
+    """An encoded result, or a note of its size if it is too large to show."""
+    return result if len(result) <= EFFECT_RESULT_BYTES_MAX else msgspec.msgpack.encode({"left_out_bytes": len(result)})
+
+
+def for_history(steps: tuple[FinishedStep, ...]) -> tuple[FinishedStep, ...]:
+    """The steps of a committed turn for its log, where only people read their results. The effect ledger has them whole."""
+    return tuple(msgspec.structs.replace(step, result=result_for_people(step.result)) for step in steps)

@@ -8,13 +8,15 @@ they are shown as `Opaque`, with their size. Every object is checked against its
 from __future__ import annotations
 
 import base64
+import contextlib
 import datetime
 import math
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
+from protocol import arrays
 from protocol.envelope import Envelope
 from protocol.epochs.contents import (
     decode_channel,
@@ -33,11 +35,11 @@ from protocol.epochs.contents import (
 from protocol.epochs.digests import manifest_key, snapshot_key
 from protocol.epochs.documents import decode_local_snapshot, decode_manifest
 from protocol.epochs.journal import FinishedStep, OpenQuestion
+from protocol.epochs.letters import Letter
 from protocol.epochs.manifest import AgentSnapshot, ChunkRef, FieldRef, LocalSnapshot, Manifest
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.suspension import kept_with
 from protocol.errors import ObjectCorrupt, UnknownAgent
-from protocol.epochs.letters import Letter
 from protocol.limits import (
     CONSULT_ROWS_MAX,
     CONTENT_BYTES_MAX,
@@ -47,8 +49,6 @@ from protocol.limits import (
 )
 from protocol.outputs.output import Output
 from protocol.ports import ObjectStore
-
-if TYPE_CHECKING:
 
 _INTEGER_MAX: Final = 2**53
 """Larger integers are text in JSON documents: JavaScript would round them."""
@@ -349,6 +349,7 @@ def shown(value: Any, depth: int = 0) -> Any:  # noqa: ANN401 - any value to any
     Bytes become ``{"bytes": base64}`` (``{"hex": ...}`` up to 32 of them), opaque values ``{"opaque": serializer, "size":
     n}``, extension types ``{"ext": code, "hex": ...}``, times ISO 8601 text, not-a-number and infinities text, integers
     beyond 2**53 text; a map whose keys are not all text becomes a list of pairs, ``{"pairs": [[key, value], ...]}``.
+    Arrays become ``{"array": library, "dtype": ..., "shape": [...]}``.
     """
     if depth > NESTING_MAX:
         return "..."
@@ -370,6 +371,9 @@ def shown(value: Any, depth: int = 0) -> Any:  # noqa: ANN401 - any value to any
     if isinstance(value, Opaque):
         return {"opaque": value.serializer, "size": value.size}
     if isinstance(value, msgspec.msgpack.Ext):
+        if value.code == arrays.CODE:
+            with contextlib.suppress(ValueError):  # a damaged one is shown as it is
+                return msgspec.structs.asdict(arrays.split(value.data)[0])
         return {"ext": value.code, "hex": bytes(value.data).hex()}
     if isinstance(value, datetime.datetime):
         zone = getattr(value.tzinfo, "key", None)

@@ -19,6 +19,8 @@ POLICY = PolicySettings()
 assert SENDS_MAX == OUTPUTS_MAX
 
 NAMED = [
+    ("agents.md", f"{limits.STEP_RESULT_BYTES_MAX // MIB} MiB, and {limits.TURN_RESULTS_BYTES_MAX // MIB:,} MiB for"),
+    ("outside.md", f"A result may have {limits.STEP_RESULT_BYTES_MAX // MIB} MiB"),
     ("agents.md", f"| an agent's name | {limits.AGENT_NAME_BYTES_MAX} bytes"),
     ("agents.md", f"| one message, one output | {limits.MESSAGE_BYTES_MAX // MIB} MiB"),
     ("agents.md", f"| messages, outputs of one turn | {SENDS_MAX:,} each"),

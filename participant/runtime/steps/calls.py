@@ -220,7 +220,7 @@ class StepCaller:
 
     async def _record(self, agent: str, call: StepCall, token: str, claim_id: bytes, value: object) -> FinishedStep:
         try:
-            data = encode_result(call.result, value, agent, call.name)
+            data = encode_result(call.result, value, agent, call.name, call.codec)
         except Unsavable as error:
             # The step has happened, so it must not be done again. This error is its end.
             return await self._end(token, claim_id, State.FAILED, reason=f"{DONE_BUT}{error}")

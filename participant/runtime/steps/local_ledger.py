@@ -30,7 +30,7 @@ from participant.runtime.disk.durable_log import DurableLog
 from participant.runtime.disk.folder import Life, store_error
 from participant.runtime.disk.group_commit import GroupCommit
 from protocol.errors import FencedError, StoreError
-from protocol.limits import EFFECTS_LOG_REWRITE_BYTES_MIN
+from protocol.limits import EFFECTS_LOG_REWRITE_BYTES_MIN, LOG_RECORD_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Sequence
@@ -341,9 +341,12 @@ class LocalEffects:
         if log.size < max(self._rewrite_bytes_min, 4 * self._live_bytes) or log.waiting:
             return
         records = [encode_change(change) for change in self._ledger.dump()]
+        size = sum(map(len, records))
+        if size > LOG_RECORD_BYTES_MAX:
+            return  # what still counts fits no single batch; the log stays as it is until more has been pruned
         number = log.start_anew(records)
         await group.wait_durable(number)
-        self._live_bytes = sum(map(len, records))
+        self._live_bytes = size
         await group.truncate(0)
 
 

@@ -38,7 +38,8 @@ from participant.runtime.base.part import Part
 from participant.runtime.steps.calls import StepCaller, name_of
 from participant.runtime.steps.ledger_client import LedgerClient, LedgerListener
 from participant.runtime.steps.places import Places
-from protocol.errors import ConfigError, FencedError, Refused, StoreError
+from protocol.errors import ConfigError, FencedError, LimitExceeded, Refused, StoreError
+from protocol.limits import TURN_RESULTS_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Container, Coroutine, Iterable, Sequence
@@ -405,8 +406,15 @@ class StepRunner(Part):
                     finished = None
             if finished.intent != call.intent:
                 await self._accept_divergence(context, calls, call, token, finished.shown)
+            calls.result_bytes += len(finished.result)
+            if calls.result_bytes > TURN_RESULTS_BYTES_MAX:
+                raise LimitExceeded(
+                    f"agent {host.id}: with step {call.name} the results of this turn have more than "
+                    f"{TURN_RESULTS_BYTES_MAX} bytes; spread the work over several turns"
+                )
             self._keep(host, context, call, finished)
-            return outcome_of(finished, call.result, host.id)
+            result = outcome_of(finished, call.result, host.id)
+            return result if call.codec is None else call.codec.decode(result)
         except Parking as error:
             calls.parking = calls.parking or error
             raise

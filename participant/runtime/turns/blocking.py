@@ -18,6 +18,7 @@ from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from participant.agents.blocking import BlockingContext
+from participant.agents.running import IN_THREAD
 from protocol.errors import LocalProtocolError
 
 if TYPE_CHECKING:
@@ -56,8 +57,10 @@ class _HandlerThread(threading.Thread):
 
     def __init__(self, handler: Callable[[BlockingContext], object], context: Context) -> None:
         super().__init__(name=f"turn of {context.self_id}", daemon=True)
-        self._call = lambda: handler(BlockingContext(context, self._wait))
+        blocking = BlockingContext(context, self._wait)
+        self._call = lambda: handler(blocking)
         self._variables = contextvars.copy_context()
+        self._variables.run(IN_THREAD.set, blocking)
         self._requests: SimpleQueue[_Request | None] = SimpleQueue()
         self._answer: Future[Any] = Future()
         self._abandoned = False

@@ -36,6 +36,7 @@ from participant.runtime.turns.log_base import BASE_NAME, TurnBase, read_base, w
 from participant.runtime.turns.log_file import LOG_NAME, TurnLogFile
 from protocol.channels.items import encode_message_item
 from protocol.control.alerts import one_line
+from protocol.epochs.journal import for_history
 from protocol.errors import FencedError, ObjectCorrupt, ObjectMissing, RecoveryError, StoreError
 from protocol.failpoints import fp
 from protocol.ids import AgentId, ClusterIdentity
@@ -451,7 +452,7 @@ class TurnLog(Part):
                 sends=ways[start:end],
                 timers=result.timers,
                 outputs=result.outputs,
-                steps=result.steps,
+                steps=for_history(result.steps) if result.steps else (),
                 attempt=attempt,
                 at=clocks.wall,
                 uptime=clocks.uptime,

@@ -193,7 +193,7 @@ def entry(state: State, result: bytes = b"", reason: str = "", kind: Kind = Kind
     )  # fmt: skip
 
 
-def test_what_a_call_returns_is_what_was_recorded():
+def test_what_a_call_returns_is_what_was_recorded(monkeypatch):
     schema = Schema(Receipt)
     done = finished_of(entry(State.DONE, encode_result(schema, Receipt(5), "a/b", "charge")))
     assert outcome_of(done, schema, "a/b") == Receipt(5)
@@ -204,7 +204,10 @@ def test_what_a_call_returns_is_what_was_recorded():
     with pytest.raises(Unsavable, match="does not fit the declared type"):
         outcome_of(finished_of(entry(State.DONE, b"\xa1x")), schema, "a/b")
     with pytest.raises(Unsavable, match="are kept"):
-        encode_result(PLAIN, "x" * 2_000_000, "a/b", "charge")
+        encode_given(PLAIN, "x" * 2_000_000, "answer")
+    monkeypatch.setattr("participant.agents.steps.STEP_RESULT_BYTES_MAX", 1_000)
+    with pytest.raises(Unsavable, match="at most 1000 are kept"):
+        encode_result(PLAIN, "x" * 1_000, "a/b", "charge")
 
 
 def test_what_somebody_outside_gives_must_have_the_wanted_form():

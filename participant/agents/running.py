@@ -1,0 +1,35 @@
+"""`current`: the running turn's context, for code below the handler."""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from typing import Final, cast
+
+from participant.agents.blocking import BlockingContext
+from participant.agents.context import Context
+from participant.agents.steps import IN_STEP
+from participant.state.fields import TURN_CONTEXT
+from protocol.errors import LocalProtocolError
+
+IN_THREAD: Final[ContextVar[BlockingContext | None]] = ContextVar("cleancut blocking turn", default=None)
+"""What the blocking handler has got in whose thread the code runs."""
+
+
+def current() -> Context:
+    """The ``ctx`` of the handler that has called this code, directly or through tasks.
+
+    Below a handler with ``blocking=True`` it is that handler's `BlockingContext`.
+
+    Raises:
+        LocalProtocolError: No turn runs here, the turn is over, or this is the function of a step.
+    """
+    if step := IN_STEP.get():
+        raise LocalProtocolError(
+            f"current() inside of step {step}: a finished step does not run again, so what it sent would be lost after "
+            "a crash; give the function what it needs as arguments"
+        )
+    context = TURN_CONTEXT.get()
+    if not isinstance(context, Context):
+        raise LocalProtocolError("current() outside of a turn: only code that a handler calls has a context")
+    context.check_open()
+    return cast("Context", IN_THREAD.get() or context)

@@ -1,0 +1,61 @@
+"""Arrays come back as they were, wherever they stand; others are refused."""
+
+import subprocess
+import sys
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import pytest
+from numpy.typing import NDArray
+
+from participant.state.forms import whole_form
+from participant.state.schema import Schema
+from protocol.epochs.contents import decode_value
+from protocol.errors import Unsavable
+from protocol.offline.reader import shown
+
+GRID = np.arange(12, dtype="float32").reshape(3, 4)
+ARRAYS = [GRID, GRID.T, GRID[::-1, 1], GRID[:1, 1], GRID[:0], GRID > 3, GRID * 1j, GRID.astype(">i2")]
+ARRAYS += [np.array(np.nan), np.array(["é", "abc"]), np.array(["2020-01-01"], "M8[D]"), np.broadcast_to(1, (3,))]
+
+
+@dataclass(frozen=True)
+class Passage:
+    vector: NDArray[np.float32] | None
+
+
+@pytest.mark.parametrize("array", ARRAYS)
+def test_an_array_comes_back_with_dtype_shape_and_elements(array):
+    def back(declared, value):
+        schema = Schema(declared)
+        return schema.load(schema.encode(value, "a/b", "x"))
+
+    for copy in (back(np.ndarray, array), back(Passage, Passage(array)).vector, back(Any, {"a": [array]})["a"][0]):
+        assert (copy.dtype, copy.shape, copy.tobytes()) == (array.dtype, array.shape, array.tobytes())
+        assert copy.flags.writeable
+
+
+@pytest.mark.parametrize("value", [np.array([{}]), np.zeros(1, "i4,i4"), np.ma.array([1], mask=[True]), [1.0], None])
+def test_what_would_come_back_changed_is_refused(value):
+    with pytest.raises(Unsavable, match=r"dtype is|declared type is ndarray"):
+        Schema(np.ndarray).encode(value, "a/b", "x")
+
+
+def test_the_same_elements_in_another_shape_or_dtype_are_a_change():
+    form = whole_form(Schema(np.ndarray))
+    stored = form.save(GRID, "a/b", "x")
+    assert form.again(GRID.copy(), stored, "a/b", "x") is stored
+    assert not any(form.is_form_of(stored, each) for each in (GRID.ravel(), GRID.view("i4"), GRID[1:], GRID + 1))
+
+
+def test_people_see_type_and_shape_and_post_lists():
+    data = Schema(np.ndarray).encode(GRID, "a/b", "x")
+    assert shown(decode_value(data, "x")) == {"array": "numpy", "dtype": "float32", "shape": [3, 4]}
+    assert Schema(Passage).decode_json(b'{"vector": [1, 2.5]}').vector.tolist() == [1, 2.5]
+
+
+@pytest.mark.slow
+def test_a_program_without_arrays_does_not_import_numpy():
+    program = "import sys; from participant import *; value(dict, default={1: 2}); assert 'numpy' not in sys.modules"
+    subprocess.run([sys.executable, "-c", program], check=True)
