@@ -13,6 +13,7 @@ from protocol.lazy import lazy_exports
 if TYPE_CHECKING:
     from participant.agents.agent import Agent, handler
     from participant.agents.blocking import BlockingContext
+    from participant.agents.call_errors import CallDeadlock, CallFailed, CallTimeout
     from participant.agents.codec import Codec
     from participant.agents.context import Context
     from participant.agents.failure import Backoff, DeadLetter, DeadLettered, Retry, Stop, Stopped
@@ -62,6 +63,9 @@ __all__ = [
     "AnswerResult",
     "Backoff",
     "BlockingContext",
+    "CallDeadlock",
+    "CallFailed",
+    "CallTimeout",
     "Codec",
     "Context",
     "DeadLetter",
@@ -142,6 +146,7 @@ if not TYPE_CHECKING:  # a type checker that saw __getattr__ would let every mis
                 "TurnDiverged",
             ),
             "agents.failure": ("Backoff", "DeadLetter", "DeadLettered", "Retry", "Stop", "Stopped"),
+            "agents.call_errors": ("CallDeadlock", "CallFailed", "CallTimeout"),
             "agents.restoration": ("Restoration",),
             "runtime.steps.settlement": ("AnswerResult", "Happened", "Question", "TakeRecorded"),
             "agents.migrations": ("migration",),

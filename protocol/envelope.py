@@ -25,7 +25,7 @@ class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False):
     type: str
     """Registered name of the message's type."""
     version: int
-    """Registered version of the message's type."""
+    """Registered version of the message's type; negated if the message is a call. 0: see `protocol.calls`."""
     body: bytes
     """The message, encoded by the message codec (msgpack)."""
     taken_in: int = 0
@@ -33,3 +33,8 @@ class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False):
     incarnation it is work that is done again."""
     attempts: int = 0
     """How often its agent has failed to handle it. So mailboxes, cuts and logs keep the count with the message."""
+
+    @property
+    def is_call(self) -> bool:
+        """Whether its sender waits for an answer. A field for this would make every message longer."""
+        return self.version < 0

@@ -235,6 +235,25 @@ MISSING_AGENT_NS: Final = 2_000_000_000
 join within this time."""
 QUESTION_BYTES_MAX: Final = 64 * KIB
 """One question: it is part of every cut while it is open."""
+CALLS_PER_TURN_MAX: Final = 10_000
+"""Each cut saves the calls of a running turn, with their answers."""
+CALL_SECONDS: Final = 900
+"""The default timeout of a turn's call. It is longer than the default retries of the other agent."""
+PROBE_FIRST_NS: Final = 500_000_000
+"""A turn that has waited so long for an answer looks for a circle. Most calls end before, and cost no probe."""
+PROBE_PAUSE_NS_MAX: Final = 10_000_000_000
+"""It looks again with growing pauses, since a restart may lose a probe."""
+CIRCLE_AGENTS_MAX: Final = 256
+"""A probe with so many calls still fits into a message. A longer circle ends with a timeout."""
+DEADLOCK_ALERT_NS: Final = 600_000_000_000
+"""A circle is named for so long after it was broken, so that people see it."""
+REPLIES_MAX: Final = 10_000
+"""Replies to calls from outside that one agent keeps, for callers that ask again."""
+REPLIES_BYTES_MAX: Final = 16 * MIB
+REPLY_WAIT_SECONDS_MAX: Final = 300
+"""One HTTP request waits at most so long for a reply. Proxies rarely allow more."""
+REPLY_WAITING_MAX: Final = 768
+"""HTTP requests that wait for replies at one coordinator. Their answers fit into the queue of one control connection."""
 STEPS_PER_TURN_MAX: Final = 10_000
 """Steps and questions of one turn: a loop without end ends with an error."""
 EFFECTS_LOG_REWRITE_BYTES_MIN: Final = 4 * MIB

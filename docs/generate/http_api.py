@@ -19,6 +19,7 @@ from unittest.mock import MagicMock
 
 from coordinator.runtime.api.app import Api, build_app
 from coordinator.runtime.api.operator_requests import OperatorRequests
+from coordinator.runtime.api.replies import ReplyRequests
 from coordinator.runtime.http import access
 from coordinator.runtime.http.errors import ApiError, as_api_error
 from coordinator.runtime.http.event_stream import EventLog
@@ -62,6 +63,7 @@ ANYTHING: Final = "..."
 OWNERS: Final = {
     "self._api": Api,
     "self._asking": OperatorRequests,
+    "self._replies": ReplyRequests,
     "self._service.events": EventLog,
     "self._service.forward": LeaderClient,
     "service.forward": LeaderClient,

@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 
 class BlockingContext:
-    """A `Context` for a handler that runs in a thread. `step`, `ask` and `in_doubt` return their results, without ``await``.
+    """A `Context` for a handler that runs in a thread. `step`, `call`, `ask` and `in_doubt` return their results, without ``await``.
 
     Args:
         context: The turn's context.
@@ -44,6 +44,10 @@ class BlockingContext:
     def step(self, function: Callable[..., Any], /, *arguments: Any, **settings: Any) -> Any:
         """As `Context.step`."""
         return self._wait(lambda: self._context.step(function, *arguments, **settings))
+
+    def call(self, target: str, message: object, **settings: Any) -> Any:  # noqa: ANN401 - the other handler's own type
+        """As `Context.call`."""
+        return self._wait(lambda: self._context.call(target, message, **settings))
 
     def ask(self, question: object, **settings: Any) -> Any:  # noqa: ANN401 - of the type that `answer` names
         """As `Context.ask`."""

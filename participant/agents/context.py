@@ -1,12 +1,12 @@
 """`Context`: what a handler may do besides changing its agent's state.
 
-Sends, timers and outputs take effect when the turn commits, or not at all. Steps and questions happen during the turn.
+Sends, timers and outputs take effect when the turn commits, or not at all. Steps, calls and questions happen during the turn.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol, TypeVar, overload
 
 import msgspec
 from blake3 import blake3
@@ -17,11 +17,13 @@ from participant.agents.steps import (
     BY_PLACE,
     DEFAULT_LIMIT,
     EVERYTHING,
+    IN_STEP,
     NOT_GIVEN,
     Calls,
     DoubtfulStep,
     OnDiverged,
     ask_call,
+    nanoseconds,
     step_call,
 )
 from participant.state.lenient import encode_plain
@@ -30,7 +32,7 @@ from protocol.arrays import holds_array
 from protocol.envelope import Envelope
 from protocol.errors import ConfigError, LimitExceeded, LocalProtocolError, Overloaded, Unsavable
 from protocol.ids import MESSAGE_ID_BYTES, AgentId, MessageId, agent_id
-from protocol.limits import MESSAGE_BYTES_MAX
+from protocol.limits import CALL_SECONDS, MESSAGE_BYTES_MAX
 from protocol.outputs.output import output_id
 
 if TYPE_CHECKING:
@@ -114,6 +116,26 @@ def too_long(name: str, size: int) -> LimitExceeded:
     )
 
 
+class CallSettings(NamedTuple):
+    """See `Context.call`."""
+
+    answer: Any
+    timeout_ns: int | None
+    diverged: str
+
+
+class Caller(Protocol):
+    """Makes the calls of turns."""
+
+    def call(self, context: Context, target: AgentId, message: object, settings: CallSettings) -> Awaitable[Any]:
+        """See `Context.call`."""
+        ...
+
+    def turn_over(self, context: Context, *, done: bool) -> None:
+        """End the waits of a turn. `done`: its message is not handled again."""
+        ...
+
+
 class ContextHost(Protocol):
     """What a context needs of its host."""
 
@@ -124,6 +146,7 @@ class ContextHost(Protocol):
     targets: dict[str, AgentId]
     check_target: Callable[[AgentId, AgentId, object], bool] | None
     """Takes sender, target and message. It raises `NoHost`, or returns whether later messages need no check."""
+    caller: Caller | None
     steps: Steps | None
     """None: the participant has no effect ledger."""
     sinks: Container[str]
@@ -234,6 +257,69 @@ class Context:
                     targets.clear()
                 targets[target] = known
         self.sends.append(self._envelope(known, message))
+
+    @overload
+    def call(
+        self,
+        target: str,
+        message: object,
+        *,
+        answer: type[T],
+        timeout: float | None = CALL_SECONDS,
+        diverged: Literal["refuse", "replay", "anew"] = "refuse",
+    ) -> Awaitable[T]: ...
+    @overload
+    def call(
+        self,
+        target: str,
+        message: object,
+        *,
+        answer: object = None,
+        timeout: float | None = CALL_SECONDS,
+        diverged: Literal["refuse", "replay", "anew"] = "refuse",
+    ) -> Awaitable[Any]: ...
+    def call(
+        self,
+        target: str,
+        message: object,
+        *,
+        answer: object = None,
+        timeout: float | None = CALL_SECONDS,
+        diverged: Literal["refuse", "replay", "anew"] = "refuse",
+    ) -> Awaitable[Any]:
+        """Send a message to another agent, and await what its handler returns.
+
+        The request leaves during the turn, once: a turn that runs again gets the same answer, or waits on for it. This
+        agent handles nothing else meanwhile. Calls may run side by side (``asyncio.gather``).
+
+        Args:
+            target: ``kind/name``.
+            message: As for `send`.
+            answer: The type of the answer. It is needed only if this process has neither the other agent's class, nor
+                the answer's class in the module of the message or of this agent.
+            timeout: Seconds; None: no limit.
+            diverged: What happens if the turn runs again, and has another message or target at this place. ``refuse``
+                fails the turn. ``replay`` takes the answer to the earlier message. ``anew`` sends the new one, too.
+
+        Raises:
+            CallFailed: The message has become a dead letter, or there is no channel to the agent and back.
+            CallDeadlock: This call closes a circle of agents that wait for each other.
+            CallTimeout: No answer came in time. The other agent still handles the message.
+            LocalProtocolError: The call has diverged, or is made inside a step or after the turn.
+            SnapshotError: As for `send`.
+        """
+        self.check_open()
+        host, known = self._host, agent_id(target)
+        assert host.caller is not None, "calls need a scheduler"
+        if IN_STEP.get():
+            raise LocalProtocolError(f"agent {host.id}: a call inside of step {IN_STEP.get()}; call beside it")
+        if diverged not in {"refuse", "replay", "anew"}:
+            raise ValueError(f"call: diverged is {diverged!r}; it must be refuse, replay or anew")
+        settings = CallSettings(answer, None if timeout is None else nanoseconds(timeout, "call"), diverged)
+        if host.check_target is not None:
+            host.check_target(host.id, known, message)
+        self.calls = self.calls or Calls()
+        return host.caller.call(self, known, message, settings)
 
     def after(self, seconds: float, message: object) -> None:
         """Send a message to this agent itself, later.

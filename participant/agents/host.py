@@ -30,6 +30,7 @@ import msgspec
 from blake3 import blake3
 
 from participant.agents.agent import Agent, Handler
+from participant.agents.answers import answering
 from participant.agents.context import Context, encode_envelope
 from participant.agents.failed_steps import give_up
 from participant.agents.failure import (
@@ -48,6 +49,7 @@ from participant.agents.loading import load_fields
 from participant.agents.message_types import nearest
 from participant.agents.messages import RESERVED_PREFIX
 from participant.agents.migration_turn import decode_old_state, load_at_once, migration_handler, migration_message
+from participant.agents.replies import Replies
 from participant.agents.restoration import RESTORED_TYPE, Restoration, restored_message
 from participant.agents.retries import Retries
 from participant.agents.steps import Parking
@@ -61,6 +63,7 @@ from protocol.ids import MESSAGE_ID_BYTES, AgentId
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Coroutine, Iterable, Iterator, Mapping, Sequence
 
+    from participant.agents.context import Caller
     from participant.agents.message_types import MessageType
     from participant.agents.messages import MessageRegistry
     from participant.agents.migrations import SavedField
@@ -70,6 +73,7 @@ if TYPE_CHECKING:
     from participant.state.fields import CutClock
     from participant.state.schema import Schema
     from participant.state.serializers import PickleAllowed
+    from protocol.calls import Answer
     from protocol.epochs.journal import FinishedStep, Position
     from protocol.epochs.letters import Letter
     from protocol.epochs.manifest import StopCause
@@ -347,6 +351,7 @@ class AgentHost:
         "_wants_restored",
         "agent",
         "asked",
+        "caller",
         "check_target",
         "dead",
         "emits_refused",
@@ -363,6 +368,7 @@ class AgentHost:
         "parked",
         "questions",
         "registry",
+        "replies",
         "retries",
         "sinks",
         "state",
@@ -426,6 +432,10 @@ class AgentHost:
         """Why nothing can be emitted now; "": it can."""
         self.steps: Steps | None = None
         """Makes the steps of turns; the participant sets it."""
+        self.caller: Caller | None = None
+        """Makes the calls of turns; the participant sets it."""
+        self.replies: Replies | None = None
+        """Its answers to calls from outside; None: it has had none."""
         self.parked: Parked | None = None
         """Set while the message at the head waits for a decision from outside."""
         self.asked = "", 0
@@ -452,6 +462,16 @@ class AgentHost:
             entry, self.hasher = _thread_handler(self, entry), blake3()
         for name in (registered.name, *registered.old_names):
             self._dispatch[name, registered.version] = (registered.schema.decode, entry)
+
+    def _first_of_type(self, envelope: Envelope) -> tuple[Callable[[bytes], Any], Handler] | None:
+        """Find decoder and handler for a subclass, or for a call. None: the agent has no handler."""
+        name, version = envelope.type, abs(envelope.version)
+        if (name, version) not in self._dispatch and not self._handles_base_of(name, version):
+            return None
+        if envelope.is_call:
+            decode, entry = self._dispatch[name, version]
+            self._dispatch[name, envelope.version] = decode, answering(entry, self.agent)
+        return self._dispatch[name, envelope.version]
 
     def _handles_base_of(self, name: str, version: int) -> bool:
         """Let the handler of the nearest base take messages of this type. Returns False if there is no such handler."""
@@ -614,15 +634,14 @@ class AgentHost:
         assert self.turn is None, "one turn at a time per agent"
         envelope, data = self.mailbox[0]
         entry = self._dispatch.get((envelope.type, envelope.version))
-        if entry is None and self._handles_base_of(envelope.type, envelope.version):
-            entry = self._dispatch[envelope.type, envelope.version]
-        if entry is None:
-            return self._unhandled(self.registry.why_not(envelope.type, envelope.version, self.id), envelope, data, now)
+        if entry is None and (entry := self._first_of_type(envelope)) is None:
+            reason = self.registry.why_not(envelope.type, abs(envelope.version), self.id)
+            return self._unhandled(reason, envelope, data, now)
         decode, handler = entry
         try:
             message = decode(envelope.body)
         except Exception as error:  # noqa: BLE001 - a message class's own __post_init__ or validation may raise anything
-            reason = f"message {envelope.type!r} version {envelope.version} cannot be decoded: {describe(error)}"
+            reason = f"message {envelope.type!r} version {abs(envelope.version)} cannot be decoded: {describe(error)}"
             return self._unhandled(reason, envelope, data, now)
         self.wait_until = 0
         self.state.begin()
@@ -643,6 +662,7 @@ class AgentHost:
         dead: bool = False,
         stop_cause: StopCause | None = None,
         letters: Iterable[Letter] = (),
+        replies: Sequence[Answer] = (),
         now: int = 0,
         allowed: PickleAllowed | None = None,
     ) -> None:
@@ -661,6 +681,7 @@ class AgentHost:
             dead: The agent had been stopped by its failure policy.
             stop_cause: Why.
             letters: Its dead letters, oldest first.
+            replies: Its answers to calls from outside, oldest first.
             now: Driver time from which timers run on.
             allowed: The right to unpickle, where a field was saved with cloudpickle.
 
@@ -684,6 +705,7 @@ class AgentHost:
         self.dead = dead
         self.stop_cause = stop_cause
         self.letters = Letters(letters)
+        self.replies = Replies(replies) if replies else None
         self.wait_until = 0
         self.retries = Retries()
 
@@ -735,6 +757,8 @@ class AgentHost:
         calls = context.calls
         if calls is not None and self.steps is not None:
             self.steps.turn_over(context, calls, done=done)
+        if calls is not None and self.caller is not None:
+            self.caller.turn_over(context, done=done)
         if done and (self.journals or self.questions):
             self.forget_journal(context.message_id)
 
@@ -769,9 +793,11 @@ def _no_message(_body: bytes) -> None:
 def _thread_handler(host: AgentHost, entry: Handler) -> Handler:
     """A blocking handler in the shape of one that awaits."""
 
-    async def run(agent: Agent, ctx: Context, message: object) -> None:
+    async def run(agent: Agent, ctx: Context, message: object) -> object:
         assert host.in_thread is not None, "blocking handlers need a scheduler"
-        await host.in_thread(host, ctx, lambda blocking: entry.function(agent, blocking, message))
+        returned: list[object] = []
+        await host.in_thread(host, ctx, lambda blocking: returned.append(entry.function(agent, blocking, message)))
+        return returned[0]
 
     return Handler(entry.name, run)
 

@@ -13,6 +13,7 @@ import msgspec
 from blake3 import blake3
 
 from participant.agents.context import encode_envelope
+from protocol.calls import CALL
 from protocol.epochs.manifest import StopCause
 from protocol.ids import MESSAGE_ID_BYTES
 from protocol.limits import DEAD_LETTERS_BYTES_MAX, DEAD_LETTERS_MAX
@@ -33,12 +34,16 @@ FULL: Final = StopCause(
 class Letters:
     """Dead letters by the id of their message, oldest first."""
 
-    __slots__ = ("_bytes", "_frozen", "_kept")
+    __slots__ = ("_bytes", "_calls", "_frozen", "_kept")
 
     def __init__(self, letters: Iterable[Letter] = ()) -> None:
-        self._kept = {letter.message.id: letter for letter in letters}
-        self._bytes = sum(map(_size, self._kept.values()))
+        self._kept: dict[bytes, Letter] = {}
+        self._calls: dict[bytes, bytes] = {}
+        """Request -> the message whose turn has sent it."""
+        self._bytes = 0
         self._frozen: tuple[Letter, ...] | None = None
+        for letter in letters:
+            self.add(letter)
 
     def __len__(self) -> int:
         return len(self._kept)
@@ -63,11 +68,22 @@ class Letters:
         """The one with this id."""
         return self._kept.get(identity)
 
+    def that_called(self, request: bytes) -> Letter | None:
+        """The one whose turn has sent this request."""
+        return self._kept.get(self._calls.get(request, b""))
+
+    def replace(self, letter: Letter) -> None:
+        """Change one, in its place."""
+        self._bytes += _size(letter) - _size(self._kept[letter.message.id])
+        self._kept[letter.message.id] = letter
+        self._frozen = None
+
     def add(self, letter: Letter) -> None:
         """Keep one, in place of an earlier one of the same message."""
         self.pop(letter.message.id)
         self._kept[letter.message.id] = letter
         self._bytes += _size(letter)
+        self._calls.update((step.key, letter.message.id) for step in letter.steps if step.kind == CALL)
         self._frozen = None
 
     def pop(self, identity: bytes) -> Letter | None:
@@ -75,6 +91,8 @@ class Letters:
         letter = self._kept.pop(identity, None)
         if letter is not None:
             self._bytes -= _size(letter)
+            for step in letter.steps:
+                self._calls.pop(step.key, None)
             self._frozen = None
         return letter
 

@@ -441,7 +441,7 @@ def step_call(
             STEP_SECONDS + timeout if isinstance(timeout, int | float) and 0 < timeout < _TIMEOUT_SECONDS_MAX else None
         )
         keywords, timeout = {**keywords, "timeout": timeout}, DEFAULT_LIMIT
-    limit = None if timeout is DEFAULT_LIMIT or timeout is None else _nanoseconds(timeout, f"step {shown_name}")
+    limit = None if timeout is DEFAULT_LIMIT or timeout is None else nanoseconds(timeout, f"step {shown_name}")
     known_by = b"" if key is BY_PLACE else encoded_key(agent, f"step {shown_name}", key)
     counts: Any = (arguments, keywords) if intent is EVERYTHING else intent
     declared = encoded_intent(agent, shown_name, counts)
@@ -491,7 +491,7 @@ def ask_call(
     """
     if IN_STEP.get():
         raise LocalProtocolError(f"agent {agent}: a question inside of step {IN_STEP.get()}; ask beside it")
-    limit = None if timeout is None else _nanoseconds(timeout, "ask")
+    limit = None if timeout is None else nanoseconds(timeout, "ask")
     if diverged not in {"refuse", "replay", "ask"}:
         raise ValueError(f"ask: diverged is {diverged!r}; it must be refuse, replay or ask")
     schema = Schema(answer)
@@ -676,7 +676,8 @@ def _signature_cached(function: Callable[..., Any]) -> _Signature:
     return _Signature(wants_token, result, *(_after(name, parameters, bound) for name in shared))
 
 
-def _nanoseconds(timeout: object, what: str) -> int:
+def nanoseconds(timeout: object, what: str) -> int:
+    """A timeout in seconds, checked."""
     if not isinstance(timeout, int | float) or not 0 < timeout <= _TIMEOUT_SECONDS_MAX:
         raise ValueError(
             f"{what}: the timeout is {timeout!r} seconds; it must be above 0 and at most {_TIMEOUT_SECONDS_MAX}"

@@ -189,6 +189,7 @@ def digests_with(registry: MessageRegistry) -> InputDigests:
     """`InputDigests` for known message types. The order of fields and sets does not count, nor do written-out defaults."""
 
     def digests(target: str, type_name: str, version: int, body: bytes) -> tuple[bytes, ...]:
+        version = abs(version)  # it is the same input, whether it comes as a call or not
         spellings = registry.spellings(type_name, version, body)
         return tuple(input_digest(target, type_name, version, spelling) for spelling in spellings)
 

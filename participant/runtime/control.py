@@ -234,6 +234,7 @@ class ControlClient:
         if not coordinators:
             raise ConfigError("coordinators", "name at least one, as host:port")
         self.urls = [_url(text) for text in coordinators]
+        self.tls = tls
         self._dialer: Dialer = dialer or WebSocketDialer(token, tls)
         self._listener: ControlListener | None = None
         self._tasks = TaskSet(self._task_failed)

@@ -10,7 +10,7 @@ import msgspec
 from participant.events import EpochPartFailed, Lost
 from participant.machine.events import ControlArrived
 from protocol.control.messages import Consult, EpochCommitted, EpochFailed, Ingest, Inspect, Left, LocalReport, Register
-from protocol.control.operator_requests import AnswerQuestion, DecideLetters, ResumeAgent, SettleEffect
+from protocol.control.operator_requests import AnswerQuestion, DecideLetters, ReadReply, ResumeAgent, SettleEffect
 from protocol.errors import RecoveryError, Refused
 from protocol.failpoints import fp
 from protocol.limits import WAITING_LISTED_MAX
@@ -77,6 +77,7 @@ class CoordinatorLink:
             kinds=tuple(sorted(program.factories)),
             takes_input=True,
             keeps_letters=True,
+            answers_calls=True,
             dry_run=driver.dry_run,
             durability=config.durability,
             resumes=machine.resumption if not machine.session else None,
@@ -142,6 +143,9 @@ class CoordinatorLink:
         self._control.send(answer)
 
     async def _consult(self, asked: Consult) -> None:
+        if isinstance(asked.what, ReadReply):
+            self._control.send(await self._driver.replies.read(asked, asked.what))
+            return
         answer = await self._driver.operator_answers.answer(asked)
         if isinstance(asked.what, SettleEffect | AnswerQuestion | DecideLetters | ResumeAgent):
             self.say_who_waits()

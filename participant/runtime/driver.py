@@ -55,6 +55,7 @@ from participant.runtime.departure import Departure
 from participant.runtime.disk.processes import NOTED, FolderProcesses
 from participant.runtime.epochs.writer import EpochWriter
 from participant.runtime.listeners import (
+    CallSurroundings,
     DeliveryOutcomes,
     EpochOutcomes,
     StepOutcomes,
@@ -67,8 +68,10 @@ from participant.runtime.observer import observed
 from participant.runtime.operators.answers import OperatorAnswers
 from participant.runtime.operators.failures import Failures
 from participant.runtime.operators.state_check import check_states
+from participant.runtime.outside.caller import OutsideCaller
 from participant.runtime.outside.input_gate import InputGate
 from participant.runtime.outside.output_delivery import OutputDelivery
+from participant.runtime.outside.replies import ReplyDesk
 from participant.runtime.peer_link import PeerLink
 from participant.runtime.restorer import Restorer
 from participant.runtime.steps.runner import StepRunner
@@ -166,6 +169,8 @@ class Driver:
             self.turn_log,
             self.input.log,
             self.failures,
+            self.replies,
+            self.caller,
         )
         self._parts = [part for part in parts if part is not None]
         """The parts, in the order in which they learn of epochs and rollbacks. They are closed in the reverse order."""
@@ -217,7 +222,10 @@ class Driver:
             )
         self.scheduler = TurnScheduler(hosts, clock=clock, listener=TurnOutcomes(self), tasks=tasks, steps=self.steps)
         self.failures = Failures(self)
-        self.alerts.sources.append(self.failures.alerts)
+        self.scheduler.calls.around = CallSurroundings(self)
+        self.replies = ReplyDesk(self)
+        self.caller = OutsideCaller(self, resources.keys.participant_token(self.id))
+        self.alerts.sources += (self.failures.alerts, self.scheduler.calls.alerts)
         self.operator_answers = OperatorAnswers(
             hosts,
             self.steps,
@@ -362,6 +370,7 @@ class Driver:
             for part in self._parts:
                 part.stop()
         self.lifetime.ended.set()
+        self.replies.stop()
         self.departure.look()
         self._idle_news.set()
         self._outputs_news.set()
@@ -558,6 +567,7 @@ class Driver:
     def _enter_topology(self, effect: EnterTopology) -> None:
         self.membership.enter(effect)
         self._targets.enter()
+        self.replies.enter()
 
     def _set_timer(self, effect: SetTimer) -> None:
         if self._timer is not None:

@@ -14,7 +14,9 @@ from participant.events import (
     TurnDiverged,
 )
 from participant.machine.events import EpochWanted, LogSynced, TurnCommitted
+from participant.runtime.turns.calls import Surroundings
 from protocol.errors import FencedError, SnapshotError
+from protocol.uptime import read_clocks
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -25,6 +27,8 @@ if TYPE_CHECKING:
     from participant.machine.events import Delivery, LocalFailed, LocalPersisted, LocalProgressed
     from participant.runtime.driver import Driver
     from protocol.envelope import Envelope
+    from protocol.epochs.journal import FinishedStep
+    from protocol.ids import AgentId
     from protocol.outputs.output import Output
 
 log = logging.getLogger("cleancut.participant")
@@ -82,6 +86,42 @@ class TurnOutcomes(_Listener):
         log.warning("agent %s is parked: %s", outcome.agent, outcome.reason)
         event = StepInDoubt if outcome.cause == "in-doubt" else TurnDiverged
         driver.events.tell(event(agent=outcome.agent, step=outcome.step, token=outcome.token, reason=outcome.reason))
+
+
+class CallSurroundings(_Listener, Surroundings):
+    """See `Surroundings`."""
+
+    def wall(self) -> int:
+        """See `Surroundings`."""
+        return read_clocks().wall
+
+    def is_there(self, agent: str) -> bool:
+        """See `Surroundings`."""
+        return agent in self._driver.machine.router.routes
+
+    def no_way(self, agent: AgentId) -> str:
+        """See `Surroundings`."""
+        me, topology = self._driver.id, self._driver.machine.topology
+        host = None if topology is None else topology.host_of(agent)
+        if topology is None or host in {None, me} or agent in self._driver.machine.router.suspended:
+            return ""
+        if host in topology.targets_of(me) and host in topology.sources_of(me):
+            return ""
+        return f"a call needs channels from {me} to {host} and back; name each in the other's targets="
+
+    def log_call(self, agent: str, entry: FinishedStep | None, sends: list[Delivery]) -> None:
+        """See `Surroundings`."""
+        if self._driver.turn_log is not None:
+            self._driver.turn_log.called(agent, entry, self._driver.machine.route(sends))
+
+    def log_signals(self, agent: str, signals: list[Delivery]) -> None:
+        """See `Surroundings`."""
+        if self._driver.turn_log is not None:
+            self._driver.turn_log.signals(agent, signals)
+
+    def ended(self, request: bytes) -> None:
+        """See `Surroundings`."""
+        self._driver.replies.ended(request)
 
 
 class StepOutcomes(_Listener):

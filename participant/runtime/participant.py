@@ -6,7 +6,7 @@ import os
 import secrets
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing, nullcontext
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, overload
 
 from participant.agents.agent import Agent
 from participant.agents.failure import DeadLettered, Retrying
@@ -49,6 +49,8 @@ if TYPE_CHECKING:
     from protocol.ids import ParticipantId
 
 LEAVE_SECONDS: Final = 30.0
+
+T = TypeVar("T")
 
 
 class Participant:
@@ -401,6 +403,33 @@ class Participant:
             StoreError: The local disk does not work. The participant ends.
         """
         return await self._running().input.take(agent, message, token)
+
+    @overload
+    async def call(
+        self, agent: str, message: object, *, answer: type[T], token: str = "", timeout: float | None = 60
+    ) -> T: ...
+    @overload
+    async def call(
+        self, agent: str, message: object, *, answer: object = None, token: str = "", timeout: float | None = 60
+    ) -> Any: ...  # noqa: ANN401 - the handler's own type
+    async def call(
+        self, agent: str, message: object, *, answer: object = None, token: str = "", timeout: float | None = 60
+    ) -> Any:
+        """As `ingest`, and return what the agent's handler returns, once no crash can undo its turn.
+
+        Args:
+            agent: ``kind/name``.
+            message: As for `ingest`.
+            answer: The type of the reply; as for `Context.call`.
+            token: As for `ingest`. The same token gets the same reply, also after a timeout or a restart.
+            timeout: Seconds; None: no limit.
+
+        Raises:
+            CallTimeout: No reply came in time. The agent still handles the message, if it was taken.
+            CallFailed: The message is a dead letter, or the token came before and no reply is kept.
+            SnapshotError: As for `ingest`, or the participant has ended meanwhile.
+        """
+        return await self._running().caller.call(agent, message, token=token, seconds=timeout, wanted=answer)
 
     def ingest_nowait(self, agent: str, message: object) -> None:
         """As `ingest`, but without a wait for the disk. The input is not saved, and is lost when its work is rolled back."""

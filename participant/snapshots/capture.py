@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 
     from participant.agents.host import AgentHost
+    from participant.agents.replies import Block
     from participant.machine.events import RecordedChannel
     from participant.state.fields import CutClock
     from protocol.epochs.journal import FinishedStep, OpenQuestion
@@ -65,6 +66,7 @@ class FrozenAgent(NamedTuple):
     questions: tuple[OpenQuestion, ...] = ()
     letters: tuple[Letter, ...] = ()
     stop_cause: StopCause | None = None
+    replies: tuple[Block, ...] = ()
 
 
 _IDLE: Final = FrozenAgent((), (), running=False, dead=False)
@@ -82,6 +84,7 @@ class _SavedAgent(NamedTuple):
     letters: _SavedList = _SavedList()
     journal: _SavedList = _SavedList()
     """Only a large one is remembered."""
+    replies: tuple[tuple[Block, Chunk], ...] = ()
 
 
 class Capturer:
@@ -218,10 +221,11 @@ class Frozen:
                 *host.frozen_journal(now),
                 host.letters.all(),
                 host.stop_cause,
+                () if host.replies is None else host.replies.freeze(),
             )
             for host in hosts
             # The message of a running turn is still in the mailbox, so it is included.
-            if host.mailbox or host.retries or host.timers or host.dead or host.outputs or host.letters
+            if host.mailbox or host.retries or host.timers or host.dead or host.outputs or host.letters or host.replies
         }
         self._snapshots: list[AgentSnapshot] = []
         self._unrouted = unrouted
@@ -364,7 +368,20 @@ class Frozen:
             if agent.letters:
                 kept = yield from self._steps(self._lasting(agent.letters, before.letters if before else _SavedList()))
                 self.saved[host.id] = self.saved[host.id]._replace(letters=kept)
+            if agent.replies:
+                replies = yield from self._steps(self._replies(agent.replies, before))
+                self.saved[host.id] = self.saved[host.id]._replace(replies=replies)
         return worked
+
+    def _replies(
+        self, blocks: tuple[Block, ...], before: _SavedAgent | None
+    ) -> Generator[None, None, tuple[tuple[Block, Chunk], ...]]:
+        chunks = {} if before is None else dict(before.replies)
+        for block in blocks:
+            if block not in chunks:
+                chunks[block] = self._writer.put(block.encoded(), {})
+                yield
+        return tuple((block, chunks[block]) for block in blocks)
 
     def _lasting(
         self, items: tuple[Letter | FinishedStep, ...], before: _SavedList
@@ -446,6 +463,7 @@ class Frozen:
             stop_cause=agent.stop_cause,
             letters=self._refs(self.saved[host.id].letters.chunks),
             letters_count=len(agent.letters),
+            replies=self._refs(chunk for _, chunk in self.saved[host.id].replies) if agent.replies else (),
             outputs=self._refs(outputs),
             outputs_count=len(agent.outputs),
             journal=self._refs(journal),

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from participant.agents.migrations import SavedField
-from protocol.epochs.contents import decode_journal, decode_letters, decode_outputs, decode_questions
+from protocol.epochs.contents import decode_journal, decode_letters, decode_outputs, decode_questions, decode_replies
 from protocol.errors import ObjectCorrupt
 
 if TYPE_CHECKING:
@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
     from participant.agents.host import AgentHost
     from participant.state.serializers import PickleAllowed
+    from protocol.calls import Answer
     from protocol.epochs.journal import FinishedStep, OpenQuestion
     from protocol.epochs.letters import Letter
     from protocol.epochs.manifest import AgentSnapshot, ChunkRef
@@ -34,6 +35,7 @@ class SavedAgent(NamedTuple):
     journal: list[FinishedStep]
     questions: list[OpenQuestion]
     letters: list[Letter]
+    replies: list[Answer]
 
 
 def read_fields(snapshot: AgentSnapshot, read: Callable[[Iterable[ChunkRef]], bytes]) -> dict[str, SavedField]:
@@ -72,6 +74,7 @@ def read_agent(snapshot: AgentSnapshot, read: Callable[[Iterable[ChunkRef]], byt
         decode_journal(read(snapshot.journal), f"finished steps of {snapshot.id}"),
         decode_questions(read(snapshot.questions), f"questions of {snapshot.id}"),
         decode_letters(read(snapshot.letters), f"dead letters of {snapshot.id}"),
+        [each for ref in snapshot.replies for each in decode_replies(read((ref,)), f"replies of {snapshot.id}")],
     )
 
 
@@ -108,6 +111,7 @@ def load_agent(
         dead=snapshot.dead,
         stop_cause=snapshot.stop_cause,
         letters=saved.letters,
+        replies=saved.replies,
         now=now,
         allowed=allowed,
     )

@@ -28,6 +28,7 @@ from time import monotonic_ns
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from participant.agents.agent import Agent
+from participant.agents.call_errors import CallTimeout
 from participant.agents.failure import DeadLettered
 from participant.agents.message_types import RESERVED_PREFIX
 from participant.agents.messages import MessageRegistry
@@ -206,7 +207,7 @@ class EpochView:
     def _decoded(self, envelopes: Iterable[Envelope]) -> list[Any]:
         # A hook or a migration that had not ended is in the mailbox, too. It is no message of the user's.
         return [
-            self._registry.decode(envelope.type, envelope.version, envelope.body)
+            self._registry.decode(envelope.type, abs(envelope.version), envelope.body)
             for envelope in envelopes
             if not envelope.type.startswith(RESERVED_PREFIX)
         ]
@@ -340,6 +341,28 @@ class Cluster:
     async def send(self, agent: str, message: object, *, token: str = "") -> None:
         """Send a message from outside to an agent, as `Participant.ingest`. `idle` waits until it is handled."""
         await self.participant_of(agent).ingest(agent, message, token=token)
+
+    async def call(
+        self, agent: str, message: object, *, answer: object = None, token: str = "", timeout: float | None = 60
+    ) -> Any:  # noqa: ANN401 - the handler's own type
+        """Call an agent from outside, as `Participant.call`. With durability ``epoch``, an epoch is taken for the reply.
+
+        The cluster's clock moves on while the call waits, so retries and timeouts happen. `timeout` is on that clock.
+        """
+        call = self.participant_of(agent).call(agent, message, answer=answer, token=token, timeout=None)
+        outcome, began = asyncio.ensure_future(call), self.clock.now()
+        try:
+            while not (await asyncio.wait({outcome}, timeout=_STEP_SECONDS))[0]:
+                if timeout is not None and self.clock.now() - began >= timeout * _NS_PER_SECOND:
+                    failing = (each for participant in self.participants.values() for each in participant.retrying)
+                    why = "".join(f"; {each.agent} has failed with {each.reason}" for each in failing)
+                    raise CallTimeout(f"{agent} has not answered within {timeout:g} s{why}")
+                # While handlers await something real, the clock must not run ahead of them.
+                busy = any(participant.busy for participant in self.participants.values())
+                self.clock.move_to(self.clock.now() + (round(_STEP_SECONDS * _NS_PER_SECOND) if busy else _STEP_NS))
+            return outcome.result()
+        finally:
+            outcome.cancel()
 
     async def idle(self) -> None:
         """Wait until no turn runs or can begin, and no message travels.

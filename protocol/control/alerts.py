@@ -22,6 +22,8 @@ STOPPED: Final = "stopped"
 """An agent was stopped by its failure policy."""
 DEAD_LETTERS: Final = "dead-letters"
 """An agent has dead letters."""
+DEADLOCK: Final = "deadlock"
+"""A call has failed lately, because it closed a circle of agents that waited for each other."""
 MISSING_AGENT: Final = "missing-agent"
 """Messages wait for an agent that nobody hosts."""
 RETRYING: Final = "retrying"
@@ -29,7 +31,7 @@ RETRYING: Final = "retrying"
 SUSPENDED: Final = "suspended"
 """Agents wait for a host, since theirs has left in order. The leader knows this itself."""
 
-KINDS: Final = (BLOCKED_LOOP, FAILED_START, STOPPED, DEAD_LETTERS, SUSPENDED, MISSING_AGENT, RETRYING)
+KINDS: Final = (BLOCKED_LOOP, FAILED_START, STOPPED, DEAD_LETTERS, DEADLOCK, SUSPENDED, MISSING_AGENT, RETRYING)
 """The kinds that this build knows, the most urgent first. A newer build may send others."""
 
 

@@ -17,7 +17,7 @@ import msgspec
 
 from protocol.channels.resumption import Resumption
 from protocol.control.alerts import Alerts
-from protocol.control.operator_requests import ConsultRequest
+from protocol.control.operator_requests import ConsultRequest, ReadReply
 from protocol.epochs.suspension import SuspendedPart
 from protocol.errors import MalformedFrame, printable
 from protocol.limits import CONTROL_BYTES_MAX
@@ -62,6 +62,8 @@ class Register(Control, frozen=True, kw_only=True, tag="register"):
     """Kinds of agents that it can take from others."""
     takes_input: bool = False
     """It understands `Ingest`, `Inspect` and `Consult`."""
+    answers_calls: bool = False
+    """It understands `Ingest.call` and `ReadReply`."""
     keeps_letters: bool = False
     """It understands a `Consult` about dead letters and stopped agents."""
     dry_run: bool = False
@@ -384,6 +386,8 @@ class Ingest(Control, frozen=True, kw_only=True, tag="ingest"):
     """JSON."""
     token: str = ""
     """"": none."""
+    call: bool = False
+    """The agent is to keep its reply."""
 
 
 class Inspect(Control, frozen=True, kw_only=True, tag="inspect"):
@@ -402,7 +406,7 @@ class Consult(Control, frozen=True, kw_only=True, tag="consult"):
 
     session: int
     request: int
-    what: ConsultRequest
+    what: ConsultRequest | ReadReply
 
 
 class StartEpoch(Control, frozen=True, kw_only=True, tag="start-epoch"):

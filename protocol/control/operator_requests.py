@@ -108,6 +108,18 @@ class ResumeAgent(msgspec.Struct, frozen=True, kw_only=True, tag="resume-agent")
     agent: str
 
 
+class ReadReply(msgspec.Struct, frozen=True, kw_only=True, tag="read-reply"):
+    """How a call from outside stands. Only for participants that say `Register.answers_calls`."""
+
+    agent: str = ""
+    message: bytes = b""
+    wait_ms: int = 0
+    raw: bool = False
+    """The reply is wanted with its type, not as JSON."""
+    token: str = ""
+    """In place of all that: which agent has the call with this token?"""
+
+
 FailureRequest: TypeAlias = ListLetters | DecideLetters | ResumeAgent
 """Only for participants that say `Register.keeps_letters`: an older one would close its connection."""
 ConsultRequest: TypeAlias = ListEffects | SettleEffect | ListQuestions | AnswerQuestion | ReadHistory | FailureRequest

@@ -13,6 +13,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from protocol import moments
+from protocol.calls import Answer
 from protocol.channels.items import KIND_MESSAGE, item_kind, message_payload, split_items
 from protocol.envelope import MIGRATION_TYPE, Envelope
 from protocol.epochs.journal import FinishedStep, OpenQuestion
@@ -34,6 +35,7 @@ _outputs: Final = msgspec.msgpack.Decoder(list[Output])
 _journal: Final = msgspec.msgpack.Decoder(list[FinishedStep])
 _questions: Final = msgspec.msgpack.Decoder(list[OpenQuestion])
 _letters: Final = msgspec.msgpack.Decoder(list[Letter])
+_replies: Final = msgspec.msgpack.Decoder(list[Answer])
 _envelope: Final = msgspec.msgpack.Decoder(Envelope)
 _bytes: Final = msgspec.msgpack.Decoder(bytes)
 _BIN_HEADERS: Final = frozenset({0xC4, 0xC5, 0xC6})
@@ -118,6 +120,11 @@ def decode_letters(data: bytes, name: str) -> list[Letter]:
     for letter in found:
         _checked(letter.message, name)
     return found
+
+
+def decode_replies(data: bytes, name: str) -> list[Answer]:
+    """One chunk of answers to calls from outside."""
+    return _decode(_replies, data, name)
 
 
 _Saved = TypeVar("_Saved", FinishedStep, OpenQuestion)

@@ -10,6 +10,7 @@ from typing import TypeAlias
 
 import msgspec
 
+from protocol.calls import CALL
 from protocol.limits import EFFECT_RESULT_BYTES_MAX
 
 Position: TypeAlias = tuple[str, str, int, bytes]
@@ -22,7 +23,7 @@ class FinishedStep(msgspec.Struct, array_like=True, frozen=True, gc=False):
     message_id: bytes
     """Id of the message that the turn handles."""
     kind: str
-    """``step`` or ``question``."""
+    """``step``, ``question``, or ``call`` (`protocol.calls`). A call has its entry while it is still ``open``."""
     name: str
     ordinal: int
     """From 0, among those of one kind and name in the turn, in order of calling."""
@@ -66,4 +67,7 @@ def result_for_people(result: bytes) -> bytes:
 
 def for_history(steps: tuple[FinishedStep, ...]) -> tuple[FinishedStep, ...]:
     """The steps of a committed turn for its log, where only people read their results. The effect ledger has them whole."""
-    return tuple(msgspec.structs.replace(step, result=result_for_people(step.result)) for step in steps)
+    return tuple(
+        step if step.kind == CALL else msgspec.structs.replace(step, result=result_for_people(step.result))
+        for step in steps
+    )

@@ -97,6 +97,8 @@ class AgentSnapshot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     letters: tuple[ChunkRef, ...] = ()
     """msgpack array of its dead letters (`protocol.epochs.letters`), oldest first."""
     letters_count: Count = 0
+    replies: tuple[ChunkRef, ...] = ()
+    """Its answers to calls from outside (`protocol.calls.Answer`), oldest first. Each chunk is a msgpack array."""
     outputs: tuple[ChunkRef, ...] = ()
     """Chunks that joined are one msgpack array of encoded `Output`s (`protocol.outputs.output`), in order of emission: emitted
     before the cut, and not known by then to have reached their sink."""

@@ -17,6 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from protocol import arrays
+from protocol.calls import CALL, decode_note
 from protocol.envelope import Envelope
 from protocol.epochs.contents import (
     decode_channel,
@@ -282,7 +283,7 @@ def shown_message(envelope: Envelope) -> dict[str, Any]:
         "source": envelope.source,  # agent
         "target": envelope.target,  # agent
         "type": envelope.type,  # registered name
-        "version": envelope.version,  # registered version
+        "version": abs(envelope.version),  # registered version
         "body": body,  # its fields
     }
 
@@ -301,11 +302,16 @@ def shown_letter(agent: str, letter: Letter) -> dict[str, Any]:
 def shown_step(step: FinishedStep) -> dict[str, Any]:
     """A finished step, or an answered question, as a JSON document."""
     found: dict[str, Any] = {
-        "kind": step.kind,  # step or question
+        "kind": step.kind,  # step, question or call
         "name": step.name,  # of the step
         "ordinal": step.ordinal,  # from 0, among those of one kind and name in the turn
-        "state": step.state,  # done, failed or expired
+        "state": step.state,  # done, failed or expired; open: a call without an answer
     }
+    if step.kind == CALL:
+        note = decode_note(step.result)
+        found["target"] = note.target  # of a call
+        result, reason = (b"", "") if note.answer is None else (note.answer.value, note.answer.reason)
+        step = msgspec.structs.replace(step, result=result, reason=note.sentence or reason)
     if step.reason:
         found["reason"] = step.reason
     if step.result:

@@ -366,8 +366,13 @@ class _Run:
     def _check_packs(self, manifest: Manifest, snapshots: dict[str, LocalSnapshot]) -> list[str]:
         """Compare the list of packs with what the local snapshots name; all of them, sorted."""
         named, listed = packs_of(snapshots.values()), frozenset(manifest.packs)
-        # A leader of an older build does not know of dead letters, so it does not list their packs.
-        excused = {ref.pack for snapshot in snapshots.values() for agent in snapshot.agents for ref in agent.letters}
+        # A leader of an older build does not know of dead letters and replies, so it does not list their packs.
+        excused = {
+            ref.pack
+            for snapshot in snapshots.values()
+            for agent in snapshot.agents
+            for ref in (*agent.letters, *agent.replies)
+        }
         for pack in named:
             if pack not in listed and pack not in excused:
                 self._into.add(

@@ -157,6 +157,8 @@ class _Check:
         if agent.letters or agent.letters_count:
             place = f"dead letters of {agent.id}"
             self._counted(place, "dead_letters", agent.letters, agent.letters_count, contents.decode_letters)
+        for ref in agent.replies:
+            self._unit((ref,), contents.decode_replies, f"replies of {agent.id}")
         for field in agent.fields:
             self._field(agent, field)
 

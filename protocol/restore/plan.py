@@ -307,11 +307,11 @@ def saved_agents(reader: EpochReader, *, messages: bool = True) -> list[SavedAge
     if messages:
         for agent in reader.agents():
             for envelope in (*reader.mailbox(agent), *(late for _, late in reader.timers(agent))):
-                _count(waiting, agent, envelope.type, envelope.version)
+                _count(waiting, agent, envelope.type, abs(envelope.version))
         for channel in reader.manifest.channels:
             if channel.messages:
                 for envelope in reader.channel(channel.source, channel.target):
-                    _count(waiting, envelope.target, envelope.type, envelope.version)
+                    _count(waiting, envelope.target, envelope.type, abs(envelope.version))
     found = []
     for agent in reader.agents():
         snapshot = reader.agent_snapshot(agent)

@@ -98,7 +98,7 @@ class RuntimeCluster(SimulatedCluster):
                 logger.setLevel(logging.INFO if name == "cleancut" else logging.CRITICAL)
                 logger.propagate = False
                 logger.addHandler(handler)
-            self.knobs.turn(stack)
+            self.knobs.turn(stack, self._clocks)
             if self.options.turns:
                 self.knobs.turn_logs(stack, self._clocks, quick=self.options.store_ns < 5 * MS)
             yield

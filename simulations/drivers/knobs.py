@@ -8,6 +8,7 @@ import coordinator.runtime.driver as driver
 import coordinator.runtime.participants.connections as connections
 import participant.runtime.build as parts
 import participant.runtime.disk.durable_log as durable_log
+import participant.runtime.listeners as listeners
 import participant.runtime.turns.log as turn_keeper
 import participant.runtime.turns.log_file as turn_logger
 from protocol.limits import LOG_BATCH_TARGET_BYTES, MIB
@@ -51,10 +52,11 @@ class Knobs:
             (turn_logger, "read_clocks", clocks),
         )
 
-    def turn(self, stack: ExitStack) -> None:
-        """Set the limits until the stack is closed."""
+    def turn(self, stack: ExitStack, clocks: Callable[[], Clocks]) -> None:
+        """Set the limits, and the time of day of calls, until the stack is closed."""
         self._put(
             stack,
+            (listeners, "read_clocks", clocks),
             (driver, "STORE_SECONDS_MAX", self.store_seconds),
             (driver, "OWN_STORE_THREADS", self.store_threads),
             (parts, "STORE_SECONDS_MAX", 2 * self.store_seconds),

@@ -114,6 +114,7 @@ SPOILING: Final = (
     "store-rot-upload",
 )
 """Kinds after which there may be no epoch to go back to."""
+CALLS_ONE_OF: Final = 30
 FAILING_ONE_OF: Final = 30
 """One of so many worlds has handlers that fail."""
 DEPLOYS_ONE_OF: Final = 20
@@ -123,7 +124,7 @@ FORK_ONE_OF: Final = 8
 LOSSES_ONE_OF: Final = 4
 NAMESAKE_ONE_OF: Final = 6
 """One in so many worlds with an outside world, if agents do not go elsewhere there and turns are not logged."""
-ELSEWHERE_WORKLOADS: Final = ("bank", "ring", "pipeline", "orders", "failing")
+ELSEWHERE_WORKLOADS: Final = ("bank", "ring", "pipeline", "orders", "failing", "calls")
 """Workloads whose agents other participants can take."""
 ELSEWHERE_ONE_OF: Final = 3
 """In one of so many worlds with recovery agents go elsewhere."""
@@ -249,7 +250,9 @@ def fit_workload(options: Options) -> None:
         options.interval_ns = max(options.interval_ns, 300 * MS)
         options.faults_ns = min(options.faults_ns, 8 * SECOND)
         options.settled = bool(stream(options.seed, "settled").chance(1, 2))
-    elif options.workload == "failing":
+    elif options.workload in {"failing", "calls"}:
+        if options.workload == "calls":
+            options.topology = "mesh"  # an answer needs a channel back
         options.nodes, options.coordinators = min(options.nodes, 3), min(options.coordinators, 3)
         options.interval_ns = max(options.interval_ns, 300 * MS)
         options.faults_ns = min(options.faults_ns, 8 * SECOND)
@@ -393,7 +396,7 @@ def _exists(kind: str, options: Options) -> bool:
         or (not options.turns and kind in TURNS_ONLY)
         or (not options.losses and kind in LOSSES_ONLY)
         or (not options.deploys and kind == "deploy")
-        or (options.workload in {"orders", "failing"} and kind == "leave")
+        or (options.workload in {"orders", "failing", "calls"} and kind == "leave")
         or (kind in ELSEWHERE_ONLY and not options.elsewhere)
         or (kind in TAKING_ONLY and not options.takeover_ns)
         or (kind == "gone" and options.takeover_ns >= PATIENT_NS)
@@ -453,8 +456,9 @@ def draw_run(
     if deploys is None and (recovery, workload, turns, elsewhere) == (None, None, None, None):
         deploys = bool(stream(seed, "has deploys").chance(1, DEPLOYS_ONE_OF))
         random = stream(seed, "has failures")
-        if random.chance(1, FAILING_ONE_OF):
-            runtimes, recovery, workload = True, True, "failing"
+        failing = random.chance(1, FAILING_ONE_OF)
+        if failing or stream(seed, "has calls").chance(1, CALLS_ONE_OF):
+            runtimes, recovery, workload = True, True, "failing" if failing else "calls"
             turns, deploys = bool(random.chance(1, 2)), bool(random.chance(1, 5))
     if deploys:
         turns = bool(stream(seed, "deploys with turns").chance(1, 2)) if turns is None else turns

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from simulations.mutants import busy as at_busy
+from simulations.mutants import calls as at_calls
 from simulations.mutants import drivers as at_drivers
 from simulations.mutants import handovers as at_handovers
 from simulations.mutants import letters as at_letters
@@ -528,6 +529,7 @@ def _no_retry(patcher: Patcher) -> None:
 
 
 _ELSEWHERE: Final[dict[str, Any]] = {"blind": False, "recovery": True, "elsewhere": True}
+_CALLS: Final[dict[str, Any]] = {"blind": False, "recovery": True, "runtimes": True, "workload": "calls"}
 _FAILING: Final[dict[str, Any]] = {"blind": False, "recovery": True, "runtimes": True, "workload": "failing"}
 _OUTSIDE: Final[dict[str, Any]] = {"blind": False, "recovery": True, "runtimes": True, "workload": "orders"}
 _TURNS: Final[dict[str, Any]] = {"recovery": True, "runtimes": True, "turns": True}
@@ -1024,6 +1026,26 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "finished-steps-anew": Mutant(
         what="a retry does finished steps again", patch=at_letters.finished_steps_anew, **_FAILING
+    ),
+    "call-asked-again": Mutant(
+        what="a turn that runs again sends its requests again", patch=at_calls.asked_again, **_CALLS
+    ),
+    "call-not-restored": Mutant(what="a rollback gives no open calls back", patch=at_calls.not_restored, **_CALLS),
+    "call-unlogged": Mutant(
+        what="the log of turns has the request, and not the open call", patch=at_calls.unlogged, **_CALLS, turns=True
+    ),
+    "answer-in-flight-ignored": Mutant(
+        what="an answer that an epoch had on its way does not reach its call",
+        patch=at_calls.answer_in_flight_ignored,
+        **_CALLS,
+    ),
+    "call-failure-untold": Mutant(
+        what="a caller does not learn of a dead letter", patch=at_calls.failure_untold, **_CALLS
+    ),
+    "circle-unseen": Mutant(what="a circle of calls is not found", patch=at_calls.circle_unseen, **_CALLS),
+    "reply-early": Mutant(what="a reply leaves before its turn is durable", patch=at_calls.reply_early, **_CALLS),
+    "replies-not-restored": Mutant(
+        what="a rollback gives no replies back", patch=at_calls.replies_not_restored, **_CALLS
     ),
 }
 """All mutants by name, in the order of the table in ``docs/design/simulator.md``."""

@@ -73,7 +73,11 @@ def demand_turns_end(cluster: SimulatedCluster, schedulers: Sequence[AwaitingSch
         spent = f"{patience_ns / SECOND:.0f} s after the last fault"
     except StepsExhausted as error:
         spent = f"after {error}"
-    stuck = [(scheduler, running) for scheduler, running, timers in still() if not scheduler.has_any(timers)]
+    stuck = [
+        (scheduler, running)
+        for scheduler, running, timers in still()
+        if not scheduler.has_any(timers) and not scheduler.calls.will_time_out(running.host.id)
+    ]
     if not stuck:
         return
     lines = [describe(scheduler, running, world.now) for scheduler, running in stuck[:_NAMED_MAX]]

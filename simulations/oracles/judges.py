@@ -17,6 +17,7 @@ module              invariants (`docs/design/invariants.md`)
 `handovers`         I40 a participant that leaves in order takes nothing with it
 `parked`            I25 messages of a newer incarnation are kept, and delivered when their receiver is in it
 `letters`           I41 no failed message leaves sight; I42 a decision about it that was called durable holds
+`calls`             I44 each call is handled once and has one answer; I45 a reply is never taken back
 `liveness`          L1, L2, L3 in the healed world; L8 where the newest epoch was damaged
 `transcripts`       I5 for conversations: both sides' transcripts, and what is on its way between them
 `effects`           I29 an effect is done once, and a state remembers what was done

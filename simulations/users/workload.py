@@ -74,8 +74,8 @@ class Cut(EpochView):
         found = super().total(state, message)
         if message is not None and self.losses:
             for sent, data in self._strangers():
-                (decoded,) = self._decoded([decode_envelope(data)])
-                found = found + message(decoded) if sent else found - message(decoded)
+                for decoded in self._decoded([decode_envelope(data)]):
+                    found = found + message(decoded) if sent else found - message(decoded)
         return found
 
     def _strangers(self) -> Iterator[tuple[bool, bytes]]:

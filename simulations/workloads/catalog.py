@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from simulations.workloads.bank import Bank
 from simulations.workloads.base import Workload
+from simulations.workloads.calls import Calls
 from simulations.workloads.conversation import Conversation
 from simulations.workloads.failing import Failing
 from simulations.workloads.growth import Growth
@@ -46,4 +47,5 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "hot-spot": HotSpot,
     "orders": Orders,
     "failing": Failing,
+    "calls": Calls,
 }

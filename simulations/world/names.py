@@ -36,6 +36,10 @@ class Names:
         """The name of an agent in an incarnation, which need not be the newest."""
         return self._books.get(incarnation, {}).get(first, first)
 
+    def was_renamed(self, name: str) -> bool:
+        """Whether any incarnation has given this name, or taken it away."""
+        return any(name in book or name in book.values() for book in self._books.values())
+
     def declared(self, first: str) -> str:
         """The name that a program declares if it is started now."""
         return self._declared.get(first, first)

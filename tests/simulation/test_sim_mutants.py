@@ -110,9 +110,21 @@ CAUGHT_BY = {
     "decision-durable-at-once": {"I42"},
     "decision-unlogged": {"I41"},
     "finished-steps-anew": {"I29"},
+    "call-asked-again": {"I44"},
+    "call-not-restored": {"I44"},
+    "call-unlogged": {"I44"},
+    "answer-in-flight-ignored": {"I44"},
+    "call-failure-untold": {"I44"},
+    "circle-unseen": {"I44"},
+    "reply-early": {"I45"},
+    "replies-not-restored": {"I45"},
 }
 SEEDS = 60
 FIRST = {
+    "call-unlogged": 4,
+    "answer-in-flight-ignored": 26,
+    "circle-unseen": 6,
+    "replies-not-restored": 6,
     "busy-unheard": 1,
     "busy-needs-connection": 7,
     "busy-newcomer-hurried": 11,

@@ -9,8 +9,10 @@ The leader has the connections; another coordinator passes the request on, once.
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Final
 
+from coordinator.runtime.api.replies import GRACE_SECONDS, ReplyRequests, wait_wanted
 from coordinator.runtime.http.errors import BODY_BYTES_MAX, BODY_SECONDS_MAX, ApiError, json_answer
 from coordinator.runtime.http.leader_client import was_passed_on
 from coordinator.runtime.participants.inputs import ANSWER_SECONDS_MAX, TRY_AGAIN
@@ -55,33 +57,36 @@ _KEYS: Final[dict[str, type]] = {"type": str, "version": int, "token": str}
 class AgentMessages:
     """The handler."""
 
-    def __init__(self, service: RunningCoordinator) -> None:
+    def __init__(self, service: RunningCoordinator, replies: ReplyRequests) -> None:
         self._service = service
+        self._replies = replies
         self._deploy_waiting = 0
         self._large = 0
         """Inputs with large bodies that are under way."""
 
     async def post(self, request: web.Request) -> web.Response:
-        """Give a message to an agent. It is durable when the answer comes.
+        """Give a message to an agent. It is durable when the answer comes. With ``wait`` it is a call.
 
         Returns:
-            201, or 200 if the token had come before: `AgentMessages._take`.
+            201, or 200 if the token had come before: `AgentMessages._take`. A call is answered as by ``GET /v1/inputs/{token}``.
         """
         try:
             agent = agent_id(request.match_info["agent"])
         except IllegalName as error:
             raise ApiError(400, "bad-agent", str(error)) from None
+        wait = wait_wanted(request)
         # Each of these may take a megabyte. Smaller ones need no limit of their own.
         large = (request.content_length or INPUT_BYTES_MAX) > BODY_BYTES_MAX
         if large and self._large >= LARGE_MAX:
             raise ApiError(429, "overloaded", f"{LARGE_MAX} large inputs are under way", headers={"Retry-After": "1"})
         self._large += large
         try:
-            return await self._take(request, agent)
+            with nullcontext() if wait is None else self._replies.room():
+                return await self._take(request, agent, wait)
         finally:
             self._large -= large
 
-    async def _take(self, request: web.Request, agent: AgentId) -> web.Response:
+    async def _take(self, request: web.Request, agent: AgentId, wait: float | None) -> web.Response:
         """What became of a message, once its participant has answered.
 
         Refusals:
@@ -95,16 +100,16 @@ class AgentMessages:
         document, size = await _read_input(request)
         service = self._service
         if not service.leads:
-            return await service.forward.pass_on(
-                request, body=document, seconds_max=DEPLOY_SECONDS_MAX + ANSWER_SECONDS_MAX + 2
-            )
-        leaving, end = 0, asyncio.get_running_loop().time() + DEPLOY_SECONDS_MAX
+            seconds = max(DEPLOY_SECONDS_MAX + ANSWER_SECONDS_MAX, wait or 0) + GRACE_SECONDS + 2
+            return await service.forward.pass_on(request, body=document, seconds_max=seconds, lasting=wait is not None)
+        began = asyncio.get_running_loop().time()
+        leaving, end = 0, began + DEPLOY_SECONDS_MAX
         while True:
             member = await self._host(agent, but=leaving, end=end)
             if member is None:
                 hint = "`cleancut participants` says who is here" if not was_passed_on(request) else ""
                 raise ApiError(404, "no-agent", f"no participant hosts {agent}", hint)
-            answer = await self._give(member.session, agent, document, size)
+            answer = await self._give(member.session, agent, document, size, call=wait is not None)
             if answer.code != "leaving":
                 break
             leaving = member.session
@@ -112,6 +117,8 @@ class AgentMessages:
             status = _STATUS_OF.get(answer.code, 409)
             headers = {"Retry-After": "1"} if status == 429 else {}
             raise ApiError(status, answer.code, answer.sentence, _HINT_OF.get(answer.code, ""), headers=headers)
+        if wait is not None:
+            return await self._replies.reply(agent, answer.message, began + wait, token=document.get("token", ""))
         return json_answer(
             {
                 "agent": agent,  # its id
@@ -149,7 +156,7 @@ class AgentMessages:
             raise ApiError(503, "leaving", text, TRY_AGAIN, headers={"Retry-After": "1"})
         return member
 
-    async def _give(self, session: int, agent: AgentId, document: dict[str, Any], size: int) -> Ingested:
+    async def _give(self, session: int, agent: AgentId, document: dict[str, Any], size: int, *, call: bool) -> Ingested:
         hub = self._service.driver.hub
         return await hub.ingests.hand_over(
             hub,
@@ -162,6 +169,7 @@ class AgentMessages:
                 version=document.get("version", 0),
                 body=exact_json.dumps(document["body"]),
                 token=document.get("token", ""),
+                call=call,
             ),
             size,
         )
@@ -207,5 +215,8 @@ async def _read_input(request: web.Request) -> tuple[dict[str, Any], int]:
 
 
 def add_ingest_routes(app: web.Application, service: RunningCoordinator) -> None:
-    """`POST /v1/agents/{kind}/{name}/messages`; the slash may be written ``%2F``."""
-    app.router.add_post("/v1/agents/{agent:.+}/messages", AgentMessages(service).post)
+    """`POST /v1/agents/{kind}/{name}/messages`, and the replies to calls; the slash may be written ``%2F``."""
+    replies = ReplyRequests(service)
+    app.router.add_post("/v1/agents/{agent:.+}/messages", AgentMessages(service, replies).post)
+    app.router.add_get("/v1/inputs/{token:.+}", replies.by_token)
+    app.router.add_get("/v1/agents/{agent:.+}/replies/{message:[0-9a-f]+}", replies.by_message)

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import ipaddress
 import logging
+import re
 from typing import TYPE_CHECKING, Any, Final
 
 from aiohttp import web
@@ -37,6 +38,8 @@ NOBODY_NEEDED: Final[frozenset[str]] = frozenset()
 ROLE_KEY: Final = web.RequestKey("role", str)
 PARTICIPANT_KEY: Final = web.RequestKey("participant", str)
 """The participant to which the token is bound; "": any."""
+_REPLY_PATH: Final = re.compile(r"/v1/inputs/.+|/v1/agents/.+/replies/([0-9a-f]+|\{message\})")
+"""Who may make a call may read its reply. The reference asks with the route's own pattern."""
 _TOKEN_PARAMETERS: Final = ("token", "access_token", "authorization", "auth")
 
 
@@ -63,6 +66,8 @@ def allowed_roles(request: web.Request) -> frozenset[str]:
         return PARTICIPATE
     if request.method == "POST" and path.startswith("/v1/agents/") and path.endswith("/messages"):
         return INPUT
+    if request.method == "GET" and _REPLY_PATH.fullmatch(path):
+        return READ | INPUT
     # Verifications and checks are asked for with POST because they are work, but they change nothing.
     if request.method in {"GET", "HEAD"} or (path.startswith("/v1/epochs/") and path.endswith(("/verify", "/check"))):
         return READ

@@ -54,7 +54,7 @@ class LeaderClient:
         self._me = me
         self._leader_url = leader_url
         self._seconds_max = seconds_max
-        self._session: aiohttp.ClientSession | None = None
+        self._sessions: dict[bool, aiohttp.ClientSession] = {}
         self.forwarded = 0
         """Requests passed on since the start."""
 
@@ -65,6 +65,7 @@ class LeaderClient:
         *,
         seconds_max: float | None = None,
         path: str = "",
+        lasting: bool = False,
     ) -> web.Response:
         """Send the request to the leader and answer what it answers.
 
@@ -73,6 +74,7 @@ class LeaderClient:
             body: What to send in place of its own body.
             seconds_max: For this exchange, if it must be shorter than others.
             path: What to ask for in place of its own path and query.
+            lasting: It may wait for long. The caller limits these, and they take no connection from the others.
 
         Raises:
             ApiError: No leader known, passed on already, or the leader does not answer (503 with code
@@ -88,7 +90,7 @@ class LeaderClient:
         self.forwarded += 1
         seconds = self._seconds_max if seconds_max is None else seconds_max
         try:
-            async with self._client().request(
+            async with self._client(lasting=lasting).request(
                 request.method,
                 f"{url}{path or request.rel_url.raw_path_qs}",
                 data=data,
@@ -114,20 +116,22 @@ class LeaderClient:
                 headers={"Retry-After": "1"},
             ) from None
 
-    def _client(self) -> aiohttp.ClientSession:
-        if self._session is None:
-            self._session = aiohttp.ClientSession(
+    def _client(self, *, lasting: bool) -> aiohttp.ClientSession:
+        if lasting not in self._sessions:
+            self._sessions[lasting] = aiohttp.ClientSession(
                 auto_decompress=False,
                 cookie_jar=aiohttp.DummyCookieJar(),
-                connector=aiohttp.TCPConnector(limit=64, ssl=self._tls if self._tls is not None else True),
+                connector=aiohttp.TCPConnector(
+                    limit=0 if lasting else 64, ssl=self._tls if self._tls is not None else True
+                ),
                 trust_env=False,
             )
-        return self._session
+        return self._sessions[lasting]
 
     async def close(self) -> None:
         """End all exchanges."""
-        if self._session is not None:
-            await self._session.close()
+        for session in list(self._sessions.values()):
+            await session.close()
 
 
 def was_passed_on(request: web.Request) -> bool:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from protocol.control.alerts import (
     BLOCKED_LOOP,
     DEAD_LETTERS,
+    DEADLOCK,
     FAILED_START,
     KINDS,
     MISSING_AGENT,
@@ -54,6 +55,11 @@ _WORDS: Final = {
         "dead letter",
         "dead letters",
         "`cleancut dead-letters list --agent {agent}`, then `cleancut dead-letters retry ID` or `cleancut dead-letters drop ID`",
+    ),
+    DEADLOCK: Words(
+        "circle of calls",
+        "circles of calls",
+        "the call of {agent} has failed, so that the others go on; let one of them use `ctx.send` in place of `ctx.call`",
     ),
     SUSPENDED: Words(
         "suspended agent",
@@ -101,7 +107,8 @@ def alert(participant: str, found: Alert) -> dict[str, Any]:
     """Something that holds work up, and what to do about it."""
     hint = words_of(found.kind).hint.format(participant=participant, agent=shlex.quote(found.agent))
     return {
-        "kind": found.kind,  # blocked-loop, failed-start, stopped, dead-letters, suspended, missing-agent or retrying
+        # blocked-loop, failed-start, stopped, dead-letters, deadlock, suspended, missing-agent or retrying
+        "kind": found.kind,
         "participant": participant,  # that reports it
         "agent": found.agent or None,  # that it concerns; null: none
         "count": found.count,  # messages, or 1

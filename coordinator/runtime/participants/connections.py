@@ -35,7 +35,7 @@ from protocol.control.messages import (
     decode_from_participant,
     encode_control,
 )
-from protocol.control.operator_requests import FailureRequest
+from protocol.control.operator_requests import FailureRequest, ReadReply
 from protocol.errors import MalformedFrame
 from protocol.failpoints import armed, fp
 from protocol.lazy import LazyModule
@@ -92,7 +92,7 @@ class Connection:
 
     __slots__ = (
         "_allowance", "_closing", "_last", "_news", "_waiting", "alerts", "bound_to", "id", "participant", "session",
-        "silence", "understands_asks", "understands_letters", "waiting_bytes",
+        "silence", "understands_asks", "understands_calls", "understands_letters", "waiting_bytes",
     )  # fmt: skip
 
     def __init__(self, number: int, now: float, *, bound_to: str = "") -> None:
@@ -108,6 +108,7 @@ class Connection:
         """Those of its newest heartbeat, or why they are not known."""
         self.silence: asyncio.Timeout | None = None
         """The time limit for its next message, while that is waited for."""
+        self.understands_calls = False
         self.understands_asks = False
         self.understands_letters = False
         """It understands `Ingest`, `Inspect` and `Consult`."""
@@ -261,7 +262,10 @@ class ParticipantHub:
         found = self._by_session.get(session)
         if found is None or not found.understands_asks or found.closing is not None:
             return False
-        if isinstance(getattr(message, "what", None), FailureRequest) and not found.understands_letters:
+        what = getattr(message, "what", None)
+        if (isinstance(what, ReadReply) or getattr(message, "call", False)) and not found.understands_calls:
+            return False
+        if isinstance(what, FailureRequest) and not found.understands_letters:
             return False
         found.put(encode_control(message))
         return True
@@ -485,6 +489,7 @@ class ParticipantHub:
             return False
         connection.participant = message.participant or "?"
         connection.understands_asks = message.takes_input
+        connection.understands_calls = message.answers_calls
         connection.understands_letters = message.keeps_letters
         self._listener.message_arrived(connection.id, message)
         return connection.closing is None

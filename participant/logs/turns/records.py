@@ -203,8 +203,25 @@ class ArrivedRecord(msgspec.Struct, array_like=True, tag=15):
     """The effect ledger that the agents have here."""
 
 
+class CallRecord(msgspec.Struct, array_like=True, tag=16, gc=False):
+    """A running turn has made a call, or noted its error. Or an agent has sent a signal outside of a turn."""
+
+    agent: str
+    entry: FinishedStep | None
+    sends: list[Send]
+
+
+class SignalsRecord(msgspec.Struct, array_like=True, tag=17, gc=False):
+    """An agent has taken so many answers and probes out of its mailbox."""
+
+    agent: str
+    count: int
+
+
 Record: TypeAlias = (
     TurnRecord
+    | CallRecord
+    | SignalsRecord
     | ArrivedRecord
     | EndedRecord
     | ReceivedRecord

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
-from participant.agents import letters
+from participant.agents import call_journal, letters
 from participant.agents.context import encode_envelope
 from participant.agents.host import decode_envelope
 from participant.agents.messages import RESERVED_PREFIX
@@ -27,6 +27,7 @@ from participant.logs.inputs import NO_DIGEST, came_with_token, digests_with, me
 from participant.logs.turns.records import (
     AcknowledgedRecord,
     ArrivedRecord,
+    CallRecord,
     DecidedRecord,
     DeliveredRecord,
     EndedRecord,
@@ -36,6 +37,7 @@ from participant.logs.turns.records import (
     ReceivedRecord,
     ResumedRecord,
     SentRecord,
+    SignalsRecord,
     StreamRecord,
     TakenRecord,
     TurnRecord,
@@ -386,6 +388,10 @@ class Replay:
                 self._ended(record)
             case UndeliveredRecord() | DecidedRecord() | ResumedRecord():
                 self._outside_turn(record)
+            case CallRecord():
+                self._called(record)
+            case SignalsRecord():
+                self._signals(record)
             case FailedRecord():
                 self._count(record.agent, record.message, record.attempts)
             case StreamRecord():
@@ -411,6 +417,44 @@ class Replay:
             if not (message.target in self._hosts and (message.id in had or message.id in self._inputs)):
                 self._deliver(data)
 
+    def _called(self, record: CallRecord) -> None:
+        agent = self._agent(record.agent)
+        if record.entry is not None:
+            call_journal.keep(agent.host, record.entry)
+            self._put_first(agent, record.entry.message_id)
+        for send in record.sends:
+            if send[0]:
+                self._flying.setdefault(send[0], []).append(send)
+            else:
+                self._deliver(bytes(send[2]))
+
+    def _put_first(self, agent: _Host, message: bytes) -> None:
+        """Let a turn that was running be the next one. After other turns it would see another state, and call otherwise."""
+        mailbox = agent.mailbox
+        if mailbox and mailbox[0][0].id == message:
+            return
+        self._fire(agent, message)
+        for index, delivery in enumerate(mailbox):
+            if delivery[0].id == message:
+                del mailbox[index]
+                mailbox.appendleft(delivery)
+                return
+
+    def _fire(self, agent: _Host, message: bytes) -> None:
+        """If this message is that of a timer, put it into the mailbox."""
+        logged = self._timers.pop(message, None)
+        fired = self._fired(agent, message) if logged is None else logged[3]
+        if fired is not None:
+            self._deliver(fired)
+
+    def _signals(self, record: SignalsRecord) -> None:
+        host = self._agent(record.agent).host
+        signals = call_journal.pop_signals(host, record.count)
+        if len(signals) < record.count:
+            raise RecoveryError(f"agent {record.agent} has taken an answer, and neither epoch nor log has it")
+        for message, _ in signals:
+            call_journal.take_signal(host, message)
+
     def _leaves(self, identity: bytes) -> None:
         """Remove a message that waited for a route and has left."""
         if self._waiting[identity]:
@@ -433,10 +477,7 @@ class Replay:
     def _count(self, name: str, message: bytes, attempts: int) -> None:
         """Write into a message that is still here how often it has failed."""
         agent = self._agent(name)
-        logged = self._timers.pop(message, None)
-        fired = self._fired(agent, message) if logged is None else logged[3]
-        if fired is not None:
-            self._deliver(fired)
+        self._fire(agent, message)
         # The message may be missing here: if it came and was finished between two batches, only its turn was logged.
         for index, (envelope, _) in enumerate(agent.mailbox):
             if envelope.id == message:

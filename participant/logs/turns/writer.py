@@ -20,6 +20,7 @@ import msgspec
 from participant.logs.turns.records import (
     AcknowledgedRecord,
     ArrivedRecord,
+    CallRecord,
     DeliveredRecord,
     EndedRecord,
     FailedRecord,
@@ -28,6 +29,7 @@ from participant.logs.turns.records import (
     ReceivedRecord,
     ResumedRecord,
     SentRecord,
+    SignalsRecord,
     StreamRecord,
     TakenRecord,
     TurnRecord,
@@ -186,6 +188,17 @@ class TurnLogWriter:
     def add(self, record: UndeliveredRecord | DecidedRecord | ResumedRecord) -> None:
         """An agent has changed outside of a turn."""
         self._waiting.append(encode_record(record))
+
+    def called(self, agent: str, entry: FinishedStep | None, sends: Iterable[tuple[str, int, bytes]]) -> None:
+        """See `CallRecord`; `sends` is as for `turn`."""
+        ways = [(target, on, msgspec.Raw(data)) for target, on, data in sends]
+        self._waiting.append(encode_record(CallRecord(agent, entry, ways)))
+
+    def signals(self, agent: str, identities: Sequence[bytes]) -> None:
+        """See `SignalsRecord`. The records of their arrival stay, since they have the content."""
+        for identity in identities:
+            self._origins.pop(identity, None)
+        self._waiting.append(encode_record(SignalsRecord(agent, len(identities))))
 
     def failed(self, envelope: Envelope, *, reason: str, at: int) -> None:
         """A message has failed and is handled again later. Its envelope says how often it has failed."""

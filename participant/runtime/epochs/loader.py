@@ -31,6 +31,7 @@ from participant.snapshots.takeover import (
 )
 from participant.state.fields import CutClock
 from participant.state.serializers import allow_own_pickle, allow_pickle
+from protocol.calls import renamed_calls
 from protocol.control.messages import Restore
 from protocol.epochs.contents import decode_envelope, decode_tokens
 from protocol.epochs.digests import manifest_key, snapshot_key
@@ -303,6 +304,7 @@ class EpochLoader:
                     journal=part.journal,
                     questions=[_aged(question, elapsed_ns) for question in part.questions],
                     letters=part.letters,
+                    replies=part.replies,
                     stop_cause=snapshot.stop_cause,
                     dead=snapshot.dead,
                     now=self._clock.now(),
@@ -338,7 +340,10 @@ class EpochLoader:
             mailbox = [renamed_bytes(data, renames, where) for data in mailbox]
             timers = [(left, renamed_bytes(data, renames, where)) for left, data in timers]
             letters = [
-                msgspec.structs.replace(each, message=renamed_envelope(each.message, renames)) for each in letters
+                msgspec.structs.replace(
+                    each, message=renamed_envelope(each.message, renames), steps=renamed_calls(each.steps, renames)
+                )
+                for each in letters
             ]
         host.descend(snapshot.was or snapshot.id)
         part = sources.snapshots[source]
@@ -352,9 +357,10 @@ class EpochLoader:
             mailbox=mailbox,
             timers=timers,
             outputs=saved.outputs,
-            journal=saved.journal,
+            journal=renamed_calls(saved.journal, renames),
             questions=[_aged(question, elapsed_ns) for question in saved.questions],
             letters=letters,
+            replies=saved.replies,
             stop_cause=snapshot.stop_cause,
             dead=snapshot.dead,
             now=self._clock.now(),

@@ -34,6 +34,7 @@ from protocol.control.operator_requests import (
     ListLetters,
     ListQuestions,
     ReadHistory,
+    ReadReply,
     ResumeAgent,
     SettleEffect,
     cursor_of,
@@ -108,6 +109,7 @@ class OperatorAnswers:
         """Answer a request. Errors become a part of the answer; only the end of the participant raises."""
         try:
             async with asyncio.timeout(ANSWER_SECONDS_MAX):
+                assert not isinstance(asked.what, ReadReply), "`ReplyDesk` answers that"
                 document = await self._answer(asked.what)
         except TimeoutError:
             return self._refusal(asked, "ledger-unreachable", f"{self._participant} could not do it in time")

@@ -97,7 +97,7 @@ def _undecodable(reader: EpochReader, agents: set[str], registry: MessageRegistr
     found: Counter[tuple[str, str]] = Counter()
 
     def look(envelope: Envelope) -> None:
-        name, version = envelope.type, envelope.version
+        name, version = envelope.type, abs(envelope.version)
         if envelope.target not in agents or name.startswith(OWN_MESSAGES) or (name, version) not in known:
             return
         try:

@@ -82,11 +82,11 @@ class InputGate:
 
     # --- from users and coordinators ----------------------------------------------------------------------------------
 
-    async def take(self, agent: str, message: object, token: str) -> Taken:
-        """See `Participant.ingest`."""
+    async def take(self, agent: str, message: object, token: str, *, call: bool = False) -> Taken:
+        """See `Participant.ingest`. With `call`, the agent keeps its reply."""
         self._demand_room(agent)
         name, version, body = self._driver.program.registry.encode(message)
-        return await self._take(agent, name, version, body, token)
+        return await self._take(agent, name, -version if call else version, body, token)
 
     def take_volatile(self, agent: str, message: object) -> None:
         """See `Participant.ingest_nowait`."""
@@ -101,7 +101,7 @@ class InputGate:
         """
         try:
             name, version, body = self._driver.program.registry.encode_json(asked.name, asked.version, asked.body)
-            taken = await self._take(asked.agent, name, version, body, asked.token)
+            taken = await self._take(asked.agent, name, -version if asked.call else version, body, asked.token)
         except SnapshotError as error:
             code = refusal_code(error)
             if not code:

@@ -459,6 +459,14 @@ class TurnLog(Part):
             )
             start = end
 
+    def called(self, agent: str, entry: FinishedStep | None, ways: list[tuple[str, int, bytes]]) -> None:
+        """See `CallRecord`. Call this just before the machine gets the messages."""
+        self._logger.writer.called(agent, entry, ways)
+
+    def signals(self, agent: str, signals: Sequence[Delivery]) -> None:
+        """An agent has taken these answers and probes."""
+        self._logger.writer.signals(agent, [message.id for message, _ in signals])
+
     def put_aside(self, letter: Letter) -> None:
         """A message has left its mailbox as a dead letter."""
         self._logger.writer.ended(

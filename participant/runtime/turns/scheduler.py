@@ -26,12 +26,14 @@ import time
 from collections import deque
 from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Any, Final, Protocol
+from weakref import WeakSet
 
 from participant.agents.failure import DeadLettered, RetryAfter, Stopped
 from participant.effects.parked import Parked
 from participant.logs.turns.writer import Committed
 from participant.runtime.base.part import Part
 from participant.runtime.turns.blocking import BlockingTurns
+from participant.runtime.turns.calls import CallRunner
 from participant.state.fields import TURN_CONTEXT
 from protocol.limits import TURN_SLICE_NS
 
@@ -116,6 +118,8 @@ class TurnScheduler(Part):
         self._steps = steps
         self._running = False
         self._threads = BlockingTurns(tasks, self._thread_ended)
+        self._worker_tasks: WeakSet[asyncio.Task[None]] = WeakSet()
+        self.calls = CallRunner(clock, self._send_now, self._in_handler)
         self.paused = False
         """No turn begins. Running ones go on."""
         self.set_hosts(hosts)
@@ -151,7 +155,7 @@ class TurnScheduler(Part):
     @property
     def active(self) -> bool:
         """As `busy`, but without turns that only wait, for an answer or for time to pass."""
-        waiting = 0 if self._steps is None else self._steps.turns_waiting
+        waiting = self.calls.turns_waiting + (0 if self._steps is None else self._steps.turns_waiting)
         return bool((self._ready and not self.paused) or self._threads.left_over) or len(self._busy) > waiting
 
     @property
@@ -170,6 +174,7 @@ class TurnScheduler(Part):
         # Hosts may already have messages: those for `on_start`, or a restored mailbox.
         self.mailbox_bytes = sum(len(data) for runner in self._runners.values() for _, data in runner.host.unhandled())
         for runner in self._runners.values():
+            self._take_signals(runner.host)
             self._note_wake(runner)
             self._enqueue(runner)
         self._listener.wake()
@@ -179,16 +184,47 @@ class TurnScheduler(Part):
         runners = self._runners
         ready = self._ready
         size = 0
+        signals: dict[AgentHost, int] = {}
         for delivery in deliveries:
-            runner = runners[delivery[0].target]
+            envelope = delivery[0]
+            runner = runners[envelope.target]
             host = runner.host
+            if not envelope.version:
+                signals[host] = signals.get(host, 0) + 1
             host.mailbox.append(delivery)
             size += len(delivery[1])
             if not runner.queued and host.turn is None:
                 runner.queued = True
                 ready.append(runner)
+        if signals and self._running:
+            size -= sum(map(self.calls.take, signals, signals.values()))
         self.mailbox_bytes += size
         self._listener.wake()
+
+    def _take_signals(self, host: AgentHost) -> None:
+        """Take the answers that came while an agent did not run."""
+        if count := sum(not envelope.version for envelope, _ in host.mailbox):
+            self.mailbox_bytes -= self.calls.take(host, count)
+
+    def _send_now(self, sends: list[Delivery]) -> None:
+        assert not self._unlogged, "the log has messages in the order in which they leave"
+        if sends:
+            self._listener.turn_committed(sends)
+        self._listener.wake()
+
+    def _in_handler(self) -> bool:
+        task = asyncio.current_task()
+        return task is None or task in self._worker_tasks
+
+    def host_of(self, agent: str) -> AgentHost | None:
+        """The host of an agent, if it is here."""
+        runner = self._runners.get(agent)
+        return None if runner is None else runner.host
+
+    def cut(self, epoch: int) -> None:
+        """See `Part`."""
+        del epoch
+        self.calls.look_for_circles()
 
     def run(self) -> bool:
         """Run turns for a slice.
@@ -233,7 +269,7 @@ class TurnScheduler(Part):
     def stop(self) -> None:
         """Let no turn begin any more. Running turns are cancelled with their tasks, and have not happened."""
         self._running = False
-        self._closing = True
+        self._closing = self.calls.closed = True
         self._ready.clear()
         for worker in self._busy:
             worker.discard()
@@ -269,6 +305,7 @@ class TurnScheduler(Part):
         for host in hosts:
             runner = self._runners[host.id] = self._runner_for(host)
             self.mailbox_bytes += sum(len(data) for _, data in host.unhandled())
+            self._take_signals(host)
             self._note_wake(runner)
             self._enqueue(runner)
 
@@ -279,6 +316,7 @@ class TurnScheduler(Part):
 
     def _runner_for(self, host: AgentHost) -> _Runner:
         host.steps = self._steps
+        host.caller = self.calls
         host.in_thread = self._threads.run
         runner = _Runner(host)
         # An agent that counts as queued is not put into the queue, so none of its turns begins.
@@ -339,8 +377,7 @@ class TurnScheduler(Part):
         if isinstance(turn, DeadLettered):
             self.mailbox_bytes -= size
             self.turns_failed += 1
-            self._hand_in()
-            self._listener.turn_failed(turn)
+            self._given_up(host, turn)
             return True
         # Tasks that the user's code starts now belong to this turn. The code around it belongs to none, so this is
         # reset afterwards.
@@ -381,6 +418,7 @@ class TurnScheduler(Part):
         self.turns_failed += 1
         size = len(turn.data)
         now = self._clock.now()
+        self.calls.attempt_failed(runner.host, error)
         outcome = turn.rollback(error, now)
         # The message has changed its size, since it now says how often it has failed.
         self.mailbox_bytes += len(turn.data) - size
@@ -410,9 +448,14 @@ class TurnScheduler(Part):
             return
         if isinstance(outcome, DeadLettered):
             self.mailbox_bytes -= len(outcome.data)
+        self._given_up(runner.host, outcome)
+
+    def _given_up(self, host: AgentHost, outcome: DeadLettered | Stopped) -> None:
         # Turns that committed before must come first in the log.
         self._hand_in()
         self._listener.turn_failed(outcome)
+        if isinstance(outcome, DeadLettered) and outcome.message.is_call:
+            self.calls.given_up(host, outcome)
 
     # --- time ---------------------------------------------------------------------------------------------------------
 
@@ -477,6 +520,7 @@ class TurnScheduler(Part):
             worker = _Worker(runner, turn, coroutine)
             # Do not use the current context, since a turn that has just ended may have changed it.
             worker.task = self._tasks.spawn(self._work(worker), name="agent turns", context=self._context.copy())
+            self._worker_tasks.add(worker.task)
         self._busy[worker] = None
 
     async def _work(self, worker: _Worker) -> None:

@@ -1,0 +1,197 @@
+"""Replies to calls from outside. The agent keeps them, so the leader asks its host, and follows it through restarts."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import quote
+
+from coordinator.runtime.api.operator_requests import checked_agent
+from coordinator.runtime.http.errors import ApiError, json_answer
+from protocol.calls import ANSWERED, ELSEWHERE, FAILED, NO_REPLY, NO_REPLY_REASON, PENDING
+from protocol.control.messages import Consult, Consulted
+from protocol.control.operator_requests import ReadReply
+from protocol.limits import REPLY_WAIT_SECONDS_MAX, REPLY_WAITING_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from aiohttp import web
+
+    from coordinator.runtime.api.running import RunningCoordinator
+
+ASK_SECONDS: Final = 10.0
+"""A participant is asked to wait at most this long. So it soon forgets a client that has gone."""
+GRACE_SECONDS: Final = 3.0
+PAUSE_SECONDS: Final = 0.2
+PER_SECOND: Final = 200
+"""Questions for one participant. With inputs and heartbeats, its answers stay below the limit of its connection."""
+_BURST_SECONDS: Final = 1.0
+_DURATION: Final = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?)(ms|s|m|)")
+_UNITS: Final = {"ms": 0.001, "s": 1, "": 1, "m": 60}
+
+
+def wait_wanted(request: web.Request) -> float | None:
+    """Seconds that the client waits for a reply; None: it has not said.
+
+    Query:
+        wait: How long to wait for the reply: ``30s``, ``500ms``, at most ``5m``.
+    """
+    text = request.query.get("wait")
+    if text is None:
+        return None
+    match = _DURATION.fullmatch(text)
+    if match is None or (seconds := float(match[1]) * _UNITS[match[2]]) > REPLY_WAIT_SECONDS_MAX:
+        raise ApiError(400, "bad-value", f"wait is {text[:40]!a}", f"give 0s to {REPLY_WAIT_SECONDS_MAX}s, such as 30s")
+    return seconds
+
+
+class ReplyRequests:
+    """The handlers."""
+
+    def __init__(self, service: RunningCoordinator) -> None:
+        self._service = service
+        self._waiting = 0
+        self._version = -1
+        self._sessions: dict[str, int] = {}
+        """Agent -> session of its host, in that version of the topology."""
+        self._free_at: dict[int, float] = {}
+        """Session -> when it may be asked next."""
+
+    @contextmanager
+    def room(self) -> Iterator[None]:
+        """Count a client that waits."""
+        if self._waiting >= REPLY_WAITING_MAX:
+            text = f"{REPLY_WAITING_MAX} clients wait for replies"
+            raise ApiError(429, "overloaded", text, "try again, with the same token", headers={"Retry-After": "1"})
+        self._waiting += 1
+        try:
+            yield
+        finally:
+            self._waiting -= 1
+
+    async def by_token(self, request: web.Request) -> web.Response:
+        """The reply to the call with this token.
+
+        Returns:
+            200, or 202 if there is none yet: `ReplyRequests.reply`.
+        """
+        token, seconds = request.match_info["token"], wait_wanted(request) or 0.0
+        if not token.isprintable():
+            raise ApiError(400, "bad-value", f"{token[:40]!a} is no token")
+        with self.room():
+            if not self._service.leads:
+                return await self._passed_on(request, seconds)
+            end = asyncio.get_running_loop().time() + seconds
+            found = await self._find(token, end)
+            return await self.reply(found["agent"], found["message"], end, token=token)
+
+    async def by_message(self, request: web.Request) -> web.Response:
+        """The reply to the call with this message id. Only the agent's host is asked.
+
+        Query:
+            raw: 1: the reply as participants read it, in base64.
+
+        Returns:
+            200, or 202 if there is none yet: `ReplyRequests.reply`.
+        """
+        agent, message = checked_agent(request.match_info["agent"]), request.match_info["message"]
+        if not re.fullmatch("[0-9a-f]{32}", message):
+            raise ApiError(400, "bad-value", f"{message[:40]!a} is no id of a message")
+        seconds = wait_wanted(request) or 0.0
+        with self.room():
+            if not self._service.leads:
+                return await self._passed_on(request, seconds)
+            if not self._session_of(agent) and self._all_are_there():
+                raise ApiError(404, "no-agent", f"no participant hosts {agent}")
+            end = asyncio.get_running_loop().time() + seconds
+            return await self.reply(agent, message, end, raw=request.query.get("raw") == "1")
+
+    async def _passed_on(self, request: web.Request, seconds: float) -> web.Response:
+        return await self._service.forward.pass_on(request, seconds_max=seconds + ASK_SECONDS, lasting=True)
+
+    async def reply(self, agent: str, message: str, end: float, *, token: str = "", raw: bool = False) -> web.Response:
+        """How a call stands, once it has ended or the time is up."""
+        loop = asyncio.get_running_loop()
+        while True:
+            began = loop.time()
+            wait_ms = round(1000 * max(0, min(ASK_SECONDS, end - began)))
+            what = ReadReply(agent=agent, message=bytes.fromhex(message), wait_ms=wait_ms, raw=raw)
+            found = await self._ask(self._session_of(agent), what)
+            if found["state"] not in {PENDING, ELSEWHERE} or loop.time() >= end or not self._service.leads:
+                break
+            await asyncio.sleep(min(end, began + PAUSE_SECONDS) - loop.time())
+        if found["state"] == FAILED:
+            raise ApiError(422, "call-failed", found["reason"], "after the retry, ask again with the same token")
+        if found["state"] == NO_REPLY:
+            raise _no_reply()
+        answered = found["state"] == ANSWERED
+        # Clients take "." and ".." out of a path.
+        by_id = f"/v1/agents/{quote(agent)}/replies/{message}"
+        location = f"/v1/inputs/{quote(token, safe='')}" if token.strip(".") else by_id
+        response = json_answer(
+            {
+                "agent": agent,  # its id
+                "message": message,  # the id of the call's message
+                "state": ANSWERED if answered else PENDING,  # answered or pending
+                "reply": found.get("reply"),  # what the handler returned; null while it is pending
+                "location": location,  # where to ask again
+            },
+            status=200 if answered else 202,
+        )
+        if not answered:
+            response.headers["Location"] = location
+        return response
+
+    async def _find(self, token: str, end: float) -> dict[str, Any]:
+        """Ask all participants who has the call with a token."""
+        while True:
+            topology = self._service.ledger.state.topology
+            version, what = topology.version, ReadReply(token=token)
+            answers = await asyncio.gather(*(self._ask(member.session, what) for member in topology.members))
+            if found := next((each for each in answers if "agent" in each), None):
+                return found
+            states = {each["state"] for each in answers}
+            unchanged = version == self._service.ledger.state.topology.version
+            if PENDING not in states and unchanged and self._all_are_there():
+                if NO_REPLY in states:
+                    raise _no_reply()
+                raise ApiError(404, "no-input", f"no agent has an input with the token {token[:80]!a}", "post it again")
+            if asyncio.get_running_loop().time() >= end or not self._service.leads:
+                text = "a participant that may have this input is away, starts, or has an older build"
+                raise ApiError(503, "not-found-yet", text, "try again", headers={"Retry-After": "1"})
+            await asyncio.sleep(PAUSE_SECONDS)
+
+    def _all_are_there(self) -> bool:
+        ledger = self._service.ledger
+        return not ledger.state.suspended and not ledger.participants.lost_members()
+
+    def _session_of(self, agent: str) -> int:
+        topology = self._service.ledger.state.topology
+        if self._version != topology.version:
+            self._version, self._free_at = topology.version, {}
+            self._sessions = {each: member.session for member in topology.members for each in member.agents}
+        return self._sessions.get(agent, 0)
+
+    async def _ask(self, session: int, what: ReadReply) -> dict[str, Any]:
+        """Ask one participant. Without an answer the call counts as pending."""
+        hub, now = self._service.driver.hub, asyncio.get_running_loop().time()
+        at = self._free_at[session] = max(self._free_at.get(session, 0.0), now - _BURST_SECONDS) + 1 / PER_SECOND
+        await asyncio.sleep(at - now)
+        try:
+            answer = await hub.asks.ask(
+                hub,
+                session,
+                lambda number: Consult(session=session, request=number, what=what),
+                what.wait_ms / 1000 + GRACE_SECONDS,
+            )
+        except ApiError:
+            return {"state": PENDING}
+        return dict(json.loads(answer.body)) if isinstance(answer, Consulted) else {"state": PENDING}
+
+
+def _no_reply() -> ApiError:
+    return ApiError(410, "no-reply", NO_REPLY_REASON, "post a call with ?wait=, and a new token")

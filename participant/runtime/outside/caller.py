@@ -1,0 +1,124 @@
+"""`Participant.call`: takes the message as input, and waits for the reply wherever the agent is.
+
+Channels lead only to agents. So the reply of an agent at another participant is fetched over the coordinators' API.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import quote, urlsplit
+
+from participant.agents.answer_types import schema_of
+from participant.agents.answers import value_of
+from participant.agents.call_errors import CallFailed, CallTimeout
+from participant.agents.steps import nanoseconds
+from participant.runtime.base.part import Part
+from participant.runtime.control import ControlClient
+from participant.runtime.outside.replies import Outcome
+from participant.state.fields import TURN_CONTEXT
+from protocol.calls import ANSWERED, ELSEWHERE, FAILED, NO_REPLY, PENDING, decode_answer
+from protocol.errors import LocalProtocolError, Refused, describe
+
+if TYPE_CHECKING:
+    import aiohttp
+
+    from participant.runtime.driver import Driver
+
+_WAIT_SECONDS: Final = 10
+"""One wait. After it a coordinator that has gone silent is given up, and the next one is asked."""
+_PAUSE_SECONDS: Final = 0.2
+_CONNECTIONS_MAX: Final = 256
+
+
+class OutsideCaller(Part):
+    """The calls that the program of one participant makes.
+
+    Args:
+        driver: The participant's driver.
+        token: For the coordinators' API.
+    """
+
+    def __init__(self, driver: Driver, token: str) -> None:
+        self._driver = driver
+        self._token = token
+        self._session: aiohttp.ClientSession | None = None
+        self._coordinator = 0
+
+    async def call(self, agent: str, message: object, *, token: str, seconds: float | None, wanted: Any) -> Any:  # noqa: ANN401 - any type
+        """See `Participant.call`."""
+        driver, turn = self._driver, TURN_CONTEXT.get(None)
+        if turn is not None and not turn.closed and getattr(turn, "host", None) in driver.hosts:
+            raise LocalProtocolError("participant.call inside of a turn would be repeated with it: use ctx.call")
+        if seconds is not None:
+            nanoseconds(seconds, "call")
+        if wanted is not None:
+            schema_of(wanted)
+        again = "Call again with the same token" if token else "With token=... you could ask for the reply again"
+        outcome = Outcome(PENDING, reason=f"{driver.id} is no member yet")
+        try:
+            async with asyncio.timeout(seconds):
+                await driver.lifetime.wait(driver.lifetime.member)
+                self._demand_way(agent)
+                outcome = Outcome(PENDING)
+                taken = await driver.input.take(agent, message, token, call=True)
+                while outcome.state == PENDING and not driver.lifetime.ended.is_set():
+                    found = await driver.replies.wait(agent, taken.id, _WAIT_SECONDS, new=not taken.duplicate)
+                    outcome = await self._fetch(agent, taken.id) if found.state == ELSEWHERE else found
+        except TimeoutError:
+            why = outcome.reason or "`cleancut status` says what holds it up"
+            raise CallTimeout(f"{agent} has not answered within {seconds:g} s: {why}. {again}") from None
+        if outcome.state == PENDING:
+            driver.lifetime.check()
+            raise Refused("ended", f"{driver.id} has ended before {agent} has answered. {again}")
+        if outcome.answer is None:
+            raise CallFailed(outcome.reason)
+        return value_of(outcome.answer, agent, wanted=wanted, request=type(message), module="__main__")
+
+    def _demand_way(self, agent: str) -> None:
+        driver = self._driver
+        if not isinstance(driver.control, ControlClient) and driver.scheduler.host_of(agent) is None:
+            raise Refused("no-agent", f"{driver.id} does not host {agent!r:.200}, and has no coordinators= to ask")
+
+    async def _fetch(self, agent: str, request: bytes) -> Outcome:
+        """Ask one coordinator. If that does not help, the outcome is pending, with the reason."""
+        import aiohttp
+
+        self._demand_way(agent)
+        control, chosen = self._driver.control, self._coordinator
+        assert isinstance(control, ControlClient), "checked just now"
+        if self._driver.lifetime.ended.is_set():
+            return Outcome(PENDING)
+        if self._session is None:
+            self._session = aiohttp.ClientSession(
+                connector=aiohttp.TCPConnector(limit=_CONNECTIONS_MAX, ssl=control.tls or True),
+                headers={"Authorization": f"Bearer {self._token}"},
+                timeout=aiohttp.ClientTimeout(sock_connect=2, sock_read=_WAIT_SECONDS + 5),
+            )
+        address = urlsplit(control.urls[chosen % len(control.urls)])
+        scheme = "https" if address.scheme in {"https", "wss"} else "http"
+        url = f"{scheme}://{address.netloc}/v1/agents/{quote(agent, safe='')}/replies/{request.hex()}"
+        try:
+            query = {"wait": f"{_WAIT_SECONDS}s", "raw": "1"}
+            async with self._session.get(url, params=query, allow_redirects=False) as response:
+                document = await response.json()
+        except (TimeoutError, aiohttp.ClientError, ValueError) as error:
+            reason = f"coordinator {address.netloc}: {describe(error)}"
+        else:
+            if document.get("state") == ANSWERED:
+                return Outcome(ANSWERED, decode_answer(base64.b64decode(document["reply"])))
+            if document.get("state") == PENDING:
+                return Outcome(PENDING)
+            refusal = document.get("error", {})
+            reason = refusal.get("message", f"status {response.status}")
+            if refusal.get("code") in {"call-failed", NO_REPLY}:
+                return Outcome(FAILED, reason=reason)
+        self._coordinator = chosen + 1
+        await asyncio.sleep(_PAUSE_SECONDS)
+        return Outcome(PENDING, reason=reason)
+
+    async def close(self) -> None:
+        """See `Part`."""
+        if self._session is not None:
+            await self._session.close()

@@ -1,0 +1,226 @@
+"""Gives the replies of the agents here to callers outside.
+
+A reply leaves only when no crash can undo its turn, as an output does. Otherwise the turn could run again with another
+result, and the same token would get two replies.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+
+from participant.agents.answer_types import returned_by, schema_of, type_named
+from participant.agents.answers import failure_sentence
+from participant.logs.inputs import token_hash, token_message_id
+from participant.machine.events import EpochWanted
+from participant.runtime.base.part import Part
+from protocol.calls import ANSWERED, ELSEWHERE, FAILED, NO_REPLY, NO_REPLY_REASON, PENDING, encode
+from protocol.control.messages import Consulted
+from protocol.epochs.contents import decode_value
+from protocol.errors import SnapshotError
+from protocol.offline.reader import shown
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from participant.agents.host import AgentHost
+    from participant.runtime.driver import Driver
+    from protocol.calls import Answer
+    from protocol.control.messages import Consult
+    from protocol.control.operator_requests import ReadReply
+
+_ASK_AGAIN_SECONDS: Final = 1.0
+"""A wish for an epoch is lost with a connection or a leader."""
+_LOG_SECONDS: Final = 2.0
+"""The log of turns gets so long for a reply that is there, however short the caller's time is."""
+
+
+class Outcome(NamedTuple):
+    """How a call from outside stands."""
+
+    state: str
+    """See `protocol.calls`."""
+    answer: Answer | None = None
+    reason: str = ""
+
+
+class ReplyDesk(Part):
+    """See the module."""
+
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
+        self._running = False
+        self._halts = 0
+        self._waiting: dict[bytes, list[asyncio.Event]] = {}
+        self._ended = 0
+        self._unsaved: dict[bytes, int] = {}
+        """Calls whose end no committed epoch has, each with its number among those that have ended."""
+        self._cuts: dict[int, int] = {}
+        """Open epoch -> number of calls that had ended at its cut."""
+        self._ask_at = 0.0
+
+    async def wait(self, agent: str, request: bytes, seconds: float, *, new: bool = False) -> Outcome:
+        """Wait for the end of a call.
+
+        Args:
+            agent: Its target.
+            request: The id of its message.
+            seconds: After so long it is `PENDING`.
+            new: It was taken just now, so there is no need to search the mailbox for it.
+
+        Raises:
+            SnapshotError: The log of turns does not work.
+        """
+        driver, loop, news = self._driver, asyncio.get_running_loop(), asyncio.Event()
+        end = loop.time() + seconds
+        self._waiting.setdefault(request, []).append(news)
+        try:
+            while True:
+                news.clear()
+                outcome, until = self._look(agent, request, new=new), end
+                if outcome.state in {ELSEWHERE, NO_REPLY}:
+                    return outcome
+                if outcome.state != PENDING:
+                    if await self._is_safe(request):
+                        return outcome
+                    until = min(end, loop.time() + _ASK_AGAIN_SECONDS)
+                if loop.time() >= end or driver.lifetime.ended.is_set():
+                    return Outcome(PENDING)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout_at(until):
+                        await news.wait()
+        finally:
+            self._waiting[request].remove(news)
+            if not self._waiting[request]:
+                del self._waiting[request]
+
+    def _look(self, agent: str, request: bytes, *, new: bool) -> Outcome:
+        if not self._running:
+            return Outcome(PENDING)
+        host = self._driver.scheduler.host_of(agent)
+        if host is None:
+            return Outcome(ELSEWHERE)
+        answer = None if host.replies is None else host.replies.get(request)
+        if answer is not None:
+            return Outcome(ANSWERED, answer)
+        if letter := host.letters.get(request):
+            return Outcome(FAILED, reason=failure_sentence(agent, request, letter.reason))
+        if new or self._driver.machine.inputs.digest(request) is None or _waits_at(host, request):
+            return Outcome(PENDING)
+        return Outcome(NO_REPLY, reason=NO_REPLY_REASON)
+
+    async def _is_safe(self, request: bytes) -> bool:
+        """Whether no crash undoes the end of this call. If an epoch is needed for that, it is asked for."""
+        driver, halts = self._driver, self._halts
+        if driver.turn_log is not None:
+            if driver.lifetime.ended.is_set():
+                return False
+            try:
+                async with asyncio.timeout(_LOG_SECONDS):
+                    await driver.turn_log.covered()
+            except TimeoutError:
+                return False
+            return halts == self._halts
+        number, now = self._unsaved.get(request, 0), asyncio.get_running_loop().time()
+        if number > max(self._cuts.values(), default=0) and now >= self._ask_at:
+            self._ask_at = now + _ASK_AGAIN_SECONDS
+            driver.feed(EpochWanted(reason="a caller waits for a reply"))
+        return not number
+
+    # --- over the coordinators' API -----------------------------------------------------------------------------------
+
+    async def read(self, asked: Consult, what: ReadReply) -> Consulted:
+        """Answer a coordinator."""
+        try:
+            document = self._find(what.token) if what.token else await self._read(what)
+        except SnapshotError:
+            document = {"state": PENDING}  # the participant ends with this error, and the next one is asked
+        return Consulted(session=asked.session, request=asked.request, body=msgspec.json.encode(document))
+
+    def _find(self, token: str) -> dict[str, Any]:
+        """Which agent here has the call with this token."""
+        driver = self._driver
+        if not self._running or driver.input.busy:
+            return {"state": PENDING}
+        request = token_message_id(token_hash(driver.cluster_identity(), token))
+        for host in driver.hosts:
+            if (host.replies and host.replies.get(request)) or host.letters.get(request) or _waits_at(host, request):
+                return {"state": PENDING, "agent": host.id, "message": request.hex()}
+        for message, _ in driver.machine.router.unrouted:
+            if message.id == request:
+                return {"state": PENDING, "agent": message.target, "message": request.hex()}
+        return {"state": ELSEWHERE if driver.machine.inputs.digest(request) is None else NO_REPLY}
+
+    async def _read(self, what: ReadReply) -> dict[str, Any]:
+        state, answer, reason = await self.wait(what.agent, what.message, what.wait_ms / 1000)
+        host = self._driver.scheduler.host_of(what.agent)
+        if answer is None or host is None:
+            return {"state": state if answer is None else ELSEWHERE, "reason": reason}
+        return {"state": state, "reply": base64.b64encode(encode(answer)).decode() if what.raw else _json(host, answer)}
+
+    # --- what happens -------------------------------------------------------------------------------------------------
+
+    def ended(self, request: bytes) -> None:
+        """A call has its reply, or is a dead letter."""
+        if self._driver.turn_log is None:
+            self._ended += 1
+            self._unsaved[request] = self._ended
+        self._wake((request,))
+
+    def enter(self) -> None:
+        """A topology begins. The agents run, and some may have come."""
+        self._running = True
+        self._wake(self._waiting)
+
+    def cut(self, epoch: int) -> None:
+        """See `Part`."""
+        self._cuts[epoch], self._ask_at = self._ended, 0.0
+
+    def committed(self, epoch: int) -> None:
+        """See `Part`."""
+        saved = self._cuts.pop(epoch, 0)
+        self._wake(self._unsaved)
+        self._unsaved = {request: number for request, number in self._unsaved.items() if number > saved}
+
+    def dropped(self, epoch: int) -> None:
+        """See `Part`."""
+        self._cuts.pop(epoch, None)
+
+    def halt(self) -> None:
+        """See `Part`."""
+        self._running = False
+        self._halts += 1
+        self._unsaved.clear()
+        self._cuts.clear()
+
+    def stop(self) -> None:
+        """See `Part`."""
+        self._wake(self._waiting)
+
+    def _wake(self, requests: Iterable[bytes]) -> None:
+        for request in requests:
+            for news in self._waiting.get(request, ()):
+                news.set()
+
+
+def _waits_at(host: AgentHost, request: bytes) -> bool:
+    return any(message.id == request and message.is_call for message, _ in host.unhandled())
+
+
+def _json(host: AgentHost, answer: Answer) -> object:
+    """A reply in the form in which the API takes messages."""
+    handlers = [entry.function for entry in host.agent.__cleancut_handlers__.values()]
+    try:
+        declared = type_named(answer.type, map(returned_by, handlers), {each.__module__: 0 for each in handlers})
+        value = schema_of(declared).decode(answer.value)
+        return msgspec.Raw(msgspec.json.encode(value, enc_hook=_model_json, order="deterministic"))
+    except Exception:  # noqa: BLE001 - the class has changed since, or JSON has no form for the value
+        return shown(decode_value(answer.value, "reply"))
+
+
+def _model_json(model: Any) -> object:  # noqa: ANN401 - a pydantic model
+    return model.model_dump(mode="json", by_alias=True)

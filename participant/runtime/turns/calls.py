@@ -1,0 +1,378 @@
+"""Makes the calls of turns, and lets them wait for their answers.
+
+Rules:
+    * A request leaves in the same moment in which the turn's journal gets its entry. So a cut, and the log of turns, have
+      both or neither. A turn that runs again finds the entry, and does not ask again.
+    * An answer goes into that entry when it arrives, whether a turn waits for it or not.
+    * An error that the handler got stays in the entry, so a turn that runs again takes the same way. But if the error has
+      ended the attempt, the next attempt looks for the answer again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from participant.agents import call_journal
+from participant.agents.answer_types import schema_of
+from participant.agents.answers import failure_sentence, signal, value_of
+from participant.agents.call_errors import CallDeadlock, CallFailed, CallTimeout
+from participant.agents.call_journal import Places, Request
+from participant.agents.circles import Probe, Prober, Wait, decode_probe, oldest_by_target, shown_circle
+from participant.agents.context import too_long
+from participant.effects.entries import intent_digest
+from protocol.calls import ANSWER_TYPE, CALL, PROBE_TYPE, Answer, CallNote, decode_note, encode, noted
+from protocol.control.alerts import DEADLOCK, Alert, one_line
+from protocol.envelope import OUTSIDE, Envelope
+from protocol.epochs.journal import FinishedStep
+from protocol.errors import LimitExceeded, LocalProtocolError
+from protocol.limits import (
+    CALLS_PER_TURN_MAX,
+    DEADLOCK_ALERT_NS,
+    MESSAGE_BYTES_MAX,
+    PROBE_FIRST_NS,
+    PROBE_PAUSE_NS_MAX,
+    REASON_CHARS_MAX,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterator
+
+    from participant.agents.context import CallSettings, Context
+    from participant.agents.failure import DeadLettered
+    from participant.agents.host import AgentHost
+    from participant.machine.events import Delivery
+    from participant.runtime.base.clock import Cancellable, Clock
+    from protocol.ids import AgentId
+
+log = logging.getLogger("cleancut.participant.turns")
+
+_ERRORS: Final[dict[str, type[Exception]]] = {cls.__name__: cls for cls in (CallFailed, CallDeadlock, CallTimeout)}
+_CAUSES_MAX: Final = 16
+
+
+class Surroundings:
+    """What calls need of a participant beside its turns. This one has no log and no callers outside."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+
+    def wall(self) -> int:
+        """The time of day, nanoseconds."""
+        return self._clock.now()
+
+    def is_there(self, agent: str) -> bool:
+        """Whether a message to this agent would leave now."""
+        del agent
+        return True
+
+    def no_way(self, agent: AgentId) -> str:
+        """Why a request cannot reach this agent, or its answer cannot come back; "": they can."""
+        del agent
+        return ""
+
+    def log_call(self, agent: str, entry: FinishedStep | None, sends: list[Delivery]) -> None:
+        """An entry of a journal was written, and these messages are about to leave."""
+
+    def log_signals(self, agent: str, signals: list[Delivery]) -> None:
+        """Answers and probes were taken out of a mailbox."""
+
+    def ended(self, request: bytes) -> None:
+        """A call from outside has its reply, or is a dead letter."""
+
+
+@dataclass(slots=True)
+class _Caller:
+    """A running turn that has made a call."""
+
+    host: AgentHost
+    context: Context
+    places: Places
+    prober: Prober
+    count: int = 0
+    timed: int = 0
+    """How many of its waits have a timeout."""
+    waits: dict[bytes, tuple[Wait, asyncio.Future[None]]] = field(default_factory=dict)
+    raised: list[tuple[Exception, str, bytes]] = field(default_factory=list)
+    """Errors that the handler got, each with the name and the id of its request."""
+    probe_timer: Cancellable | None = None
+
+    def entry(self, name: str, request: bytes) -> FinishedStep:
+        return self.host.journals[self.context.message_id][CALL, name, 0, request]
+
+    def wake(self, request: bytes) -> None:
+        _, future = self.waits.pop(request, (None, None))
+        if future is not None and not future.done():
+            future.set_result(None)
+
+
+class CallRunner:
+    """All calls of one participant's agents.
+
+    Args:
+        clock: The participant's clock.
+        send: Gives messages to the machine, and has the log written. It is never called within a step of the machine.
+        in_handler: Whether the running code is a handler itself, and no task that a handler has started.
+    """
+
+    def __init__(self, clock: Clock, send: Callable[[list[Delivery]], None], in_handler: Callable[[], bool]) -> None:
+        self.around = Surroundings(clock)
+        self._clock = clock
+        self._send = send
+        self._in_handler = in_handler
+        self._callers: dict[str, _Caller] = {}
+        self._circles: dict[str, tuple[int, str]] = {}
+        """Agent whose call has closed a circle -> when, and the circle."""
+        self.closed = False
+
+    # --- from turns ---------------------------------------------------------------------------------------------------
+
+    def call(self, context: Context, target: AgentId, message: object, settings: CallSettings) -> Awaitable[Any]:
+        """See `Context.call`."""
+        host = cast("AgentHost", context.host)
+        if settings.answer is not None:
+            schema_of(settings.answer)
+        name, version, body = host.registry.encode(message, host.id)
+        caller = self._callers.get(host.id)
+        if caller is None:
+            caller = self._callers[host.id] = _Caller(host, context, Places(host, context.message_id), Prober(host))
+        caller.count += 1
+        if caller.count > CALLS_PER_TURN_MAX:
+            raise LimitExceeded(f"agent {host.id}: more than {CALLS_PER_TURN_MAX} calls in one turn")
+        request = Request(target, name, intent_digest(host.registry.spellings(name, version, body)[0]))
+        placed = self._in_handler()
+        identity, first = self._made_before(caller, request, settings.diverged, placed=placed), None
+        if identity is None:
+            identity = caller.places.new(request, placed=placed)
+            envelope = Envelope(identity, host.id, target, name, -version, body, context.taken_in)
+            first = partial(self._ask, caller, envelope, request.intent, placed=placed)
+        return self._answer(caller, name, identity, first, type(message), settings)
+
+    @staticmethod
+    def _made_before(caller: _Caller, request: Request, diverged: str, *, placed: bool) -> bytes | None:
+        """The id of the request if an earlier attempt has sent it."""
+        places = caller.places
+        identity = places.same(request)
+        if identity is None and placed and diverged != "anew":
+            identity = places.in_place(request.name)
+            if identity is not None and diverged == "refuse":
+                raise _diverged(caller.host.id, request, places.unclaimed[identity])
+        if identity is not None:
+            del places.unclaimed[identity]
+        return identity
+
+    def _ask(self, caller: _Caller, request: Envelope, intent: bytes, *, placed: bool) -> None:
+        host, data = caller.host, encode(request)
+        if len(data) > MESSAGE_BYTES_MAX:
+            raise too_long(request.type, len(data))
+        if request.target == host.id:
+            raise CallDeadlock(f"{host.id} calls itself with {request.type}: call the method, or use ctx.send")
+        if problem := self.around.no_way(request.target):
+            raise CallFailed(f"{host.id} cannot call {request.target}: {problem}")
+        note = encode(CallNote(request.target, self.around.wall(), placed))
+        entry = FinishedStep(caller.context.message_id, CALL, request.type, 0, "open", note, "", intent, "", request.id)
+        self._write(host, entry, [(request, data)])
+
+    async def _answer(
+        self,
+        caller: _Caller,
+        name: str,
+        identity: bytes,
+        first: Callable[[], None] | None,
+        request: type,
+        settings: CallSettings,
+    ) -> Any:  # noqa: ANN401 - the other handler's own type
+        if caller.context.closed or self.closed:
+            raise asyncio.CancelledError
+        if first is not None:
+            first()
+        note = decode_note(caller.entry(name, identity).result)
+        if not note.error and note.answer is None:
+            if not note.since:
+                note = self._note(caller, name, identity, since=self.around.wall())
+            await self._wait(caller, Wait(note.since, identity, caller.host.id, note.target, name), settings.timeout_ns)
+            note = decode_note(caller.entry(name, identity).result)
+        if not note.error:
+            assert note.answer is not None, "a wait ends with an answer or an error"
+            if note.answer.value:
+                module = type(caller.host.agent).__module__
+                return value_of(note.answer, note.target, wanted=settings.answer, request=request, module=module)
+            sentence = failure_sentence(note.target, identity, note.answer.reason)
+            note = self._note(caller, name, identity, error=CallFailed.__name__, sentence=sentence)
+        error = _ERRORS[note.error](note.sentence)
+        caller.raised.append((error, name, identity))
+        raise error
+
+    async def _wait(self, caller: _Caller, wait: Wait, timeout_ns: int | None) -> None:
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        caller.waits[wait.request] = wait, future
+        timer = None
+        if timeout_ns is not None:
+            left = max(0, timeout_ns - max(0, self.around.wall() - wait.since))
+            sentence = f"{wait.target} has not answered {wait.name} within {timeout_ns / 1e9:g} s"
+            timer = self._later(left, partial(self._fail, caller, wait, CallTimeout, sentence))
+            caller.timed += 1
+        if caller.probe_timer is None:
+            self._probe_after(caller, PROBE_FIRST_NS)
+        try:
+            await future
+        finally:
+            caller.waits.pop(wait.request, None)
+            if timer is not None:
+                timer.cancel()
+                caller.timed -= 1
+        if caller.context.closed or self.closed:
+            raise asyncio.CancelledError
+
+    def _fail(self, caller: _Caller, wait: Wait, error: type[Exception], sentence: str) -> None:
+        if wait.request in caller.waits and not self.closed:
+            self._note(caller, wait.name, wait.request, error=error.__name__, sentence=sentence)
+            caller.wake(wait.request)
+
+    def attempt_failed(self, host: AgentHost, error: BaseException) -> None:
+        """A handler has raised. If the error of a call is the cause, the next attempt looks for answers again."""
+        caller = self._callers.get(host.id)
+        if caller is None or not caller.raised:
+            return
+        causes = {id(each) for each in _causes(error, _CAUSES_MAX)}
+        ending = next((index for index, each in enumerate(caller.raised) if id(each[0]) in causes), None)
+        # Errors after it belong to calls beside it, as in a `gather`.
+        for _, name, identity in () if ending is None else caller.raised[ending:]:
+            self._note(caller, name, identity, error="", sentence="", since=0)
+
+    def turn_over(self, context: Context, *, done: bool) -> None:
+        """End the waits of a turn. `done`: its message is not handled again."""
+        caller = self._callers.get(context.self_id)
+        if caller is None or caller.context is not context:
+            return
+        del self._callers[context.self_id]
+        if caller.probe_timer is not None:
+            caller.probe_timer.cancel()
+        for _, future in caller.waits.values():
+            future.cancel()
+        caller.waits.clear()
+        if done and caller.places.unclaimed:
+            left = next(iter(caller.places.unclaimed.values()))
+            log.warning(
+                "agent %s: an earlier attempt has made %d calls that the last one has not, such as %s to %s",
+                context.self_id, len(caller.places.unclaimed), left.name, left.target,
+            )  # fmt: skip
+
+    @property
+    def turns_waiting(self) -> int:
+        """Number of turns that wait for an answer, and for no step or question."""
+        return sum(
+            1 for each in self._callers.values() if each.waits and each.context.calls and not each.context.calls.running
+        )
+
+    def will_time_out(self, agent: str) -> bool:
+        """Whether an agent's turn waits for a call with a timeout."""
+        return agent in self._callers and self._callers[agent].timed > 0
+
+    # --- from other agents --------------------------------------------------------------------------------------------
+
+    def take(self, host: AgentHost, count: int) -> int:
+        """Take so many answers and probes out of a mailbox, and return their bytes. The machine may be within a step."""
+        signals = call_journal.pop_signals(host, count)
+        self.around.log_signals(host.id, signals)
+        for message, _ in signals:
+            self._take(host, message)
+        return sum(len(data) for _, data in signals)
+
+    def _take(self, host: AgentHost, message: Envelope) -> None:
+        answer = call_journal.take_signal(host, message)
+        caller = self._callers.get(host.id)
+        if answer is not None and not answer.to:
+            self.around.ended(answer.request)
+        elif caller is not None and answer is not None:
+            caller.wake(answer.request)
+        elif caller is not None and message.type == PROBE_TYPE:
+            self._later(0, partial(self._probed, caller, decode_probe(message.body)))
+
+    def given_up(self, host: AgentHost, letter: DeadLettered) -> None:
+        """A request has just become a dead letter. Its caller is told in the same moment."""
+        request = letter.message
+        if request.source == OUTSIDE:
+            self.around.ended(request.id)
+            return
+        answer = Answer(request.id, request.type, reason=one_line(letter.reason, REASON_CHARS_MAX))
+        self._write(host, None, [signal(host.id, request.source, ANSWER_TYPE, answer)])
+
+    # --- circles ------------------------------------------------------------------------------------------------------
+
+    def look_for_circles(self) -> None:
+        """Have all waiting turns send probes soon."""
+        for caller in self._callers.values():
+            self._later(0, partial(self._probe, caller))
+
+    def _probe_after(self, caller: _Caller, pause_ns: int) -> None:
+        def due() -> None:
+            caller.probe_timer = None
+            if caller.waits and not self.closed:
+                self._probe_after(caller, min(2 * pause_ns, PROBE_PAUSE_NS_MAX))
+                self._probe(caller)
+
+        caller.probe_timer = self._later(pause_ns, due)
+
+    def _probe(self, caller: _Caller) -> None:
+        waits = oldest_by_target(wait for wait, _ in caller.waits.values())
+        self._send_probes(caller.host, [Probe(self.around.wall(), (wait,)) for wait in waits])
+
+    def _probed(self, caller: _Caller, probe: Probe) -> None:
+        first, agent = probe.path[0], caller.host.id
+        if first.caller != agent:
+            self._send_probes(caller.host, caller.prober.pass_on(probe, (wait for wait, _ in caller.waits.values())))
+        elif first.request in caller.waits and caller.waits[first.request][0] == first:
+            if not caller.prober.holds_up(probe):
+                return
+            circle = shown_circle(probe.path)
+            log.warning("agents wait for each other, so the call of %s fails: %s", agent, circle)
+            self._circles[agent] = self._clock.now(), circle
+            for wait in [wait for wait, _ in caller.waits.values() if wait.target == first.target]:
+                self._fail(caller, wait, CallDeadlock, circle)
+
+    def _send_probes(self, host: AgentHost, probes: list[Probe]) -> None:
+        # Probes for an agent that is away would pile up.
+        there = [probe for probe in probes if self.around.is_there(probe.path[-1].target)]
+        if there and not self.closed:
+            self._write(host, None, [signal(host.id, probe.path[-1].target, PROBE_TYPE, probe) for probe in there])
+
+    def alerts(self) -> list[Alert]:
+        """A source for `AlertCollector`. A circle is broken at once, so it is named for a while after that."""
+        oldest = self._clock.now() - DEADLOCK_ALERT_NS
+        self._circles = {agent: found for agent, found in self._circles.items() if found[0] > oldest}
+        return [Alert(kind=DEADLOCK, agent=agent, detail=circle) for agent, (_, circle) in self._circles.items()]
+
+    # --- inside -------------------------------------------------------------------------------------------------------
+
+    def _later(self, pause_ns: int, callback: Callable[[], None]) -> Cancellable:
+        return self._clock.call_at(self._clock.now() + pause_ns, callback)
+
+    def _note(self, caller: _Caller, name: str, identity: bytes, **changes: object) -> CallNote:
+        entry = noted(caller.entry(name, identity), **changes)
+        self._write(caller.host, entry, [])
+        return decode_note(entry.result)
+
+    def _write(self, host: AgentHost, entry: FinishedStep | None, sends: list[Delivery]) -> None:
+        if entry is not None:
+            call_journal.keep(host, entry)
+        self.around.log_call(host.id, entry, sends)
+        self._send(sends)
+
+
+def _diverged(agent: str, now: Request, before: Request) -> LocalProtocolError:
+    what = f"another {now.name}" if now.target == before.target else f"{now.name} to {before.target}"
+    return LocalProtocolError(
+        f"agent {agent}: the call of {now.target} has diverged: an earlier attempt has sent {what} at this place. "
+        'Make what varies in a step; or say diverged="replay" to take that answer, or diverged="anew" to ask again'
+    )
+
+
+def _causes(error: BaseException | None, depth: int) -> Iterator[BaseException]:
+    if error is not None and depth:
+        yield error
+        for each in (error.__cause__, *(error.exceptions if isinstance(error, BaseExceptionGroup) else ())):
+            yield from _causes(each, depth - 1)

@@ -1,0 +1,88 @@
+"""Calls, as they cross channels and lie in epochs.
+
+A request is an ordinary message with its version negated (`Envelope.is_call`). Its answer is a message of the type
+`ANSWER_TYPE`. The caller keeps the call in the journal of its turn, as an entry of the kind `CALL`.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from protocol.epochs.journal import FinishedStep
+
+ANSWER_TYPE: Final = "cleancut.answer"
+PROBE_TYPE: Final = "cleancut.probe"
+"""Follows waiting calls from agent to agent, to find circles."""
+SIGNAL: Final = 0
+"""The version of answers and probes, and of no other message. These *signals* wait for no turn."""
+CALL: Final = "call"
+
+# How a call from outside stands.
+ANSWERED: Final = "answered"
+FAILED: Final = "failed"
+"""Its message is a dead letter."""
+PENDING: Final = "pending"
+NO_REPLY: Final = "no-reply"
+"""Its agent has had the message, and keeps no reply to it."""
+ELSEWHERE: Final = "elsewhere"
+"""The participant that was asked does not have it."""
+NO_REPLY_REASON: Final = (
+    "the input was taken before, and no reply is kept: it was not sent as a call, "
+    "its reply has made room for newer ones, its dead letter was dropped, or its agent has another name now"
+)
+
+
+class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What became of a request."""
+
+    request: bytes
+    """Id of its message."""
+    to: str = ""
+    """Registered name of its type; "": it came from outside, so the agent that answers keeps this as a *reply*."""
+    type: str = ""
+    """Names the type of the value (`participant.agents.answer_types`)."""
+    value: bytes = b""
+    """msgpack of what the handler returned; empty: the request is a dead letter."""
+    reason: str = ""
+    """Why it is one."""
+
+
+class CallNote(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A call in its caller's journal: the `FinishedStep.result` of its entry. The entry's key is the request's id."""
+
+    target: str
+    since: int
+    """Wall clock, nanoseconds. The timeout runs from here; 0: from the next attempt."""
+    placed: bool
+    """The handler itself made it, and no task of the handler. So it has a certain place among the turn's calls."""
+    answer: Answer | None = None
+    error: str = ""
+    """Name of the error that the handler got in place of an answer. A turn that runs again gets the same."""
+    sentence: str = ""
+
+
+encode: Final = msgspec.msgpack.Encoder().encode
+decode_answer: Final = msgspec.msgpack.Decoder(Answer).decode
+decode_note: Final = msgspec.msgpack.Decoder(CallNote).decode
+
+
+def noted(entry: FinishedStep, **changes: object) -> FinishedStep:
+    """The entry of a call with some fields of its note changed."""
+    note = msgspec.structs.replace(decode_note(entry.result), **changes)
+    state = "failed" if note.error else "open" if note.answer is None else "done"
+    return msgspec.structs.replace(entry, state=state, result=encode(note))
+
+
+def renamed_calls(journal: Iterable[FinishedStep], renames: Mapping[str, str]) -> tuple[FinishedStep, ...]:
+    """A journal whose calls have the new names of their targets."""
+    return tuple(
+        noted(entry, target=name)
+        if entry.kind == CALL and (name := renames.get(decode_note(entry.result).target))
+        else entry
+        for entry in journal
+    )

@@ -1,0 +1,60 @@
+"""Planted bugs in calls. The workload `calls` finds them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from participant.agents.call_journal import Places
+from participant.agents.circles import Prober
+from participant.runtime.epochs import loader
+from participant.runtime.outside.replies import ReplyDesk
+from participant.runtime.turns.calls import CallRunner
+from participant.runtime.turns.log import TurnLog
+from participant.runtime.turns.scheduler import TurnScheduler
+
+if TYPE_CHECKING:
+    from simulations.mutants.planted import Patcher
+
+
+def asked_again(patcher: Patcher) -> None:
+    """A turn that runs again does not recognise its calls."""
+    patcher.method(Places, "_first", lambda _: lambda self, identities: None)
+
+
+def not_restored(patcher: Patcher) -> None:
+    """A rollback gives no open calls back."""
+    patcher.method(loader, "renamed_calls", lambda _: lambda journal, renames: ())
+
+
+def unlogged(patcher: Patcher) -> None:
+    """The log of turns has the request, and not the open call."""
+    patcher.method(TurnLog, "called", lambda called: lambda self, agent, entry, ways: called(self, agent, None, ways))
+
+
+def answer_in_flight_ignored(patcher: Patcher) -> None:
+    """An answer that an epoch had on its way stays in the mailbox."""
+    patcher.method(TurnScheduler, "_take_signals", lambda _: lambda self, host: None)
+
+
+def failure_untold(patcher: Patcher) -> None:
+    """The caller does not learn of a dead letter."""
+    patcher.method(CallRunner, "given_up", lambda _: lambda self, host, letter: None)
+
+
+def circle_unseen(patcher: Patcher) -> None:
+    """No probe is passed on."""
+    patcher.method(Prober, "pass_on", lambda _: lambda self, probe, waits: [])
+
+
+def reply_early(patcher: Patcher) -> None:
+    """A reply leaves before its turn is durable."""
+
+    async def safe(self: ReplyDesk, request: bytes) -> bool:
+        return True
+
+    patcher.method(ReplyDesk, "_is_safe", lambda _: safe)
+
+
+def replies_not_restored(patcher: Patcher) -> None:
+    """A rollback gives no replies back."""
+    patcher.method(loader, "read_agent", lambda read: lambda *given: read(*given)._replace(replies=[]))

@@ -1,0 +1,118 @@
+"""I44 and I45 for the workload `calls`: each call is handled once and has one answer, and a reply is never taken back."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from protocol.calls import ANSWER_TYPE, CALL, FAILED, NO_REPLY, decode_answer, decode_note
+from simulations.world.event_queue import SECOND
+from simulations.world.violations import LivenessViolation, Violation
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from participant.runtime.outside.replies import Outcome
+    from protocol.envelope import Envelope
+    from protocol.offline.reader import EpochReader
+    from simulations.nodes.cluster import SimulatedCluster
+
+ANSWERED_NS: Final = 40 * SECOND
+"""Several times the longest pause between two probes."""
+
+
+class CallJudge:
+    """The judge of one run.
+
+    Args:
+        agents: How many there are in all.
+        logged: Whether turns are logged.
+    """
+
+    def __init__(self, *, agents: int, logged: bool) -> None:
+        self._agents = agents
+        self._logged = logged
+        self._noted: list[Violation] = []
+        self._saved: set[tuple[str, int]] = set()
+        """Draws with their numbers, in any epoch."""
+        self._replies: dict[tuple[int, str], int] = {}
+        """By incarnation and token. An operator's restore may go back behind a reply."""
+
+    def expect(self, holds: bool, otherwise: str, invariant: str = "I44") -> None:  # noqa: FBT001 - as assert
+        """Note a violation. Raised in a handler, it would count as the failure of its turn."""
+        if not holds:
+            self._noted.append(Violation(invariant, otherwise))
+
+    def raise_noted(self) -> None:
+        """Raise the first violation that was noted."""
+        if self._noted:
+            raise self._noted[0]
+
+    def replied(self, incarnation: int, token: str, outcome: Outcome) -> None:
+        """A caller outside has stopped waiting."""
+        self.expect(outcome.state not in {FAILED, NO_REPLY}, f"call {token}: {outcome.reason}", "I45")
+        if outcome.answer is not None:
+            number = msgspec.msgpack.decode(outcome.answer.value)
+            first = self._replies.setdefault((incarnation, token), number)
+            self.expect(first == number, f"call {token} has the replies {first} and {number}", "I45")
+            self.expect(self._logged or (token, number) in self._saved, f"no epoch has the reply to {token}", "I45")
+
+    def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
+        """No draw was handled twice, callers have what was given, and each open call has one message on its way.
+
+        Raises:
+            Violation: I44, I45.
+        """
+        where = f"epoch {reader.manifest.epoch}"
+        states = [reader.state(agent).fields for agent in reader.agents()]
+        given = [(name, n) for state in states for name, numbers in state.get("given", {}).items() for n in numbers]
+        self._saved.update(given)
+        twice = [name for name, count in Counter(name for name, _ in given).items() if count > 1]
+        self.expect(not twice, f"{where}: {twice} were handled twice")
+        for name, number in given:
+            reply = self._replies.get((reader.manifest.incarnation, name), number)
+            self.expect(reply == number, f"{where} has {number} for {name}, and the reply was {reply}", "I45")
+        # Otherwise the other side may be suspended, which this reader does not see.
+        if len(states) == self._agents:
+            unknown = sorted({pair for state in states for pair in state.get("got", {}).items()}.difference(given))
+            self.expect(not unknown, f"{where}: nobody has given the answers {unknown}")
+            self._check_open(cluster, reader, where)
+        self.raise_noted()
+
+    def _check_open(self, cluster: SimulatedCluster, reader: EpochReader, where: str) -> None:
+        on_way = Counter(
+            decode_answer(message.body).request if message.type == ANSWER_TYPE else message.id
+            for message in _messages(reader)
+        )
+        for agent in reader.agents():
+            for entry in (entry for entry in reader.journal(agent) if entry.kind == CALL):
+                cluster.probes.hit("call.in_cut")
+                wanted, found = int(decode_note(entry.result).answer is None), on_way[entry.key]
+                self.expect(
+                    found == wanted, f"{where}: a call of {agent} has {found} messages on the way, not {wanted}"
+                )
+
+    def demand_answered(self, cluster: SimulatedCluster) -> None:
+        """In a healed world every turn ends.
+
+        Raises:
+            LivenessViolation: I44.
+        """
+
+        def waiting() -> list[str]:
+            hosts = {str(host.id): host for life in cluster.lives.values() if life.alive for host in life.hosts}
+            return [name for name, host in hosts.items() if host.unhandled() or host.timers or host.journals]
+
+        if not cluster.world.run(cluster.world.now + ANSWERED_NS, until=lambda: not waiting()):
+            raise LivenessViolation("I44", f"{waiting()} still wait for answers")
+
+
+def _messages(reader: EpochReader) -> Iterator[Envelope]:
+    for agent in reader.agents():
+        yield from reader.mailbox(agent)
+    for channel in reader.manifest.channels:
+        yield from reader.channel(channel.source, channel.target)
+    for member in reader.manifest.members:
+        yield from reader.unrouted(member.participant)

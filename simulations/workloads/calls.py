@@ -1,0 +1,220 @@
+"""Workload `calls`: clients draw numbers from counters, and from each other. Callers outside draw numbers, too.
+
+Calls run side by side, time out, become dead letters, and close circles. Some turns fail after their calls, and run
+again. `simulations.oracles.delivery.calls` judges it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
+
+import msgspec
+
+from participant import Agent, Backoff, CallDeadlock, CallFailed, CallTimeout, Context, Retry, handler, keyed
+from participant.agents.failure import DeadLettered
+from protocol.errors import SnapshotError
+from simulations.oracles.delivery.calls import CallJudge
+from simulations.workloads.awaited import AwaitedWorkload
+from simulations.world.event_queue import MS, SECOND
+from simulations.world.prng import stream
+from simulations.world.topologies import names_of
+from simulations.world.violations import Violation
+
+if TYPE_CHECKING:
+    from participant.agents.failure import Stopped
+    from participant.machine.events import DeadLetter
+    from participant.runtime.driver import Driver
+    from participant.sinks.base import Sink
+    from protocol.envelope import Envelope
+    from protocol.offline.reader import EpochReader
+    from simulations.drivers.participant import RuntimeParticipantLife
+    from simulations.nodes.cluster import SimulatedCluster
+    from simulations.nodes.participant import ParticipantLife
+    from simulations.options import Options
+
+_REFUSED: Final = "this draw is refused"
+
+
+class Draw(msgspec.Struct, frozen=True):
+    """Asks for a number."""
+
+    name: str
+    refused: bool = False
+
+
+class Round(msgspec.Struct, frozen=True):
+    """A client's own timer."""
+
+
+class Counter(Agent, kind="counter"):
+    """Gives numbers. A turn that runs again gives another one."""
+
+    failure = Retry(attempts=2, backoff=Backoff(first=0.05), order="sender")
+    given = keyed(str, list[int])
+
+    def __init__(self, name: str, workload: Calls) -> None:
+        super().__init__(name)
+        self._workload = workload
+        self.life: ParticipantLife
+
+    @handler
+    async def on_draw(self, ctx: Context, draw: Draw) -> int:
+        """Think for a moment, and answer."""
+        await asyncio.sleep(ctx.message_id[1] % 4 * 0.03)
+        if draw.refused:
+            raise ValueError(_REFUSED)
+        self.given[draw.name] = [*self.given.get(draw.name, ()), self.life.now]
+        return self.given[draw.name][-1]
+
+
+class Client(Counter, kind="client"):
+    """Draws numbers in rounds."""
+
+    got = keyed(str, int)
+
+    async def on_start(self, ctx: Context) -> None:
+        """Start the timer."""
+        ctx.after(self._workload.tick, Round())
+
+    @handler
+    async def on_round(self, ctx: Context, due: Round) -> None:
+        """Two calls side by side, then perhaps one of another client."""
+        dice = ctx.message_id
+        await asyncio.gather(
+            self._draw(ctx, 0, "counter", refused=dice[3] % 6 == 0), self._draw(ctx, 1, "counter", seconds=0.08)
+        )
+        if dice[4] % 3:
+            await self._draw(ctx, 2, "client")
+        if dice[5] % 4 == 0 and ctx.attempt == 1:
+            raise ConnectionError("the turn fails after its calls")
+        if self._workload.switch.on:
+            ctx.after(self._workload.tick, due)
+
+    async def _draw(
+        self, ctx: Context, n: int, kind: str, *, refused: bool = False, seconds: float | None = None
+    ) -> None:
+        workload, hit = self._workload, self.life.cluster.probes.hit
+        name, homes = f"{ctx.message_id.hex()[:12]}.{n}", names_of(workload.options)
+        first_name = f"{kind}/{homes[ctx.message_id[n] % len(homes)]}"
+        target = workload.names.called_in(int(self.life.machine.incarnation), first_name)
+        if target == self.id:
+            return
+        call = asyncio.ensure_future(ctx.call(target, Draw(name, refused), timeout=seconds))
+        try:
+            # A timeout would hide lost answers. Only calls of agents that are gone for good are given up.
+            while not (await asyncio.wait([call], timeout=1))[0]:
+                if not workload.switch.on and target not in self.life.machine.router.routes:
+                    return
+            self.got[name] = call.result()
+        except CallTimeout:
+            hit("call.timed_out")
+        except CallDeadlock as error:
+            hit("call.circle")
+            workload.judged.expect(kind == "client", f"a counter waits for nobody, and yet {error}")
+        except CallFailed as error:
+            hit("call.failed")
+            workload.judged.expect(refused, f"a call fails without cause: {error}")
+        finally:
+            call.cancel()
+
+
+class Calls(AwaitedWorkload):
+    """The workload: a client and a counter on each participant, and the callers outside."""
+
+    messages: ClassVar[tuple[type, ...]] = (Draw, Round)
+    outside_world: ClassVar[bool] = True
+    kinds: ClassVar[tuple[type[Agent], ...]] = (Client, Counter)
+
+    def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
+        super().__init__(options, targets)
+        self.tick = max(options.tick_ns, 400 * MS) / SECOND
+        self.judged = CallJudge(agents=2 * options.nodes, logged=options.turns)
+        self._random = stream(options.seed, "calls")
+
+    def agents(self, participant: str) -> list[Agent]:
+        """See `Workload`."""
+        return [self.take(self.names.declared(f"{kind.kind}/{participant}")) for kind in self.kinds]
+
+    def take(self, agent: str) -> Agent:
+        """See `Workload`."""
+        kind, _, name = agent.partition("/")
+        return (Client if kind == Client.kind else Counter)(name, self)
+
+    def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
+        """See `Workload`."""
+        for agent in life.agents:
+            self.taken(life, agent)
+
+    def taken(self, life: ParticipantLife, agent: Agent) -> None:
+        """See `Workload`."""
+        cast("Counter", agent).life = life
+
+    # --- callers outside ----------------------------------------------------------------------------------------------
+
+    def begin(self, life: ParticipantLife) -> None:
+        """See `Workload`."""
+        if not life.visited:
+            life.visited = True
+            life.later(self._random.below(SECOND // 2), self._visit, life)
+
+    def _visit(self, life: RuntimeParticipantLife) -> None:
+        if life.now >= self.options.faults_ns:
+            return
+        if life.member and life.hosts and life.driver is not None:
+            agent = self._random.pick([host.id for host in life.hosts])
+            life.run(self._call(life, life.driver, agent, f"{agent} {self._random.below(3)}"), name="caller")
+        life.later(1 + self._random.below(2 * SECOND), self._visit, life)
+
+    async def _call(self, life: ParticipantLife, driver: Driver, agent: str, token: str) -> None:
+        """What the coordinators' API does at a participant."""
+        try:
+            taken = await driver.input.take(agent, Draw(token), token, call=True)
+            outcome = await driver.replies.wait(agent, taken.id, 3)
+        except SnapshotError:
+            return  # the participant leaves or ends; a later caller has the same token
+        if outcome.answer is not None:
+            life.cluster.probes.hit("call.replied_again" if taken.duplicate else "call.replied")
+        elif self.names.was_renamed(agent):
+            return  # the name may be that of another agent than the one that was called
+        self.judged.replied(life.ghost.incarnation, token, outcome)
+
+    # --- judging ------------------------------------------------------------------------------------------------------
+
+    def put_aside(self, life: ParticipantLife, letter: DeadLettered | Stopped | DeadLetter) -> None:
+        """Only refused draws are given up.
+
+        Raises:
+            Violation: I44.
+        """
+        if not isinstance(letter, DeadLettered) or _REFUSED not in letter.reason:
+            raise Violation("I44", f"{life.name} gives a message up: {letter.reason}")
+
+    def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
+        """See `Workload`."""
+        self.judged.check_epoch(cluster, reader)
+
+    def demand(self, cluster: SimulatedCluster) -> None:
+        """See `Workload`."""
+        self.switch.on = False
+        self.judged.demand_answered(cluster)
+
+    def judge_end(self, cluster: SimulatedCluster) -> None:
+        """See `Workload`."""
+        self.judged.raise_noted()
+
+    def brings(self, agent: str) -> int:
+        """There is no total. The judge follows each call instead."""
+        return 0
+
+    def share(self, participant: str) -> int:
+        """As `brings`."""
+        return 0
+
+    def held(self, fields: dict[str, Any]) -> int:
+        """As `brings`."""
+        return 0
+
+    def carried(self, envelope: Envelope) -> int:
+        """As `brings`."""
+        return 0

@@ -1,0 +1,261 @@
+"""Calls between agents and from outside, in a cluster in memory."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from decimal import Decimal
+from typing import TYPE_CHECKING, Any
+
+import pydantic
+import pytest
+
+from participant import (
+    Agent,
+    BlockingContext,
+    CallDeadlock,
+    CallFailed,
+    CallTimeout,
+    Context,
+    DeadLetter,
+    Retry,
+    handler,
+    value,
+)
+from participant.testing import Cluster
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+
+@dataclass
+class Price:
+    item: str
+
+
+@dataclass
+class Quote:
+    item: str
+    number: int
+
+
+class SoldOut(pydantic.BaseModel):
+    since: datetime
+
+
+@dataclass
+class History:
+    pass
+
+
+@dataclass
+class Run:
+    script: str
+
+
+@dataclass
+class Block:
+    pass
+
+
+@dataclass
+class Pass:
+    to: list[str]
+
+
+BROKEN: set[str] = set()
+SINCE = datetime(2020, 1, 2, tzinfo=UTC)
+
+
+class Pricer(Agent, kind="pricer"):
+    asked = value(list[str], default=[])
+    failure = Retry(attempts=2)
+
+    @handler
+    async def on_price(self, ctx: Context, price: Price) -> Quote | SoldOut:
+        if price.item == "slow":
+            await ctx.ask("may I?")
+        if price.item in BROKEN:
+            raise ValueError("no such item")
+        self.asked = [*self.asked, price.item]
+        return SoldOut(since=SINCE) if price.item == "gone" else Quote(price.item, len(self.asked))
+
+    @handler
+    def on_history(self, ctx: Context, history: History) -> dict[Decimal, tuple[Quote, ...]] | None:
+        return {Decimal("1.10"): (Quote("a", 1),)}
+
+
+def price(ctx: Context, item: str, **settings: Any) -> Any:
+    return ctx.call("pricer/main", Price(item), **settings)
+
+
+class Buyer(Agent, kind="buyer"):
+    failure = Retry(attempts=2)
+
+    @handler
+    async def on_run(self, ctx: Context, run: Run) -> list[Quote]:
+        script, *arguments = run.script.split()
+        return list(await getattr(self, script)(ctx, *arguments))
+
+    @handler(blocking=True)
+    def on_block(self, ctx: BlockingContext, block: Block) -> int:
+        return int(ctx.call("pricer/main", Price("a")).number)
+
+    async def gather(self, ctx: Context, *items: str) -> Any:
+        return await asyncio.gather(*(price(ctx, item, timeout=100) for item in items))
+
+    async def chains(self, ctx: Context) -> Any:
+        async def chain(name: str) -> Any:
+            await price(ctx, f"{name}1")
+            return await price(ctx, f"{name}2")
+
+        quotes = await asyncio.gather(chain("x"), chain("y"))
+        assert ctx.attempt > 1
+        return quotes
+
+    async def varies(self, ctx: Context, diverged: str) -> Any:
+        quote = await price(ctx, str(ctx.attempt), diverged=diverged)
+        assert ctx.attempt > 1
+        return [quote]
+
+    async def falls_back(self, ctx: Context) -> Any:
+        try:
+            return [await price(ctx, "slow", timeout=100)]
+        except CallTimeout:
+            quote = await price(ctx, "other")
+        assert ctx.attempt > 1
+        return [quote]
+
+
+class Link(Agent, kind="link"):
+    failure = DeadLetter()
+
+    @handler
+    async def on_pass(self, ctx: Context, message: Pass) -> str:
+        try:
+            return await ctx.call(message.to[0], Pass(message.to[1:]), answer=str) if message.to else "end"
+        except CallDeadlock as error:
+            return str(error)
+
+
+@pytest.fixture(params=["epoch", "turn"])
+def shop(request: pytest.FixtureRequest, tmp_path: Path) -> Cluster:
+    BROKEN.clear()
+    return Cluster(Buyer("main"), Pricer("main"), local=str(tmp_path), durability=request.param)
+
+
+def asked(cluster: Cluster, agent: str = "pricer/main") -> list[str]:
+    pricer = cluster[agent]
+    assert isinstance(pricer, Pricer)
+    return pricer.asked
+
+
+async def begin_slow(cluster: Cluster, script: str) -> None:
+    """Make a call, and give it up when the pricer waits for a person."""
+    call = asyncio.ensure_future(cluster.call("buyer/main", Run(script), token="t"))
+    while not cluster.questions():
+        assert not (await asyncio.wait({call}, timeout=0.005))[0]
+    call.cancel()
+    await cluster.idle()
+
+
+async def allow(cluster: Cluster) -> None:
+    await cluster.idle()
+    await cluster.answer(cluster.questions()[0].token, value=True)
+    await cluster.idle()
+
+
+async def test_answers_come_back_with_their_types(shop: Cluster) -> None:
+    async with shop:
+        assert await shop.call("buyer/main", Run("gather a a b")) == [Quote("a", 1), Quote("a", 2), Quote("b", 3)]
+        assert await shop.call("buyer/main", Block()) == 4
+        assert await shop.call("pricer/main", Price("gone")) == SoldOut(since=SINCE)
+        assert await shop.call("pricer/main", History()) == {Decimal("1.10"): (Quote("a", 1),)}
+        assert await shop.call("pricer/main", Price("c"), answer=dict) == {"item": "c", "number": 6}
+        assert shop.statistics()["mailbox_bytes"] == 0
+
+
+async def test_an_open_call_and_a_reply_move_with_their_agent(shop: Cluster) -> None:
+    async with shop:
+        await begin_slow(shop, "gather a slow")
+        epoch = await shop.epoch()
+        assert [step.state for step in epoch.steps("buyer/main")] == ["done", "open"]
+        assert epoch.mailbox("pricer/main") == [Price("slow")]
+        await shop.restore(epoch, placement={"p1": ["pricer/main"], "p2": ["buyer/main"]})
+        await allow(shop)
+        await shop.restore(await shop.epoch(), placement={"p2": ["pricer/main"], "p1": ["buyer/main"]})
+        assert await shop.call("buyer/main", Run("gather a slow"), token="t") == [Quote("a", 1), Quote("slow", 2)]
+        assert asked(shop) == ["a", "slow"]
+
+
+@pytest.mark.parametrize("who", ["p1", "p2"])
+async def test_a_call_goes_on_from_the_log(tmp_path: Path, who: str) -> None:
+    async with Cluster(Buyer("main"), Pricer("main"), local=str(tmp_path), durability="turn") as shop:
+        await begin_slow(shop, "gather a slow")
+        await shop.crash(who)
+        await shop.resume()
+        await allow(shop)
+        for _ in range(2):
+            assert await shop.call("buyer/main", Run("gather a slow"), token="t") == [Quote("a", 1), Quote("slow", 2)]
+            await shop.crash(who)
+            await shop.resume()
+        assert asked(shop) == ["a", "slow"]
+
+
+async def test_a_turn_that_runs_again_in_another_order_asks_nothing_again(shop: Cluster) -> None:
+    async with shop:
+        assert [quote.item for quote in await shop.call("buyer/main", Run("chains"))] == ["x2", "y2"]
+        assert sorted(asked(shop)) == ["x1", "x2", "y1", "y2"]
+
+
+async def test_a_call_that_differs_at_the_next_attempt_does_as_it_is_told(shop: Cluster) -> None:
+    async with shop:
+        with pytest.raises(CallFailed, match="has diverged"):
+            await shop.call("buyer/main", Run("varies refuse"))
+        assert await shop.call("buyer/main", Run("varies replay")) == [Quote("1", 2)]
+        assert await shop.call("buyer/main", Run("varies anew")) == [Quote("2", 4)]
+
+
+async def test_a_dead_letter_fails_the_call_and_retries_mend_both_sides(shop: Cluster) -> None:
+    async with shop:
+        BROKEN.add("b")
+        with pytest.raises(CallFailed, match=r"pricer/main has given the call up.*no such item"):
+            await shop.call("buyer/main", Run("gather a b"), token="t")
+        BROKEN.clear()
+        for agent in ("pricer/main", "buyer/main"):
+            assert await shop.retry_dead_letters(agent=agent) == 1
+            await shop.idle()
+        assert await shop.call("buyer/main", Run("gather a b"), token="t") == [Quote("a", 1), Quote("b", 2)]
+        assert asked(shop) == ["a", "b"]
+
+
+@pytest.mark.parametrize(("script", "wanted"), [("gather slow", Quote("slow", 1)), ("falls_back", Quote("other", 2))])
+async def test_a_timeout_stays_only_if_the_handler_has_dealt_with_it(shop: Cluster, script: str, wanted: Quote) -> None:
+    async with shop:
+        await begin_slow(shop, script)
+        await shop.advance(110)
+        await allow(shop)
+        assert await shop.call("buyer/main", Run(script), token="t") == [wanted]
+        assert shop.statistics()["turns_failed"] == 1
+        assert asked(shop).count("slow") == 1
+
+
+async def test_what_has_no_reply_says_why(shop: Cluster) -> None:
+    async with shop:
+        with pytest.raises(CallFailed, match="'Price'"):
+            await shop.call("buyer/main", Price("a"))
+        await shop.send("pricer/main", Price("a"), token="plain")
+        with pytest.raises(CallFailed, match="not sent as a call"):
+            await shop.call("pricer/main", Price("a"), token="plain")
+        with pytest.raises(CallTimeout, match="pricer/main has not answered"):
+            await shop.call("pricer/main", Price("slow"), timeout=0.1)
+
+
+async def test_the_call_that_closes_a_circle_fails_and_names_it() -> None:
+    async with Cluster(Link("a"), [Link("b"), Link("c")]) as cluster:
+        assert await cluster.call("link/a", Pass(["link/b", "link/c"])) == "end"
+        assert "calls itself" in await cluster.call("link/a", Pass(["link/a"]))
+        circle = await cluster.call("link/a", Pass(["link/b", "link/c", "link/a"]))
+        assert circle.startswith("link/c waits for link/a (Pass, since ")
+        assert circle.count("which waits for") == 2
