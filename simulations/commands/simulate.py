@@ -74,8 +74,10 @@ def run_command(
     from simulations.replay_files import stored
     from simulations.sweeps.seeds import drawn
 
+    swept = None
     if nodes is None and workload is None and topology is None:
-        options = drawn(seed, mutant, runtimes=runtimes).options  # the world that a sweep has for this seed
+        swept = drawn(seed, mutant, runtimes=runtimes)  # the run that a sweep has for this seed
+        options = swept.options
     else:
         options = draw_options(seed, workload)
         if runtimes or (mutant in MUTANTS and MUTANTS[mutant].runtimes):
@@ -90,7 +92,10 @@ def run_command(
     for name, chosen in changes.items():
         if chosen is not None:
             setattr(options, name, chosen)
-    what = Run(options=options, faults=draw_faults(options, _kinds(faults)))
+    if swept is not None and faults is None and seconds is None:
+        what = swept
+    else:
+        what = Run(options=options, faults=draw_faults(options, _kinds(faults)))
     try:
         check_run(what)
     except ValueError as error:

@@ -339,6 +339,21 @@ async def test_a_crash_right_after_the_deploy_is_recovered_from_the_log_and_a_ne
     assert (third.agents[0].charged, world.state.incarnation) == ([7], 1)
 
 
+@pytest.mark.parametrize("world", ["turn"], indirect=True)
+async def test_a_message_of_the_process_before_does_not_count_on_the_channel_of_the_next(world):
+    await world.a.ingest("book/b", Note(1, "slow"))
+    await world.leave("a")
+    again = await world.start("a", Book("a"))
+    world.b.agents[0].go.set()
+    await world.has("b", 1)
+    await world.b._driver.turn_log.covered()
+    await world.kill("b")
+    await again.ingest("book/b", Note(2))
+    await world.start("b", Book("b"))
+    await world.has("b", 1, 2)
+    assert world.state.incarnation == 1
+
+
 async def test_a_fork_has_the_suspended_agents(world):
     await world.leave("a")
     epoch, target = await world.coordinator.epoch(), MemoryStore(cluster_name("fork"))

@@ -316,3 +316,11 @@ def test_a_seed_is_the_world_that_a_sweep_has_for_it(cli, ends_with, tmp_path, a
         cli("run", "--seed", seed, *arguments, "--save", path)
         found, wanted = decode_run(path.read_bytes()), drawn(seed, mutant, runtimes="--runtimes" in arguments)
         assert (found.options, found.faults) == (wanted.options, wanted.faults)
+
+
+@pytest.mark.parametrize("kind", ["deploy", "block-loop"])
+def test_one_seed_has_the_faults_that_a_sweep_has_for_it(cli, ends_with, tmp_path, kind):
+    ends_with("")
+    seed = next(seed for seed in range(500) if any(fault.kind == kind for fault in drawn(seed).faults))
+    cli("run", "--seed", seed, "--save", tmp_path / "run.json")
+    assert decode_run((tmp_path / "run.json").read_bytes()).faults == drawn(seed).faults

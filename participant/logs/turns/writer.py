@@ -224,6 +224,8 @@ class TurnLogWriter:
         """From here on, the channels to and from this peer belong to this line."""
         self._waiting.append(encode_record(StreamRecord(peer, line)))
         self._positions.pop(peer, None)
+        # Messages of the line before may still wait. A replay would take their numbers for those of the new channel.
+        self._origins = {message: origin for message, origin in self._origins.items() if origin.source != peer}
 
     def acknowledged(self, target: str, number: int) -> None:
         """A peer durably has everything up to this number."""
