@@ -211,7 +211,9 @@ LEDGERS_CARRIED_MAX: Final = 64
 EFFECT_RESULT_BYTES_MAX: Final = 1 * MIB
 """One answer, or one result that a person gives or is shown."""
 STEP_RESULT_BYTES_MAX: Final = 500 * MIB
-"""One step's result. It is one value in Redis, which takes 512 MiB."""
+"""One step's result. It is copied several times on its way to the disk, while the event loop waits."""
+REDIS_RESULT_BYTES_MAX: Final = 32 * MIB
+"""The same with the effect ledger in Redis, which serves nobody else meanwhile: about a second of the five that a call may take."""
 TURN_RESULTS_BYTES_MAX: Final = VALUE_BYTES_MAX
 """The results of all steps of one turn: an epoch that meets the turn holds them as one value."""
 EFFECT_KEY_BYTES_MAX: Final = 1_024

@@ -20,5 +20,5 @@ class Codec:
     decode: Callable[[Any], Any]
 
     def __post_init__(self) -> None:
-        if not (callable(self.encode) and callable(self.decode)):
+        if not all(map(callable, (self.encode, self.decode))):
             raise TypeError("Codec(encode, decode) takes two functions")

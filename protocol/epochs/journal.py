@@ -6,6 +6,7 @@ question waits on, with the time that was left.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import TypeAlias
 
 import msgspec
@@ -65,7 +66,7 @@ def result_for_people(result: bytes) -> bytes:
     return result if len(result) <= EFFECT_RESULT_BYTES_MAX else msgspec.msgpack.encode({"left_out_bytes": len(result)})
 
 
-def for_history(steps: tuple[FinishedStep, ...]) -> tuple[FinishedStep, ...]:
+def for_history(steps: Iterable[FinishedStep]) -> tuple[FinishedStep, ...]:
     """The steps of a committed turn for its log, where only people read their results. The effect ledger has them whole."""
     return tuple(
         step if step.kind == CALL else msgspec.structs.replace(step, result=result_for_people(step.result))

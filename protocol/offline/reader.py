@@ -379,7 +379,7 @@ def shown(value: Any, depth: int = 0) -> Any:  # noqa: ANN401 - any value to any
     if isinstance(value, msgspec.msgpack.Ext):
         if value.code == arrays.CODE:
             with contextlib.suppress(ValueError):  # a damaged one is shown as it is
-                return msgspec.structs.asdict(arrays.split(value.data)[0])
+                return msgspec.structs.asdict(arrays.split(memoryview(value.data))[0])
         return {"ext": value.code, "hex": bytes(value.data).hex()}
     if isinstance(value, datetime.datetime):
         zone = getattr(value.tzinfo, "key", None)

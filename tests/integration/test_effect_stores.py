@@ -17,6 +17,7 @@ from participant.runtime.steps.local_ledger import LocalEffects
 from participant.runtime.steps.redis_ledger import RedisEffects
 from participant.testing import Cluster
 from protocol.errors import ConfigError, Refused, StoreError, Unreachable
+from protocol.limits import REDIS_RESULT_BYTES_MAX
 from protocol.outputs.output import FencingToken
 from tests.conformance.test_effect_backends import FENCE, LATER, entry
 from tests.redis_server import RedisServer
@@ -225,4 +226,20 @@ async def test_clusters_of_one_name_share_a_redis_server_and_nothing_in_it(tmp_p
             assert len(await effects.entries()) == 1
             await effects.aclose()
     finally:
+        server.stop()
+
+
+@pytest.mark.slow
+async def test_a_result_that_would_hold_redis_up_ends_its_step_with_the_reason(tmp_path):
+    server = RedisServer(tmp_path)
+    server.start()
+    effects = RedisEffects(server.url, cluster="shop")
+    try:
+        await effects.open(FENCE)
+        await effects.claim(entry(0), FENCE)
+        ended = await effects.end(entry(0).token, FENCE, b"one", State.DONE, result=bytes(REDIS_RESULT_BYTES_MAX + 1))
+        assert ended.entry.state is State.FAILED
+        assert "Redis keeps at most" in ended.entry.reason
+    finally:
+        await effects.aclose()
         server.stop()

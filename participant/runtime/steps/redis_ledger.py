@@ -29,13 +29,14 @@ from urllib.parse import parse_qsl, urlencode, urlsplit, urlunsplit
 
 import msgspec
 
+from participant.agents.failed_steps import DONE_BUT
 from participant.effects.backend import by_time
 from participant.effects.entries import Entry, Kind, Place, State
 from participant.effects.ledger import Claimed, Known
 from participant.effects.reach import SHARED, covered_by_shared
 from protocol.descriptors import keep_from_children
 from protocol.errors import ConfigError, FencedError, LimitExceeded, Refused, StoreError, Unreachable, printable
-from protocol.limits import EFFECTS_MAX
+from protocol.limits import EFFECTS_MAX, REDIS_RESULT_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable
@@ -246,6 +247,9 @@ class RedisEffects:
         self, token: str, fence: FencingToken, claim_id: bytes, state: State, *, result: bytes = b"", reason: str = ""
     ) -> Claimed | Known:
         """See `EffectBackend.end`. After a lost answer it can be called again, and gives the same answer."""
+        if len(result) > REDIS_RESULT_BYTES_MAX:
+            reason = f"{DONE_BUT}its result has {len(result)} bytes, and Redis keeps at most {REDIS_RESULT_BYTES_MAX}"
+            state, result = State.FAILED, b""
         found = self._answer(await self._run("end", fence, token, claim_id, state.value, result, reason, time_ns(), 0))
         entry = found.entry
         same = (entry.state, entry.result, entry.reason, entry.claim_id) == (state, result, reason, claim_id)
