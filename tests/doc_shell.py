@@ -18,7 +18,7 @@ START_PATIENCE = 120.0
 """The same for commands in the background. One of them is a whole demo."""
 POLL_SECONDS = 0.1
 STAYS = re.compile(
-    r"cleancut coordinator (?!.*--check)|cleancut demo .*--keep|python examples/(first|shop|ping_pong)\.py"
+    r"cleancut coordinator (?!.*--check)|cleancut demo .*--keep|python (examples/(first|shop|ping_pong)|host)\.py"
 )
 """Commands that do not end by themselves, and run in the background."""
 LOOKS = re.compile(

@@ -1,0 +1,69 @@
+"""``cleancut new``: a project to begin with. It is the example in ``examples/team``, and the rules for coding assistants."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import sys
+from pathlib import Path
+from typing import Final
+
+import click
+
+from coordinator.cli.exits import Exit, Failure
+from coordinator.cli.output import note, print_json, say
+
+FILES: Final = (
+    ".gitignore",
+    "Makefile",
+    "README.md",
+    "agents.py",
+    "demo.py",
+    "host.py",
+    "pytest.ini",
+    "services.py",
+    "settings.py",
+    "test_simulation.py",
+    "test_team.py",
+)
+
+
+@click.command()
+@click.argument("folder", type=click.Path(path_type=Path))
+@click.option("--json", "as_json", is_flag=True, help="One JSON document on standard output, nothing else.")
+def new(folder: Path, *, as_json: bool) -> None:
+    """Write a project with five agents, their settings and their tests into FOLDER.
+
+    The folder must be new or empty; a .git or .venv may be in it. `make demo` and `make test` work there.
+    """
+    files = _project()
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        if taken := sorted({each.name for each in folder.iterdir()} - {".git", ".venv"}):
+            raise Failure(Exit.REFUSED, f"{folder} is not empty: it has {taken[0]}", "name a new folder", code="exists")
+        for name, text in files.items():
+            (folder / name).write_text(text, encoding="utf-8")
+    except OSError as error:
+        raise Failure(Exit.FAILED, f"cannot write into {folder}: {error.strerror}", "name another folder") from None
+    written = sorted(str(folder / name) for name in files)
+    if as_json:
+        print_json({"folder": str(folder), "files": written})
+        return
+    for path in written:
+        say(path)
+    note(f"try it: cd {shlex.quote(str(folder))} && make demo")
+
+
+def _project() -> dict[str, str]:
+    """Name -> text of each file."""
+    root = Path(__file__).resolve().parents[3]
+    example, rules = root / "examples/team", root / "docs/assistants.md"
+    if (packed := root / "cleancut-template").is_dir():  # a wheel has them here; see pyproject.toml
+        example, rules = packed, packed / rules.name
+    python = shlex.quote(sys.executable).replace("$", "$$").replace("#", r"\#")
+    return {
+        **{name: (example / name).read_text(encoding="utf-8") for name in FILES},
+        # The pages that the rules link to are not in the project.
+        "AGENTS.md": re.sub(r"\[([^]]+)\]\([^)]+\)", r"\1", rules.read_text(encoding="utf-8")),
+        "local.mk": f"PYTHON = {python}\n",
+    }

@@ -1,0 +1,80 @@
+"""A shop for greeting cards. An order goes from the desk to writer, reviewer, cashier and mailer, and back."""
+
+from dataclasses import dataclass
+
+import services
+import settings
+
+from participant import Agent, Context, handler, keyed, value
+
+
+@dataclass(frozen=True)
+class Order:
+    id: str
+    occasion: str
+    cents: int
+
+
+@dataclass(frozen=True)
+class Card:
+    order: Order
+    text: str
+
+
+@dataclass(frozen=True)
+class Closed:
+    id: str
+    outcome: str
+
+
+class Desk(Agent, kind="desk"):
+    orders = keyed(str, str)  # open, sent or declined
+
+    @handler
+    def on_order(self, ctx: Context, order: Order) -> None:
+        if order.id not in self.orders:
+            self.orders[order.id] = "open"
+            ctx.send("writer/main", order)
+
+    @handler
+    def on_closed(self, ctx: Context, closed: Closed) -> None:
+        self.orders[closed.id] = closed.outcome
+
+
+class Writer(Agent, kind="writer"):
+    @handler
+    async def on_order(self, ctx: Context, order: Order) -> None:
+        # The answer is recorded. Only a call that was cut off is made again.
+        text = await ctx.step(services.write_card, order.occasion, repeatable=True)
+        ctx.send("reviewer/main" if order.cents >= settings.REVIEW_FROM_CENTS else "cashier/main", Card(order, text))
+
+
+class Reviewer(Agent, kind="reviewer"):
+    @handler
+    async def on_card(self, ctx: Context, card: Card) -> None:
+        # This may wait for days, through restarts. The other agents go on.
+        if await ctx.ask(f"Sell {card.order.id} for {card.order.cents} cents? {card.text}", answer=bool):
+            ctx.send("cashier/main", card)
+        else:
+            ctx.send("desk/main", Closed(card.order.id, "declined"))
+
+
+class Cashier(Agent, kind="cashier"):
+    cents = value(int, default=0)
+
+    @handler
+    async def on_card(self, ctx: Context, card: Card) -> None:
+        # If the process dies during the call, `find_charge` asks the bank what became of it.
+        await ctx.step(services.charge, card.order.id, card.order.cents, resolve=services.find_charge)
+        self.cents += card.order.cents
+        ctx.send("mailer/main", card)
+
+
+class Mailer(Agent, kind="mailer"):
+    @handler
+    def on_card(self, ctx: Context, card: Card) -> None:
+        ctx.emit("cards", {"order": card.order.id, "text": card.text})  # written once, with the next epoch
+        ctx.send("desk/main", Closed(card.order.id, "sent"))
+
+
+TEAM = {agent.kind: agent for agent in (Desk, Writer, Reviewer, Cashier, Mailer)}

@@ -1,0 +1,53 @@
+"""The team in memory. The test decides who answers and who crashes."""
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+import settings
+from agents import TEAM, Order
+from services import rows
+
+from participant.sinks import MemorySink
+from participant.testing import Cluster
+
+
+@pytest.fixture
+def cards() -> MemorySink:
+    return MemorySink("cards")
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cards: MemorySink) -> AsyncIterator[Cluster]:
+    monkeypatch.setattr(settings, "FOLDER", tmp_path)
+    monkeypatch.setattr(settings, "MODEL_URL", "")
+    monkeypatch.setattr(settings, "BANK_SECONDS", 0)
+    async with Cluster(*(agent("main") for agent in TEAM.values()), sinks=[cards], local=str(tmp_path)) as cluster:
+        yield cluster
+
+
+async def test_an_order_is_charged_and_sent_once_through_a_crash(cluster: Cluster, cards: MemorySink) -> None:
+    before = await cluster.epoch()
+    await cluster.send("desk/main", Order("o1", "birthday", 500))
+    await cluster.idle()
+
+    await cluster.crash(cluster.participant_of("cashier/main").id)
+    await cluster.restore(before)  # the order comes again
+    await cluster.idle()
+    await cluster.epoch()  # releases the card
+    await cluster.idle()
+
+    assert cluster["cashier/main"].cents == 500
+    assert len(rows("bank.jsonl")) == len(cards.values) == 1
+
+
+@pytest.mark.parametrize("outcome", ["sent", "declined"])
+async def test_a_person_decides_on_an_expensive_order(cluster: Cluster, outcome: str) -> None:
+    await cluster.send("desk/main", Order("o1", "wedding", settings.REVIEW_FROM_CENTS))
+    await cluster.idle()
+    assert rows("bank.jsonl") == []
+
+    (question,) = cluster.questions()
+    await cluster.answer(question.token, value=outcome == "sent")
+    await cluster.idle()
+    assert cluster["desk/main"].orders["o1"] == outcome

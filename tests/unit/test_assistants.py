@@ -1,0 +1,39 @@
+"""What coding assistants are told agrees with the manual and with the code."""
+
+import ast
+import inspect
+import re
+
+import pytest
+
+import participant
+from participant.testing import Cluster
+from tests.doc_pages import ROOT
+
+RULES = re.findall(r"^\| \[.+?\]\(([\w.-]+).*?\) \| (.+?) \|", (ROOT / "docs/assistants.md").read_text(), re.MULTILINE)
+OBJECTS = {"ctx": participant.Context, "cluster": Cluster, "participant": participant.Participant}
+
+
+def test_llms_txt_names_every_page_of_the_manual_and_only_what_is_there():
+    named = {ROOT / link for link in re.findall(r"\]\((.+?)\)", (ROOT / "llms.txt").read_text())}
+    assert {*ROOT.glob("docs/*.md"), *ROOT.glob("docs/reference/*.md")} - named == set()
+    assert [path for path in named if not path.is_file()] == []
+
+
+def test_every_rule_links_to_a_page():
+    assert len(RULES) == (ROOT / "docs/assistants.md").read_text().count("\n| ") - 2
+
+
+@pytest.mark.parametrize(("page", "advice"), RULES)
+def test_what_a_rule_advises_is_on_its_page_and_can_be_called_so(page, advice):
+    text = (ROOT / "docs" / page).read_text()
+    for code in re.findall(r"`@?(.+?)`", advice):
+        calls = [node for node in ast.walk(ast.parse(code)) if isinstance(node, ast.Call)]
+        assert calls or code in text
+        for call in calls:
+            owner, _, name = ast.unparse(call.func).rpartition(".")
+            function = getattr(participant if name in participant.__all__ else OBJECTS[owner], name)
+            assert f"{name}(" in text
+            for keyword in call.keywords:
+                assert keyword.arg in inspect.signature(function).parameters
+                assert f"{keyword.arg}=" in text
