@@ -64,6 +64,8 @@ class CallNote(msgspec.Struct, frozen=True, omit_defaults=True):
     error: str = ""
     """Name of the error that the handler got in place of an answer. A turn that runs again gets the same."""
     sentence: str = ""
+    entries: int = 0
+    """Length of the journal at that error. If it has grown, the handler has acted on the error."""
 
 
 encode: Final = msgspec.msgpack.Encoder().encode

@@ -119,6 +119,16 @@ class Buyer(Agent, kind="buyer"):
         assert ctx.attempt > 1
         return [quote]
 
+    async def refunds(self, ctx: Context) -> Any:
+        try:
+            return [await price(ctx, "slow", timeout=100)]
+        except CallTimeout:
+            await price(ctx, "refund")
+            raise
+
+    async def meets(self, ctx: Context, other: str) -> Any:
+        return await ctx.call(other, Run("gather a"))
+
     async def falls_back(self, ctx: Context) -> Any:
         try:
             return [await price(ctx, "slow", timeout=100)]
@@ -259,3 +269,23 @@ async def test_the_call_that_closes_a_circle_fails_and_names_it() -> None:
         circle = await cluster.call("link/a", Pass(["link/b", "link/c", "link/a"]))
         assert circle.startswith("link/c waits for link/a (Pass, since ")
         assert circle.count("which waits for") == 2
+
+
+async def test_two_turns_that_call_each_other_both_get_their_answers() -> None:
+    class Patient(Buyer):
+        failure = Agent.failure
+
+    async with Cluster([Patient("a"), Patient("b")], Pricer("main")) as cluster:
+        calls = (cluster.call(f"patient/{one}", Run(f"meets patient/{other}")) for one, other in ("ab", "ba"))
+        assert {quotes[0].number for quotes in await asyncio.gather(*calls)} == {1, 2}
+        assert cluster.statistics()["turns_failed"] == 1
+
+
+async def test_a_turn_that_has_made_up_for_a_timeout_does_not_take_the_late_answer(shop: Cluster) -> None:
+    async with shop:
+        await begin_slow(shop, "refunds")
+        await shop.advance(110)
+        await allow(shop)
+        with pytest.raises(CallFailed, match="CallTimeout"):
+            await shop.call("buyer/main", Run("refunds"), token="t")
+        assert asked(shop) == ["slow", "refund"]

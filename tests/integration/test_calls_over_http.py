@@ -75,3 +75,12 @@ async def test_a_call_of_another_participant_outlasts_deploys_of_both_agents(tmp
         assert web.incarnation == 1
         with pytest.raises(CallFailed, match="dead-letters retry"):
             await web.call("buyer/main", Price("a"))
+
+
+async def test_a_call_without_a_channel_back_is_not_made(tmp_path):
+    async with shop(tmp_path) as world:
+        other = await world.join("pricer", Pricer("main"), targets=[])
+        buyer = await world.join("buyer", Buyer("main"))
+        with pytest.raises(CallFailed, match="needs channels from buyer to pricer and back"):
+            await buyer.call("buyer/main", Run("gather a"))
+        assert other.agents[0].asked == []

@@ -79,7 +79,7 @@ class OutsideCaller(Part):
     def _demand_way(self, agent: str) -> None:
         driver = self._driver
         if not isinstance(driver.control, ControlClient) and driver.scheduler.host_of(agent) is None:
-            raise Refused("no-agent", f"{driver.id} does not host {agent!r:.200}, and has no coordinators= to ask")
+            raise Refused("no-agent", f"{driver.id} does not host {agent!r:.200}, and can call only its own agents")
 
     async def _fetch(self, agent: str, request: bytes) -> Outcome:
         """Ask one coordinator. If that does not help, the outcome is pending, with the reason."""

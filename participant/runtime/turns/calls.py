@@ -5,7 +5,7 @@ Rules:
       both or neither. A turn that runs again finds the entry, and does not ask again.
     * An answer goes into that entry when it arrives, whether a turn waits for it or not.
     * An error that the handler got stays in the entry, so a turn that runs again takes the same way. But if the error has
-      ended the attempt, the next attempt looks for the answer again.
+      ended the attempt before any further step or call, the next attempt looks for the answer again.
 """
 
 from __future__ import annotations
@@ -99,6 +99,10 @@ class _Caller:
     raised: list[tuple[Exception, str, bytes]] = field(default_factory=list)
     """Errors that the handler got, each with the name and the id of its request."""
     probe_timer: Cancellable | None = None
+
+    @property
+    def entries(self) -> int:
+        return len(self.host.journals[self.context.message_id])
 
     def entry(self, name: str, request: bytes) -> FinishedStep:
         return self.host.journals[self.context.message_id][CALL, name, 0, request]
@@ -201,7 +205,9 @@ class CallRunner:
                 module = type(caller.host.agent).__module__
                 return value_of(note.answer, note.target, wanted=settings.answer, request=request, module=module)
             sentence = failure_sentence(note.target, identity, note.answer.reason)
-            note = self._note(caller, name, identity, error=CallFailed.__name__, sentence=sentence)
+            note = self._note(
+                caller, name, identity, error=CallFailed.__name__, sentence=sentence, entries=caller.entries
+            )
         error = _ERRORS[note.error](note.sentence)
         caller.raised.append((error, name, identity))
         raise error
@@ -229,7 +235,7 @@ class CallRunner:
 
     def _fail(self, caller: _Caller, wait: Wait, error: type[Exception], sentence: str) -> None:
         if wait.request in caller.waits and not self.closed:
-            self._note(caller, wait.name, wait.request, error=error.__name__, sentence=sentence)
+            self._note(caller, wait.name, wait.request, error=error.__name__, sentence=sentence, entries=caller.entries)
             caller.wake(wait.request)
 
     def attempt_failed(self, host: AgentHost, error: BaseException) -> None:
@@ -241,7 +247,9 @@ class CallRunner:
         ending = next((index for index, each in enumerate(caller.raised) if id(each[0]) in causes), None)
         # Errors after it belong to calls beside it, as in a `gather`.
         for _, name, identity in () if ending is None else caller.raised[ending:]:
-            self._note(caller, name, identity, error="", sentence="", since=0)
+            # A handler that has made up for the error, with a refund for instance, must not succeed later.
+            if caller.entries <= decode_note(caller.entry(name, identity).result).entries:
+                self._note(caller, name, identity, entries=0, error="", sentence="", since=0)
 
     def turn_over(self, context: Context, *, done: bool) -> None:
         """End the waits of a turn. `done`: its message is not handled again."""
