@@ -137,6 +137,10 @@ class Entry(msgspec.Struct, array_like=True):
         others = (each for each in self.had_by if each.after < place.after and each.incarnation != place.incarnation)
         return (*others, place)[-PLACES_MAX:]
 
+    def places_if_taken(self, fence: FencingToken) -> tuple[Place, ...]:
+        """Its places once the claim has this holder. A step may outlive a rollback, and still belongs to the undone turn."""
+        return self.places if fence == self.claimed_by or self.after < 0 else self.had_by
+
     @property
     def claimed_by(self) -> FencingToken:
         """Whose claim it is."""

@@ -313,8 +313,10 @@ class EffectLedger:
             case Put(entry=entry):
                 self.entries[entry.token] = entry
             case Taken(token=token):
+                holder = FencingToken(change.participant, change.incarnation, change.session)
                 self._replace(
                     token,
+                    places=self.entries[token].places_if_taken(holder),
                     participant=change.participant,
                     incarnation=change.incarnation,
                     session=change.session,

@@ -324,6 +324,16 @@ async def test_places_are_kept_through_all_that_follows(reopen: Reopen):
     assert (found.places, found.accepted, found.result) == ((*first.had_by, place), b"other", b"receipt")
 
 
+async def test_a_claim_that_is_taken_over_keeps_its_place(effects: EffectBackend):
+    first = entry(0)
+    first.after = 2
+    await effects.claim(first, FENCE)
+    same = await effects.take(first.token, FENCE, b"second", before=first.claim_id)
+    assert same.entry.places == ()
+    later = await effects.take(first.token, NEWER, b"third", before=b"second")
+    assert (later.entry.claimed_by, later.entry.had_by) == (NEWER, first.had_by)
+
+
 async def test_what_may_have_another_place_is_found(effects: EffectBackend):
     """Claims whose turns are not over, and what has been moved, or was done under another token than its place's."""
     place = Place("f" * 32, "buyer/main", b"n" * 16, after=4, participant="p1", incarnation=1, session=3)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -12,6 +13,7 @@ from participant import Agent, Context, DidNotHappen, Happened, Retry, handler, 
 from participant.agents.failure import Backoff
 from participant.effects.backend import MemoryEffects
 from participant.testing import Cluster
+from protocol.errors import Unreachable
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -253,6 +255,52 @@ async def test_what_was_begun_elsewhere_and_has_no_end_is_resolved_or_in_doubt(r
             found = receipts(cluster)
         assert found == {"all": "receipt 1 for all" if resolve else "found by hand"}
         assert World.done == ["all"]
+
+
+class Late(MemoryEffects):
+    """One operation gets through only after the rollback."""
+
+    def __init__(self, operation):
+        super().__init__()
+        self.operation, self.tried, self.through = operation, asyncio.Event(), asyncio.Event()
+
+    def _let_through(self, operation, fence):
+        if operation == self.operation:
+            self.tried.set()
+            if fence.incarnation == 1:
+                raise Unreachable("the ledger is away")
+            self.through.set()
+
+    async def claim(self, entry, fence):
+        self._let_through("claim", fence)
+        return await super().claim(entry, fence)
+
+    async def take(self, token, fence, claim_id, *, before):
+        self._let_through("take", fence)
+        return await super().take(token, fence, claim_id, before=before)
+
+    async def loose(self):
+        if self.operation == "take":
+            await self.through.wait()
+        return await super().loose()
+
+
+@pytest.mark.parametrize("operation", ["claim", "take"])
+async def test_a_step_that_outlives_the_rollback_still_counts_as_undone(operation):
+    Broken.how = {"resolve": World.find, "retry": Retry(attempts=2, backoff=Backoff(first=0, maximum=0))}
+    cluster = Cluster(*senders(), Broken("main"))
+    ledger = cluster.effects = Late(operation)
+    async with cluster:
+        epoch = await cluster.epoch()
+        await cluster.advance(62.5)
+        cluster.clock.move_to(cluster.clock.now() + 10**9)
+        await ledger.tried.wait()
+        Sender.order = "cba"
+        await cluster.restore(epoch)
+        cluster.clock.move_to(cluster.clock.now() + 10**9)
+        await ledger.through.wait()
+        await cluster.advance(70)
+        assert (World.done, receipts(cluster)) == (["all"], {"all": "receipt 1 for all"})
 
 
 class Vague(Join, kind="join"):

@@ -70,6 +70,12 @@ class StepCaller:
         """Tokens of steps whose function is being called."""
         self.elsewhere: set[str] = set()
         """Those among them whose agent has moved to another participant. They are not called here again."""
+        self._claiming: dict[asyncio.Event, None] = {}
+
+    async def wait_claimed(self) -> None:
+        """Wait until the ledger has the claims that are under way now."""
+        for answered in list(self._claiming):
+            await answered.wait()
 
     async def perform(
         self,
@@ -97,10 +103,16 @@ class StepCaller:
         """
         entry = self._ledger.new_entry(agent, context, call, token)
         entry.reason = unclear
-        doubtful = bool(unheard) and not call.idempotent and await self._is_new(token)
-        fp("effect.before_claim")
-        asked_at = self._ledger.now()
-        answer = await self._ledger.ask(lambda: self._ledger.backend.claim(entry, self._ledger.fence()))
+        answered = asyncio.Event()
+        self._claiming[answered] = None
+        try:
+            doubtful = bool(unheard) and not call.idempotent and await self._is_new(token)
+            fp("effect.before_claim")
+            asked_at = self._ledger.now()
+            answer = await self._ledger.ask(lambda: self._ledger.backend.claim(entry, self._ledger.fence()))
+        finally:
+            del self._claiming[answered]
+            answered.set()
         fp("effect.claimed")
         claim_id = entry.claim_id
         if not isinstance(answer, Claimed):

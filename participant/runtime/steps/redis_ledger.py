@@ -139,6 +139,10 @@ if op == 'take' then
   local holder = redis.call('HGET', key, 'claim_id')
   if holder == ARGV[6] then return answer('claimed') end
   if holder ~= ARGV[8] then return answer('known') end
+  if ARGV[9] ~= '' and redis.call('HSTRLEN', key, 'places') <= 1 then
+    redis.call('HSET', key, 'places', ARGV[9])
+    redis.call('SADD', moved, token)
+  end
   redis.call('HSET', key, 'participant', participant, 'incarnation', incarnation, 'session', session,
     'claim_id', ARGV[6], 'claimed_at', ARGV[7])
   return answer('claimed')
@@ -241,7 +245,11 @@ class RedisEffects:
 
     async def take(self, token: str, fence: FencingToken, claim_id: bytes, *, before: bytes) -> Claimed | Known:
         """See `EffectBackend.take`."""
-        return self._answer(await self._run("take", fence, token, claim_id, time_ns(), before))
+        # The script cannot encode places. It takes these only if the entry still has none (an empty list is one byte).
+        known = None if claim_id == before else await self.entry(token)
+        places = () if known is None else known.places_if_taken(fence)
+        encoded = _flat(places) if places else b""
+        return self._answer(await self._run("take", fence, token, claim_id, time_ns(), before, encoded))
 
     async def end(
         self, token: str, fence: FencingToken, claim_id: bytes, state: State, *, result: bytes = b"", reason: str = ""

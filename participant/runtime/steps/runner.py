@@ -719,6 +719,8 @@ class StepRunner(Part):
 
     async def _learn(self, history: History, undone: dict[AgentHost, UndoneEffects]) -> None:
         await self._reopen()
+        # A step of an undone turn goes on, even if the ledger has not yet answered its claim.
+        await self._caller.wait_claimed()
         await self._places.learn(history, undone)
 
     async def _close_turn(self, tokens: tuple[str, ...], after: int, incarnation: int) -> None:
