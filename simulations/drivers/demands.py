@@ -59,9 +59,12 @@ def _left(cluster: RuntimeCluster) -> str:
         busy = driver.store_threads_busy - cluster.lost_threads.get((coordinator.name, coordinator.number), 0)
         if busy > 2:  # one epoch's
             return f"{coordinator.name} has {busy} threads in the store"
+    agents = sum(len(life.hosts) for life in cluster.lives.values())
     for name in cluster.participants:
         participant = cluster.participant(name)
         tasks = participant.loop.tasks() if participant is not None else []
-        if len(tasks) > PARTICIPANT_TASKS_MAX:
+        # The scheduler keeps idle tasks for turns: at most one for each agent that it has ever run.
+        turns = sum(task.get_name() == "agent turns" for task in tasks)
+        if len(tasks) - min(turns, agents) > PARTICIPANT_TASKS_MAX:
             return f"{name} has {len(tasks)} tasks: {[task.get_name() for task in tasks]}"
     return ""

@@ -47,8 +47,8 @@ def letters_stale(patcher: Patcher) -> None:
     """An epoch takes the dead letters of the epoch before for its own."""
     patcher.method(
         Frozen,
-        "_letters",
-        lambda encode: lambda self, now, before: encode(self, (before and before.letters) or now, before),
+        "_lasting",
+        lambda encode: lambda self, now, before: encode(self, before.items or now, before),
     )
 
 

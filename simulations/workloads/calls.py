@@ -163,7 +163,9 @@ class Calls(AwaitedWorkload):
             return
         if life.member and life.hosts and life.driver is not None:
             agent = self._random.pick([host.id for host in life.hosts])
-            life.run(self._call(life, life.driver, agent, f"{agent} {self._random.below(3)}"), name="caller")
+            # A fork has the state of its origin, and does not know its tokens.
+            token = f"{life.cluster.name} {agent} {self._random.below(3)}"
+            life.run(self._call(life, life.driver, agent, token), name="caller")
         life.later(1 + self._random.below(2 * SECOND), self._visit, life)
 
     async def _call(self, life: ParticipantLife, driver: Driver, agent: str, token: str) -> None:

@@ -120,6 +120,8 @@ class Rollbacks:
                 continue  # it has joined since, before any agent began to run
             other = cluster.ghost.lives.get(member.session)
             if other is None or other.incarnation != incarnation or not other.is_restored:
+                if not self._agents[incarnation][member.id]:
+                    continue  # a member without agents is dismissed when it dies, and the rollback goes on
                 raise Violation(
                     "I28", f"{life.name} runs in incarnation {incarnation}, and {member.id} is not restored"
                 )
