@@ -405,6 +405,7 @@ async def test_outside_input_to_agents_that_nobody_hosts_is_bounded(monkeypatch:
         with pytest.raises(Overloaded, match="nobody hosts account/nobody"):
             participant.ingest_nowait("account/nobody", Pay(1))
         object.__setattr__(participant.config, "in_flight_bytes_max", 1)
+        participant.ingest_nowait("account/main", Pay(1))  # what waits for nobody does not block other input
         with pytest.raises(Overloaded, match="in flight"):
             participant.ingest_nowait("account/main", Pay(1))
         assert cluster.dead_letters == ()

@@ -73,6 +73,8 @@ DECODERS = {
     "contents.decode_tokens": lambda data: contents.decode_tokens(data, "x"),
     "contents.decode_journal": lambda data: contents.decode_journal(data, "x"),
     "contents.decode_questions": lambda data: contents.decode_questions(data, "x"),
+    "contents.decode_letters": lambda data: contents.decode_letters(data, "x"),
+    "contents.decode_replies": lambda data: contents.decode_replies(data, "x"),
     "contents.decode_channel": lambda data: contents.messages_of(contents.decode_channel(data, 1, "x"), "x"),
     "keys.decode_secret": decode_secret,
     "storage.ensure_format": format_document,
