@@ -23,6 +23,7 @@ MODULES: Final = {
     "recover-all": "recover_all",
     "recover-one": "recover_one",
     "durable-append": "durable_append",
+    "one-folder": "one_folder",
     "raft-commit": "raft_commit",
     "simulator": "simulator",
     "cli-start": "cli_start",

@@ -31,6 +31,7 @@ LIBRARIES: Final = (
     "backports.zstd",
     "blake3",
     "cleancut",
+    "dbos",
     "msgspec",
     "networkx",
     "pysyncobj",
