@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import random as global_random
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
@@ -86,9 +85,6 @@ class RuntimeCluster(SimulatedCluster):
     def surroundings(self) -> Iterator[None]:
         """Change the interpreter as a run needs it, and restore it afterwards."""
         with ExitStack() as stack:
-            before = global_random.getstate()
-            stack.callback(global_random.setstate, before)
-            global_random.seed(self.options.seed)
             stack.callback(disarm_failpoints)
             watch_failpoints(self._passed)
             handler = _TraceHandler(self)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from random import Random
 from typing import TYPE_CHECKING
 
 import coordinator.runtime.driver as driver
 import coordinator.runtime.participants.connections as connections
+import participant.runtime.base.backoff as backoff
 import participant.runtime.build as parts
 import participant.runtime.disk.durable_log as durable_log
 import participant.runtime.listeners as listeners
@@ -25,6 +27,8 @@ class Knobs:
     """The limits of one run, drawn from its seed."""
 
     def __init__(self, seed: int) -> None:
+        self._jitter = Random(seed)  # noqa: S311 - not a secret
+        """For pauses between retries. Other threads, such as those of Dask, draw from the global generator, too."""
         random = stream(seed, "knobs")
         edge = random.chance(1, 2)
         self.window = random.pick((256, 4096)) if edge else 65536
@@ -53,9 +57,10 @@ class Knobs:
         )
 
     def turn(self, stack: ExitStack, clocks: Callable[[], Clocks]) -> None:
-        """Set the limits, and the time of day of calls, until the stack is closed."""
+        """Set the limits, the jitter, and the time of day of calls, until the stack is closed."""
         self._put(
             stack,
+            (backoff, "random", self._jitter),
             (listeners, "read_clocks", clocks),
             (driver, "STORE_SECONDS_MAX", self.store_seconds),
             (driver, "OWN_STORE_THREADS", self.store_threads),

@@ -31,6 +31,12 @@ def test_the_same_seed_is_the_same_run_in_two_processes_with_other_hash_seeds():
     assert len(set(found[0].split())) == 4
 
 
+def test_a_run_of_the_drivers_does_not_draw_from_the_generator_that_other_threads_use(monkeypatch):
+    monkeypatch.delattr("random.uniform")
+    what = next(each for each in map(draw_run, range(100)) if each.options.runtimes)
+    assert run(what).ok
+
+
 def test_leaving_out_one_kind_of_fault_leaves_the_others_as_they_were():
     what = draw_run(2)
     kinds = sorted({fault.kind for fault in what.faults})
