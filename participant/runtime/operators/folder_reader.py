@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 
 TRIES: Final = 5
 """After so many readings that were disturbed, reading the log is given up."""
+TRIES_WHILE_DELETED: Final = 100
+"""A segment that vanishes is no sign of damage, so the reader is more patient with that."""
 
 T = TypeVar("T")
 
@@ -252,7 +254,7 @@ def _map(files: FilesToRead) -> LogMap:
 
 def _read(folder: Path, read: Callable[[FilesToRead], T]) -> T:
     """Read a log that may be in use, again if it was disturbed."""
-    attempt = 1
+    attempt, vanished = 1, 0
     while True:
         try:
             return read(FilesToRead(folder))
@@ -261,8 +263,10 @@ def _read(folder: Path, read: Callable[[FilesToRead], T]) -> T:
                 raise ObjectCorrupt("get", error.key, error.reason) from None
         except FileNotFoundError as error:
             # A segment was deleted between the look at the folder and the reading, because an epoch covers it.
-            if attempt == TRIES:
+            vanished += 1
+            if vanished == TRIES_WHILE_DELETED:
                 raise store_error("get", str(folder), error) from error
+            continue
         except OSError as error:
             raise store_error("get", str(folder), error) from error
         attempt += 1

@@ -35,6 +35,7 @@ from participant.runtime.base.part import Part
 from participant.runtime.turns.blocking import BlockingTurns
 from participant.runtime.turns.calls import CallRunner
 from participant.state.fields import TURN_CONTEXT
+from protocol.errors import NoHost
 from protocol.limits import TURN_SLICE_NS
 
 if TYPE_CHECKING:
@@ -435,7 +436,8 @@ class TurnScheduler(Part):
                 time.strftime("%H:%M:%SZ", time.gmtime(time.time() + wait)),
                 wait,
                 outcome.reason,
-                exc_info=error,
+                # Participants start in any order, so a missing host is no bug in the handler.
+                exc_info=None if isinstance(error, NoHost) else error,
             )
             self._hand_in()
             self._listener.turn_to_retry(turn.envelope, outcome)
