@@ -56,11 +56,11 @@ format: $(STAMP) ## put all files into the project's format and mend what the li
 	$(PY) -m ruff format .
 	$(PY) -m ruff check --fix .
 
-# Two processes: the tests that start whole clusters leave the second core idle half of the time. One file stays on one
+# Three processes for two cores: the tests that start whole clusters wait half of the time. One file stays on one
 # process, so that a file's tests may share what is costly to start.
 .PHONY: test
 test: $(STAMP) debian ## all tests (PYTEST_ARGS="tests/unit -k frame" for some)
-	$(PY) -m pytest -q -n 2 --dist loadfile $(PYTEST_ARGS)
+	$(PY) -m pytest -q -n 3 --dist loadfile $(PYTEST_ARGS)
 
 # Other seeds each time: the time in seconds tells which, so that no two runs share any. A seed that fails is
 # printed with the command that runs it again; what it found is then kept in tests/simulation/regress.

@@ -121,6 +121,9 @@ CAUGHT_BY = {
 }
 SEEDS = 60
 FIRST = {
+    "input-had-forgotten": 37,
+    "old-incarnation": 33,
+    "sealed-aborted": 42,
     "call-unlogged": 4,
     "answer-in-flight-ignored": 26,
     "circle-unseen": 6,
