@@ -307,8 +307,10 @@ class TurnScheduler(Part):
             runner = self._runners[host.id] = self._runner_for(host)
             self.mailbox_bytes += sum(len(data) for _, data in host.unhandled())
             self._take_signals(host)
-            self._note_wake(runner)
-            self._enqueue(runner)
+            # Agents may arrive while the participant leaves. Then their timers must not fire behind the last cut.
+            if self._running:
+                self._note_wake(runner)
+                self._enqueue(runner)
 
     def set_hosts(self, hosts: Iterable[AgentHost]) -> None:
         """Set the agents that are here from now on. Call this after `halt`."""
