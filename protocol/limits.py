@@ -98,6 +98,11 @@ COLLECTOR_JOBS_MAX: Final = 8
 """Deletes that are under way at once: some 300 objects a second in a bucket."""
 REPACK_BYTES_MIN: Final = 8 * KIB
 """A smaller pack is not repacked: that would free at most one block of a disk."""
+SCRUB_NS: Final = 60_000_000_000
+SCRUB_BYTES: Final = 4 * MIB
+"""A participant reads so much of its last epoch again in `SCRUB_NS`: 6 GB a day, so 1 GB of state takes four hours."""
+SCRUB_REQUEST_BYTES: Final = 256 * KIB
+"""A smaller pack counts as so much, because buckets charge for each request: 23,000 a day."""
 SAVEPOINTS_MAX: Final = 256
 """Savepoints of a cluster. Each one keeps its epoch's record in every snapshot of the ledger, for ever. An archive is better made of
 forks, which need no running cluster."""

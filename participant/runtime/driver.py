@@ -55,6 +55,7 @@ from participant.runtime.control import ControlClient
 from participant.runtime.coordinator_link import CoordinatorLink
 from participant.runtime.departure import Departure
 from participant.runtime.disk.processes import NOTED, FolderProcesses
+from participant.runtime.epochs.scrubber import Scrubber
 from participant.runtime.epochs.writer import EpochWriter
 from participant.runtime.listeners import (
     CallSurroundings,
@@ -184,6 +185,7 @@ class Driver:
             self.forgetting,
             self.scheduler,
             self.epoch_writer,
+            self.scrubber,
             self.output_delivery,
             self.turn_log,
             self.checkpoints,
@@ -292,6 +294,7 @@ class Driver:
             listener=EpochOutcomes(self),
             ledger=self._ledger,
         )
+        self.scrubber = Scrubber(self, resources.store)
         self.input = InputGate(self, folder, boot_id=boot_id)
         self.turn_log: TurnLog | None = None
         self.checkpoints: OwnCheckpoints | None = None
@@ -599,6 +602,7 @@ class Driver:
             "own_checkpoints": 0 if self.checkpoints is None else self.checkpoints.taken,
             "agents_asleep": len(self.sleepers.asleep),
             "agents_woken": self.waker.woken,
+            "scrub_rounds": self.scrubber.rounds,
             "turns_failed": self.scheduler.turns_failed,
             "mailbox_bytes": self.scheduler.mailbox_bytes,
             "timers_noted": self.scheduler.timers_noted,

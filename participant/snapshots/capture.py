@@ -64,6 +64,10 @@ class _Base(NamedTuple):
     name: str = ""
     """Digest of the object with that head."""
 
+    def shared_packs(self) -> set[str]:
+        """The packs of what belongs to no agent."""
+        return {chunk.ref().pack for chunks in (self.unrouted, *self.tokens.values()) for chunk in chunks}
+
 
 class Capturer:
     """Takes the cuts of one participant, and remembers its part of the last committed epoch.
@@ -94,6 +98,8 @@ class Capturer:
         self._layered = False
         self.doubted = ""
         """An object that no further epoch may name: it is damaged, or it was reported again for an epoch that failed."""
+        self.damaged_packs: set[str] = set()
+        """Their chunks are written anew, as far as they are in memory."""
 
     def freeze(
         self,
@@ -220,6 +226,30 @@ class Capturer:
             each.name for each in table.layers if each.name not in {"", self._base.name} and table.size > ALONE_BYTES
         ]
 
+    @property
+    def table_bytes(self) -> int:
+        """Of all records of the last committed epoch."""
+        return self._base.table.size
+
+    def pack_users(self) -> Generator[None, None, dict[str, list[str]]]:
+        """The packs of the last committed epoch, each with the agents that need it. Yields after each small step."""
+        base = self._base
+        users: dict[str, list[str]] = {pack: [] for pack in base.shared_packs()}
+        for agent, record in (yield from base.table.flat()).records.items():
+            if agent != TOKENS:
+                for pack in {ref.pack for ref in agent_refs(decode_record(agent, record.data, "memory"))}:
+                    users.setdefault(pack, []).append(agent)
+            yield
+        return users
+
+    def avoid(self, pack: str, agents: Iterable[str]) -> bool:
+        """A pack that these agents have needed is damaged. Returns whether the next epoch has to write something anew."""
+        self.damaged_packs.add(pack)
+        loaded = (agent for agent in agents if agent in self._saved and self._saved[agent].frozen.stored is None)
+        awake = [agent for agent in loaded if self._base.table.get(agent).names((pack,))]
+        self._dirty.update(dict.fromkeys(awake, self.clock.generation + 1))
+        return bool(awake) or pack in self._base.shared_packs()
+
     def release(self, host: AgentHost, generation: int) -> None:
         """This cut has read an agent. Free the past of its fields, unless an older cut is still being read."""
         if not self.clock.open or self.clock.open[0] >= generation:
@@ -237,6 +267,8 @@ class Capturer:
         if any(cell.changed(self._since, now) for cell in host.state.cells.values()):
             return False
         if any(frozen.differs(saved) for frozen in self._frozen.values()):
+            return False
+        if self._base.table.get(host.id).names(self.damaged_packs):
             return False
         if saved.frozen.origin is not None and not self._base.table.get(host.id).timed:
             return False  # in format 1 its timers count from each cut anew
@@ -347,8 +379,10 @@ class Frozen:
             yield from self._steps(self._agent(host))
             if number % AGENTS_PER_STEP == 0:
                 yield None
-        unrouted = yield from self._steps(array_chunks(self.unrouted, len(self.unrouted), base.unrouted, writer))
-        tokens = yield from self._steps(block_chunks(self.input_tokens, bytes, base.tokens, writer))
+        damaged = self._capturer.damaged_packs
+        old = _Base() if damaged and damaged & base.shared_packs() else base
+        unrouted = yield from self._steps(array_chunks(self.unrouted, len(self.unrouted), old.unrouted, writer))
+        tokens = yield from self._steps(block_chunks(self.input_tokens, bytes, old.tokens, writer))
         self.result = _Base(base.table, tokens, unrouted)
         self.encoded = True
         self._capturer.clock.close(self.generation)
@@ -478,10 +512,13 @@ class Frozen:
     # --- inside -------------------------------------------------------------------------------------------------------
 
     def _agent(self, host: AgentHost) -> Generator[None, None, None]:
-        before = self._before.get(host.id)
+        before, damaged = self._before.get(host.id), self._capturer.damaged_packs
+        if damaged and self._base.table.get(host.id).names(damaged):
+            before = None
         if (before is None or before.frozen.stored) and (data := self._base.table.get(host.id).data):
-            # It was not in memory, so only its record tells which chunks there are.
-            self._writer.know(agent_refs(decode_record(host.id, data, "memory")))
+            # Only its record tells which chunks there are.
+            refs = agent_refs(decode_record(host.id, data, "memory"))
+            self._writer.know(ref for ref in refs if ref.pack not in damaged)
         cuts = self.since, self.generation
         written = yield from write_agent(host, self._busy.get(host.id, IDLE), before, cuts, self._writer)
         self._capturer.release(host, self.generation)

@@ -17,7 +17,7 @@ from protocol.epochs.layers import LAYERS_MAX, make_patch, step_bytes
 from protocol.limits import KIB
 
 if TYPE_CHECKING:
-    from collections.abc import Generator, Mapping, Sequence
+    from collections.abc import Generator, Iterable, Mapping, Sequence
 
     from protocol.epochs.layers import Step
 
@@ -39,6 +39,10 @@ class Record(NamedTuple):
     state_bytes: int = 0
     timed: bool = False
     """It has timers or questions, for which time runs."""
+
+    def names(self, packs: Iterable[str]) -> bool:
+        """Whether it has a reference to one of these packs."""
+        return any(pack.encode() in self.data for pack in packs)
 
 
 GONE: Final = Record()

@@ -11,6 +11,7 @@ import coordinator.runtime.participants.connections as connections
 import participant.runtime.base.backoff as backoff
 import participant.runtime.build as parts
 import participant.runtime.disk.durable_log as durable_log
+import participant.runtime.epochs.scrubber as scrubber
 import participant.runtime.listeners as listeners
 import participant.runtime.own_checkpoints as own_checkpoints
 import participant.runtime.retention as retention
@@ -19,7 +20,7 @@ import participant.runtime.turns.log as turn_keeper
 import participant.runtime.turns.log_file as turn_logger
 from coordinator.retention import Retention
 from coordinator.runtime.logs import refusals
-from protocol.limits import LOG_BATCH_TARGET_BYTES, MIB
+from protocol.limits import LOG_BATCH_TARGET_BYTES, MIB, SCRUB_NS
 from simulations.world.prng import stream
 
 if TYPE_CHECKING:
@@ -59,6 +60,7 @@ class Knobs:
         self.idle_seconds = random.pick((3.0, 30.0))
         self.write_seconds = random.pick((2.0, 20.0))
         self._rules = Retention(keep_last=stream(seed, "retention").pick((2, 3)), keep_hourly=0, keep_daily=0)
+        self.scrub_ns = 300_000_000 if stream(seed, "scrub").chance(1, 4) else SCRUB_NS
         random = stream(seed, "knobs of logs")
         self.segment_bytes = random.pick((1, 2000, 20_000)) if random.chance(3, 4) else turn_keeper.SEGMENT_BYTES
         self.batch_bytes = random.pick((400, 4000)) if random.chance(1, 3) else LOG_BATCH_TARGET_BYTES
@@ -86,6 +88,7 @@ class Knobs:
             (refusals, "filters", []),  # its throttle goes by the wall clock
             (records, "DEFAULT", self._rules),
             (retention, "EXPIRY_PAUSE_NS", 0),
+            (scrubber, "SCRUB_NS", self.scrub_ns),
             (listeners, "read_clocks", clocks),
             (driver, "STORE_SECONDS_MAX", self.store_seconds),
             (driver, "OWN_STORE_THREADS", self.store_threads),

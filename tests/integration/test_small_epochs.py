@@ -13,7 +13,6 @@ from protocol.epochs.walk import walk_epoch
 from protocol.errors import SnapshotError
 from protocol.offline.verify import verify_all, verify_epoch
 from protocol.storage import MemoryStore
-from tests.integration.fleet import until
 
 
 class Add(msgspec.Struct):
@@ -177,19 +176,6 @@ async def test_a_repeated_snapshot_that_is_damaged_fails_one_epoch_and_is_writte
         cluster.store.replace(key, b"rot")
         with pytest.raises(SnapshotError, match=key):
             await cluster.epoch()
-        assert verify_epoch(cluster.store, (await cluster.epoch()).number, None).ok
-
-
-async def test_a_damaged_older_layer_is_found_and_later_epochs_do_without_it(caplog):
-    async with library(1, 50) as cluster:
-        key = snapshot_key((await cluster.epoch()).manifest.members[0].snapshot)
-        await cluster.send("book/0-0", Add())
-        await written(cluster)
-        cluster.store.replace(key, b"rot")
-        assert [each.key for each in verify_epoch(cluster.store, 2, None).findings] == [key]
-        await cluster.advance(61)
-        await cluster.epoch()
-        await until(lambda: key in caplog.text)
         assert verify_epoch(cluster.store, (await cluster.epoch()).number, None).ok
 
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
-from typing import TYPE_CHECKING, Final, Protocol, cast
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar, cast
 
 import msgspec
 
@@ -26,10 +26,9 @@ from participant.runtime.base.threads import in_thread
 from participant.snapshots.capture import Capturer
 from participant.snapshots.packing import EncodingLimits, join
 from protocol.epochs.digests import snapshot_key
-from protocol.epochs.documents import check_bytes
-from protocol.errors import ObjectConflict, ObjectCorrupt, ObjectMissing, SnapshotError, StoreError
+from protocol.errors import ObjectConflict, SnapshotError, StoreError
 from protocol.failpoints import fp, fp_store
-from protocol.limits import CAPTURE_SLICE_NS, SNAPSHOT_OBJECT_BYTES_MAX, UPLOAD_RETRY_NS, UPLOADS_MAX
+from protocol.limits import CAPTURE_SLICE_NS, UPLOAD_RETRY_NS, UPLOADS_MAX
 from protocol.shards import NO_SHARDS, Shards
 from protocol.storage.repair import put_content
 from protocol.version import __version__
@@ -42,7 +41,6 @@ if TYPE_CHECKING:
     from participant.runtime.base.clock import Clock
     from participant.runtime.base.tasks import TaskSet
     from participant.snapshots.capture import Frozen
-    from participant.snapshots.objects import Objects
     from participant.snapshots.packing import Pack
     from participant.state.fields import CutClock
     from protocol.ids import ClusterName, Epoch, ParticipantId
@@ -50,8 +48,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.participant.capture")
 
-_SCRUB_NS: Final = 60_000_000_000
-"""Older layers are read again at most so often. Each new epoch needs them, so damage to one must not last."""
+_T = TypeVar("_T")
+
 _COUNTERS: Final = ("parts_begun", "parts_durable", "parts_dropped", "store_retries", "state_bytes", "new_bytes")
 
 
@@ -138,8 +136,6 @@ class EpochWriter(Part):
         """Epochs are encoded one after the other. The lock is fair, so they keep the order of their cuts."""
         self._counts = dict.fromkeys(_COUNTERS, 0)
         self._slice_ns_max = 0
-        self._scrub_at: int | None = clock.now() + _SCRUB_NS
-        """None: layers are being read."""
 
     def freeze(
         self,
@@ -196,27 +192,6 @@ class EpochWriter(Part):
         """The epoch is committed. Later epochs may refer to what was written for it."""
         self._parts.pop(epoch, None)
         self.capturer.committed(epoch)
-        if self._scrub_at is not None and self._clock.now() >= self._scrub_at:
-            self._scrub_at = None
-            self._tasks.spawn(self._scrub(self.capturer), name="check of older layers")
-
-    async def _scrub(self, capturer: Capturer) -> None:
-        for name in capturer.lower_objects():
-            try:
-                await in_thread(self._check, name)
-            except (ObjectCorrupt, ObjectMissing) as error:
-                if name in capturer.lower_objects():  # else the collector may have taken it
-                    log.warning("%s; the next epoch does without it", error)
-                    capturer.doubted = name
-                break
-            except SnapshotError as error:
-                log.info("older layers were not checked: %s", error)
-                break
-        self._scrub_at = self._clock.now() + _SCRUB_NS
-
-    def _check(self, name: str) -> None:
-        key = snapshot_key(name)
-        check_bytes(self._store.get(key, size_max=SNAPSHOT_OBJECT_BYTES_MAX), name, key)
 
     def renew(self) -> None:
         """Agents were loaded from an epoch. So the next epoch writes everything again, and refers to nothing older."""
@@ -293,14 +268,14 @@ class EpochWriter(Part):
                     await asyncio.sleep(0)
                     began = self._stopwatch()
 
-    async def _encode_object(self, steps: Generator[None, None, Objects]) -> Objects:
+    async def in_slices(self, steps: Generator[None, None, _T]) -> _T:
         """Run small steps in slices of `CAPTURE_SLICE_NS` of real time, and return their result."""
         began = self._stopwatch()
         while True:
             try:
                 next(steps)
             except StopIteration as end:
-                return cast("Objects", end.value)
+                return cast("_T", end.value)
             took = self._stopwatch() - began
             if took >= CAPTURE_SLICE_NS:
                 self._slice_ns_max = max(self._slice_ns_max, took)
@@ -343,7 +318,7 @@ class EpochWriter(Part):
         snapshot = msgspec.structs.replace(
             snapshot, shards=part.shards or msgspec.UNSET, shard_notes=part.shard_notes or msgspec.UNSET
         )
-        name, objects = await self._encode_object(part.frozen.objects(snapshot, may_repeat=record.may_repeat))
+        name, objects = await self.in_slices(part.frozen.objects(snapshot, may_repeat=record.may_repeat))
         part.uploads += [self._upload(part, snapshot_key(each), [data]) for each, data in objects.items()]
         for upload in part.uploads:
             await upload

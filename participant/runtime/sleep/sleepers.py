@@ -89,13 +89,16 @@ class Sleepers(Part):
 
     def enter(self) -> None:
         """A topology begins. The agents run, and some may have come."""
-        # An agent that cannot wake is shown to operators.
         loader = self._driver.restorer.loader
         damaged, loader.damaged = loader.damaged, []
-        for agent in damaged[:_DAMAGED_SHOWN]:
-            self.wake(agent)
+        self.show_damaged(damaged)
         self._set_alarm()
         self.watch()
+
+    def show_damaged(self, agents: list[str]) -> None:
+        """Try to wake some agents whose state is damaged. An agent that cannot wake is shown to operators."""
+        for agent in agents[:_DAMAGED_SHOWN]:
+            self.wake(agent)
 
     def watch(self) -> None:
         """There may be agents in memory that become idle."""

@@ -1,0 +1,163 @@
+"""Reads again what a participant's last epoch needs, a little at a time, and has damaged objects written anew.
+
+Each epoch names the objects of older ones. So one damaged object would spoil all epochs to come, while the state is still
+whole in memory.
+"""
+
+from __future__ import annotations
+
+import logging
+from bisect import bisect_right
+from typing import TYPE_CHECKING, Final
+
+from participant.machine.events import EpochWanted
+from participant.runtime.base.part import Part
+from participant.runtime.base.threads import in_thread
+from protocol.epochs.digests import pack_key, snapshot_key
+from protocol.epochs.documents import agent_refs, check_bytes
+from protocol.epochs.packs import ChunkReader, is_pack
+from protocol.errors import ObjectCorrupt, ObjectMissing, SnapshotError
+from protocol.limits import (
+    PACK_OBJECT_BYTES_MAX,
+    SCRUB_BYTES,
+    SCRUB_NS,
+    SCRUB_REQUEST_BYTES,
+    SNAPSHOT_OBJECT_BYTES_MAX,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Generator
+
+    from participant.runtime.driver import Driver
+    from participant.snapshots.capture import Capturer
+    from protocol.epochs.manifest import ChunkRef
+    from protocol.ids import Epoch
+    from protocol.ports import ObjectStore
+
+log = logging.getLogger("cleancut.participant.capture")
+
+_DAMAGE: Final = (ObjectCorrupt, ObjectMissing)
+
+
+class Scrubber(Part):
+    """Works in rounds. A round follows a commit, and reads all older layers and the next few packs."""
+
+    def __init__(self, driver: Driver, store: ObjectStore) -> None:
+        self._driver = driver
+        self._store = store
+        self._due: int | None = driver.clock.now() + SCRUB_NS
+        """None: a round is under way."""
+        self._last_pack = ""
+        """Packs are read in the order of their digests."""
+        self.rounds = 0
+
+    def committed(self, epoch: Epoch) -> None:
+        """See `Part`."""
+        del epoch
+        driver = self._driver
+        if self._due is not None and driver.clock.now() >= self._due:
+            self._due = None
+            driver.tasks.spawn(self._round(driver.epoch_writer.capturer), name="scrub")
+
+    async def _round(self, capturer: Capturer) -> None:
+        # To list the packs costs time for each record. With many agents, rounds are longer and rarer.
+        spent = capturer.table_bytes
+        try:
+            await self._check_layers(capturer)
+            spent += await self._check_packs(capturer, max(SCRUB_BYTES, spent))
+        except SnapshotError as error:
+            log.info("the objects of the last epoch were not checked: %s", error)
+        self.rounds += 1
+        self._due = self._driver.clock.now() + max(SCRUB_NS, SCRUB_NS * spent // SCRUB_BYTES)
+
+    async def _check_layers(self, capturer: Capturer) -> None:
+        for name in capturer.lower_objects():
+            try:
+                await in_thread(self._read_layer, name)
+            except _DAMAGE as error:
+                if name in capturer.lower_objects():  # else the collector may have taken it
+                    capturer.doubted = name
+                    self._ask_for_epoch(capturer, error)
+                return
+
+    async def _check_packs(self, capturer: Capturer, budget: int) -> int:
+        """Returns the bytes that were read."""
+        users = await self._driver.epoch_writer.in_slices(capturer.pack_users())
+        capturer.damaged_packs.intersection_update(users)
+        packs = sorted(users)
+        first, spent = bisect_right(packs, self._last_pack), 0
+        for pack in packs[first:] + packs[:first]:
+            if spent >= budget:
+                break
+            self._last_pack, size = pack, 0
+            try:
+                size = await in_thread(self._read_pack, pack)
+            except _DAMAGE as error:
+                if capturer.avoid(pack, users[pack]):
+                    self._ask_for_epoch(capturer, error)
+                await self._check_sleepers(capturer, pack, users[pack], error)
+            else:
+                capturer.damaged_packs.discard(pack)
+            spent += max(size, SCRUB_REQUEST_BYTES)
+        return spent
+
+    def _ask_for_epoch(self, capturer: Capturer, error: SnapshotError) -> None:
+        if self._is_current(capturer):
+            log.warning(
+                "%s; the next epoch writes its content anew. `cleancut store check` names the epochs that need it",
+                error,
+            )
+            self._driver.feed(EpochWanted(reason="an object of the last epoch is damaged"))
+
+    async def _check_sleepers(self, capturer: Capturer, pack: str, agents: list[str], error: SnapshotError) -> None:
+        """The store has the only copy of their state, so only an operator can help."""
+        refs = await self._driver.epoch_writer.in_slices(self._refs_of_sleepers(pack, agents))
+        hit = await in_thread(self._unreadable, pack, refs) if refs else []
+        if hit and self._is_current(capturer):
+            log.error(
+                "%s; sleeping agents whose state it holds: %d, such as %s. Put it back: `cleancut store copy BACKUP STORE --repair`",
+                error,
+                len(hit),
+                hit[0],
+            )
+            self._driver.sleepers.show_damaged(hit)
+
+    def _refs_of_sleepers(self, pack: str, agents: list[str]) -> Generator[None, None, dict[str, list[ChunkRef]]]:
+        sleepers, found = self._driver.sleepers, {}
+        for agent in agents:
+            if agent in sleepers.asleep:
+                if refs := [ref for ref in agent_refs(sleepers.record(agent)) if ref.pack == pack]:
+                    found[agent] = refs
+                yield
+        return found
+
+    def _is_current(self, capturer: Capturer) -> bool:
+        """False after a rollback, and while one is under way."""
+        return capturer is self._driver.epoch_writer.capturer and self._driver.scheduler.running
+
+    # --- in a thread --------------------------------------------------------------------------------------------------
+
+    def _read_layer(self, name: str) -> None:
+        key = snapshot_key(name)
+        check_bytes(self._store.get(key, size_max=SNAPSHOT_OBJECT_BYTES_MAX), name, key)
+
+    def _read_pack(self, name: str) -> int:
+        key = pack_key(name)
+        data = self._store.get(key, size_max=PACK_OBJECT_BYTES_MAX)
+        if not is_pack(data, name):
+            raise ObjectCorrupt("get", key, "its bytes are not those that were written")
+        return len(data)
+
+    def _unreadable(self, pack: str, refs: dict[str, list[ChunkRef]]) -> list[str]:
+        reader, hit = ChunkReader(self._store), []
+        try:
+            reader.pack(pack)
+        except _DAMAGE:
+            return list(refs)
+        for agent, chunks in refs.items():
+            try:
+                for ref in chunks:
+                    reader.read(ref)
+            except _DAMAGE:
+                hit.append(agent)
+        return hit

@@ -1,0 +1,31 @@
+"""All packs of a real process are lost while it runs. It writes them anew, so a kill afterwards costs nothing."""
+
+from pathlib import Path
+
+import pytest
+
+from coordinator.cli.root import run
+from tests.e2e.test_long_history import PROGRAM
+from tests.e2e.test_one_folder import cleancut, start, until  # noqa: F401 - fixtures
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+
+HURRIED = f"""
+import runpy
+from participant.runtime.epochs import scrubber
+scrubber.SCRUB_NS = 1
+runpy.run_path({PROGRAM!r}, run_name="__main__")
+"""
+
+
+def test_lost_packs_are_written_anew_without_a_restart(start, cleancut):  # noqa: F811
+    program = start(HURRIED, program="-c")
+    program.order("2000")
+    cleancut("epoch trigger")
+    for pack in list(Path("shop/store").glob("*/packs/*/*")):
+        pack.unlink()
+    cleancut("epoch trigger")
+    until(lambda: run(["epoch", "verify", "latest", "--dir", "shop"]) == 0)
+    program.crash()
+    assert "the next epoch writes its content anew" in program.stderr.read()
+    assert start(program=PROGRAM).order("1") == [2, 2001, "user!!"]
