@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -102,6 +103,8 @@ def all_arguments(
         keywords: Keyword arguments of the call.
         declared: The author said what counts (``intent=``).
     """
+    if not declared and type(function) is FunctionType and not function.__closure__ and not function.__dict__:
+        return b""  # nothing is bound to it
     given = [*arguments, *keywords.items()]
     brought = [_piece(each) for each in _brought(function, alone=not given)]
     if not declared and (given or not brought) and not any(known for known, _ in brought):

@@ -49,6 +49,7 @@ from participant.agents.messages import is_message_type
 from participant.effects.entries import Kind, State, intent_digest, shown_arguments
 from participant.state.lenient import encode_equal, encode_plain
 from participant.state.schema import Schema, type_name
+from protocol.epochs.journal import FinishedStep
 from protocol.errors import LimitExceeded, LocalProtocolError, SnapshotError, Unsavable, describe
 from protocol.limits import (
     EFFECT_RESULT_BYTES_MAX,
@@ -63,7 +64,7 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
     from participant.effects.entries import Entry
-    from protocol.epochs.journal import FinishedStep, Position
+    from protocol.epochs.journal import Position
 
 OnDiverged = Literal["refuse", "replay", "ask"]
 STEP_NAME_CHARS_MAX: Final = 128
@@ -221,6 +222,7 @@ class Calls:
         "futures",
         "parking",
         "positions",
+        "recorded",
         "result_bytes",
         "running",
         "timed_out",
@@ -234,6 +236,8 @@ class Calls:
         """The next ordinal for each kind and name."""
         self.asked: set[Position] = set()
         """Positions that the turn came to."""
+        self.recorded: dict[tuple[str, str, bytes, bool], list[Position]] = {}
+        """Positions in the journal of earlier attempts: by kind, name, intent, and whether the call had a key."""
         self.total = 0
         self.result_bytes = 0
         self.running = 0
@@ -304,7 +308,7 @@ class Call(msgspec.Struct, kw_only=True):
     @property
     def position(self) -> Position:
         """The call's position in its turn."""
-        return self.kind.value, self.name, self.ordinal, self.key
+        return str(self.kind), self.name, self.ordinal, self.key
 
 
 class StepCall(Call, kw_only=True):
@@ -315,6 +319,7 @@ class StepCall(Call, kw_only=True):
     arguments: tuple[Any, ...]
     keywords: dict[str, Any]
     wants_token: bool
+    is_async: bool
     result: Schema
     """Of what is recorded: with a codec, of what that makes of the result."""
     codec: Codec | None
@@ -322,9 +327,9 @@ class StepCall(Call, kw_only=True):
     resolve: Callable[[str], Any] | None
     idempotent: bool
     timeout_ns: int | None
+    """Time limit of one call of the function."""
     default_seconds: float | None
     """The time limit if the author has set none for the step."""
-    """Time limit of one call of the function."""
 
 
 class AskCall(Call, kw_only=True):
@@ -454,6 +459,7 @@ def step_call(
         arguments=arguments,
         keywords=keywords,
         wants_token=signature.wants_token and "token" not in keywords,
+        is_async=signature.is_async,
         result=result,
         codec=codec,
         retry=retry or _ONCE,
@@ -570,15 +576,13 @@ def _bounded(data: bytes, value: object, agent: str, step: str, size_max: int = 
 
 def finished_of(entry: Entry) -> FinishedStep:
     """What a turn's journal keeps of an entry of the effect ledger that has an end."""
-    from protocol.epochs.journal import FinishedStep
-
     assert entry.ended, "only an end is kept"
     return FinishedStep(
         message_id=entry.message_id,
-        kind=entry.kind.value,
+        kind=str(entry.kind),
         name=entry.name,
         ordinal=entry.ordinal,
-        state=entry.state.value,
+        state=str(entry.state),
         result=entry.result,
         reason=entry.reason,
         intent=entry.intent,
@@ -595,11 +599,11 @@ def outcome_of(finished: FinishedStep, schema: Schema, agent: str) -> Any:  # no
         QuestionExpired: Nobody answered the question in time.
         Unsavable: The recorded result does not fit the type that the code declares now.
     """
-    if finished.state == State.FAILED.value:
+    if finished.state == State.FAILED:
         raise StepFailed(finished.reason)
-    if finished.state == State.EXPIRED.value:
+    if finished.state == State.EXPIRED:
         raise QuestionExpired(f"agent {agent}: nobody answered in time: {finished.shown}")
-    what = f"result of {finished.name}" if finished.kind == Kind.STEP.value else "answer"
+    what = f"result of {finished.name}" if finished.kind == Kind.STEP else "answer"
     try:
         return schema.decode(finished.result)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError) as error:
@@ -631,6 +635,7 @@ class _Signature(NamedTuple):
     """What a step's function takes and returns."""
 
     wants_token: bool
+    is_async: bool
     result: Schema | str
     """Text: why the declared result cannot be recorded."""
     key_after: int
@@ -674,7 +679,7 @@ def _signature_cached(function: Callable[..., Any]) -> _Signature:
     except TypeError as error:
         result = str(error)
     shared = ("key", "timeout", "repeatable", "codec")
-    return _Signature(wants_token, result, *(_after(name, parameters, bound) for name in shared))
+    return _Signature(wants_token, is_async(function), result, *(_after(name, parameters, bound) for name in shared))
 
 
 def nanoseconds(timeout: object, what: str) -> int:

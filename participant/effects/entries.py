@@ -57,6 +57,9 @@ class State(StrEnum):
     """A question that nobody answered in time."""
 
 
+_ENDS: Final = frozenset({State.DONE, State.FAILED, State.EXPIRED})
+
+
 class Place(msgspec.Struct, array_like=True, frozen=True):
     """Where a turn comes to a step or question, and in whose life."""
 
@@ -72,7 +75,7 @@ class Place(msgspec.Struct, array_like=True, frozen=True):
     session: int
 
 
-class Entry(msgspec.Struct, array_like=True):
+class Entry(msgspec.Struct, array_like=True, gc=False):
     """One effect. Append-only: old readers skip the rest."""
 
     token: str
@@ -159,7 +162,7 @@ class Entry(msgspec.Struct, array_like=True):
     @property
     def ended(self) -> bool:
         """It has a result of some kind."""
-        return self.state in {State.DONE, State.FAILED, State.EXPIRED}
+        return self.state in _ENDS
 
 
 def effect_token(
@@ -177,8 +180,8 @@ def effect_token(
         key: That the author gave, encoded: it counts in place of message and ordinal.
     """
     if key:
-        return _token(b"cleancut effect by key", cluster, agent, kind.value, name, key)
-    return _token(b"cleancut effect", cluster, agent, message_id, kind.value, name, str(ordinal))
+        return _token(b"cleancut effect by key", cluster, agent, kind, name, key)
+    return _token(b"cleancut effect", cluster, agent, message_id, kind, name, str(ordinal))
 
 
 def next_token(token: str) -> str:
@@ -193,8 +196,10 @@ def round_token(token: str, number: int) -> str:
 
 def _token(what: bytes, *parts: str | bytes) -> str:
     """A digest in which each part has its length: no two lists of parts have one text."""
-    encoded = (part if isinstance(part, bytes) else part.encode() for part in (what, *parts))
-    text = b"".join(len(part).to_bytes(4, "big") + part for part in encoded)
+    text = b""
+    for part in (what, *parts):
+        data = part if isinstance(part, bytes) else part.encode()
+        text += len(data).to_bytes(4, "big") + data
     return blake3(text).hexdigest(length=TOKEN_BYTES)
 
 

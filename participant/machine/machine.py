@@ -98,6 +98,7 @@ from protocol.errors import ConfigError
 from protocol.ids import Epoch, Incarnation, Instant, ParticipantId, Session, Term, TopologyVersion
 from protocol.limits import CONCURRENT_EPOCHS_MAX, RECORDING_BYTES_MAX
 from protocol.members import StreamEnd
+from protocol.outputs.output import FencingToken
 from protocol.shards import NO_SHARDS, Shards
 from protocol.snapshot.chandy_lamport import ChannelEnded
 from protocol.snapshot.topology import Topology
@@ -167,6 +168,7 @@ class ParticipantMachine:
         self._resumes_in = ""
         """Identity of the cluster to which the log belongs. Another cluster of the same name may use the same numbers."""
         self.term = Term(0)
+        self._fence = FencingToken(participant, 0, 0)
         self.leaving = False
         self.suspending = False
         """The agents have stopped, to be handed over. A rollback ends that."""
@@ -190,6 +192,14 @@ class ParticipantMachine:
     def session(self) -> Session:
         """The session of this process; 0: it has not registered."""
         return self._streams.session
+
+    @property
+    def fence(self) -> FencingToken:
+        """The fencing token of this process. Each step asks for it several times, so it is kept."""
+        streams, fence = self._streams, self._fence
+        if fence.session != streams.session or fence.incarnation != streams.incarnation:
+            fence = self._fence = FencingToken(fence.participant, streams.incarnation, streams.session)
+        return fence
 
     @property
     def incarnation(self) -> Incarnation:

@@ -90,7 +90,6 @@ from participant.runtime.turns.targets import TargetCheck
 from protocol.channels.frames import FrameCodec
 from protocol.errors import FencedError, Refused
 from protocol.limits import FULL_DISK_RETRY_SECONDS
-from protocol.outputs.output import FencingToken
 from protocol.restore.ancestry import identity_of
 from protocol.room import Room, start_with_room
 
@@ -246,7 +245,7 @@ class Driver:
                 resources.effects,
                 hosts,
                 cluster=self.cluster_identity,
-                fence=lambda: FencingToken(self.id, self.machine.incarnation, self.machine.session),
+                fence=lambda: self.machine.fence,
                 epoch=lambda: self.machine.newest_epoch,
                 clock=clock,
                 listener=StepOutcomes(self),

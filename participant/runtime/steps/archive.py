@@ -39,6 +39,10 @@ _LOOSE: Final = "(closed_after < 0 OR moved)"
 _UNSPENT: Final = "(closed_after < 0 OR NOT spent)"
 _BY_EPOCH: Final = "lasts IN (0, 1, 2) AND closed_after"
 _AMONG: Final = "IN (SELECT value FROM json_each(?))"
+_NEIGHBOURS: Final = """
+SELECT * FROM (SELECT token, token_crc FROM entries WHERE token >= ?1 ORDER BY token ASC LIMIT 1) UNION ALL
+SELECT * FROM (SELECT token, token_crc FROM entries WHERE token < ?1 ORDER BY token DESC LIMIT 1)
+"""
 _SCHEMA: Final = f"""
 PRAGMA auto_vacuum = FULL;
 PRAGMA journal_mode = WAL;
@@ -100,12 +104,13 @@ class Archive:
     def get(self, token: str) -> Entry | None:
         """The entry with this token."""
         # A damaged token would look like a step that was never done. So both neighbours of its position must be whole.
-        nearest = "SELECT * FROM (SELECT token, token_crc FROM entries WHERE token {} ? ORDER BY token {} LIMIT 1)"
-        with self._errors():
-            both = f"{nearest.format('>=', 'ASC')} UNION ALL {nearest.format('<', 'DESC')}"
-            found = dict(self._lookups.execute(both, (token, token)))
-        if any(not isinstance(each, bytes) or zlib.crc32(each) != crc for each, crc in found.items()):
-            raise self._damaged("a token has changed")
+        try:
+            found = dict(self._lookups.execute(_NEIGHBOURS, (token,)))
+        except sqlite3.DatabaseError as error:
+            raise self._failure(error) from error
+        for each, crc in found.items():
+            if not isinstance(each, bytes) or zlib.crc32(each) != crc:
+                raise self._damaged("a token has changed")
         if token.encode() not in found:
             return None
         entries = list(self._select(self._lookups, "token = ?", token))
@@ -268,13 +273,13 @@ class Archive:
         try:
             yield
         except (sqlite3.DatabaseError, OSError) as error:
-            if getattr(error, "sqlite_errorcode", 0) & 0xFF in {
-                sqlite3.SQLITE_CORRUPT,
-                sqlite3.SQLITE_NOTADB,
-                sqlite3.SQLITE_ERROR,
-            }:
-                raise self._damaged(str(error)) from error
-            raise Unreachable(f"{self._path}: {error}") from error
+            raise self._failure(error) from error
+
+    def _failure(self, error: sqlite3.DatabaseError | OSError) -> ObjectCorrupt | Unreachable:
+        damage = {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR}
+        if getattr(error, "sqlite_errorcode", 0) & 0xFF in damage:
+            return self._damaged(str(error))
+        return Unreachable(f"{self._path}: {error}")
 
     def _damaged(self, how: str) -> ObjectCorrupt:
         return ObjectCorrupt("get", str(self._path), f"the archive of steps is damaged: {how}; {_WAY_OUT}")

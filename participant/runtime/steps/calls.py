@@ -296,7 +296,7 @@ class StepCaller:
         Raises:
             TimeoutError: The call took longer. A plain function runs on in its thread.
         """
-        made = self._call(function, arguments, keywords, call.name)
+        made = self._call(call, function, arguments, keywords)
         if call.timeout_ns is None:
             return await _within_default(call, made)
         called = asyncio.get_running_loop().create_task(made)
@@ -311,11 +311,11 @@ class StepCaller:
         raise TimeoutError(f"step {call.name} took longer than {call.timeout_ns / 1e9:g} s")
 
     async def _call(
-        self, function: Callable[..., Any], arguments: tuple[Any, ...], keywords: dict[str, Any], name: str
+        self, call: StepCall, function: Callable[..., Any], arguments: tuple[Any, ...], keywords: dict[str, Any]
     ) -> Any:  # noqa: ANN401 - the user's own
-        inside = IN_STEP.set(name)
+        inside = IN_STEP.set(call.name)
         try:
-            if is_async(function):
+            if call.is_async if function is call.function else is_async(function):
                 return await function(*arguments, **keywords)
             work = partial(contextvars.copy_context().run, function, *arguments, **keywords)
             found = await asyncio.get_running_loop().run_in_executor(_threads, work)

@@ -441,7 +441,8 @@ class StepRunner(Part):
             while finished is None:
                 token, unclear = await self._places.token(host, context, call)
                 calls.come_to(call.place, token)
-                finished = await self._keyed_otherwise(host, context, calls, call, token)
+                if calls.recorded:
+                    finished = await self._keyed_otherwise(host, context, calls, call, token)
                 finished = finished or await self._finished(host, context, calls, call, token, unclear)
                 if await self._begun_anew(host, context, calls, call, finished):
                     finished = None
@@ -469,10 +470,9 @@ class StepRunner(Part):
 
         This is needed if the effect ledger at hand does not know the call. None: there is no such call.
         """
-        what = call.kind.value, call.name, call.intent, not call.key
         journal = host.journals.get(context.message_id, {})
-        left = (each for position, each in journal.items() if position not in calls.asked)
-        found = next((each for each in left if (each.kind, each.name, each.intent, bool(each.key)) == what), None)
+        alike = calls.recorded.get((call.kind, call.name, call.intent, not call.key), ())
+        found = next((journal[each] for each in alike if each in journal and each not in calls.asked), None)
         if found is None:
             return None
         calls.asked.add(found.position)
@@ -785,6 +785,9 @@ class StepRunner(Part):
     def _begin(self, context: Context, calls: Calls, call: Call) -> AgentHost:
         context.check_open()
         host = cast("AgentHost", context.host)
+        if not calls.asked:
+            for position, each in host.journals.get(context.message_id, {}).items():
+                calls.recorded.setdefault((each.kind, each.name, each.intent, bool(each.key)), []).append(position)
         call.place = self._place(host, context, call)
         calls.tokens[call.place] = None
         calls.asked.add(call.position)
