@@ -143,7 +143,9 @@ class Client:
             if strict or failure.exit is not Exit.UNREACHABLE:
                 raise
         document = self.call("GET", *segments, query=query, timeout=work)
-        note(f"cleancut: no quorum of coordinators answers: this is what {self._places[0]} saw last, and may be old")
+        place = self._places[0]
+        why = "no quorum of coordinators answers" if place.connect is None else "the program is slow to answer"
+        note(f"cleancut: {why}: this is what {place} saw last, and may be old")
         return document
 
     def call(
@@ -403,6 +405,12 @@ def _error_of(place: Place, status: int, answer: bytes) -> Failure:
 
 def _nobody(problems: list[NoAnswer]) -> Failure:
     tried = "; ".join(safe(problem) for problem in problems)
+    if problems and problems[0].place.connect is not None:
+        return Failure(
+            Exit.UNREACHABLE,
+            f"the program does not answer ({tried})",
+            "it may be frozen, busy or about to end; try again with a longer --timeout",
+        )
     return Failure(
         Exit.UNREACHABLE,
         f"no coordinator answers ({tried})",

@@ -50,6 +50,7 @@ from participant.machine.machine import ParticipantMachine
 from participant.runtime.activity import ActivityReporter
 from participant.runtime.alerts import AlertCollector, disk_alerts
 from participant.runtime.arrival import Arrival
+from participant.runtime.base.gil import GilSharing
 from participant.runtime.base.tasks import TaskSet
 from participant.runtime.control import ControlClient
 from participant.runtime.coordinator_link import CoordinatorLink
@@ -139,6 +140,7 @@ class Driver:
         self._loop = asyncio.get_running_loop()
         self._context = contextvars.copy_context()
         self._tick_due = False
+        self._gil = GilSharing() if observer is None else None  # a simulated world has no threads
         self._timer: Cancellable | None = None
         self._idle_news = asyncio.Event()
         self._idle_news.set()
@@ -541,6 +543,8 @@ class Driver:
             self.activity.look()
         if self.departure.waits:
             self.departure.look()
+        if self._gil is not None:
+            self._gil.pause_if_busy(more=more)
         if more:
             self.wake()
         elif not self._idle_news.is_set() and self._idle:

@@ -35,6 +35,14 @@ def test_nobody_answers_names_every_coordinator_and_the_reason() -> None:
     assert "--coordinators" in raised.value.hint
 
 
+def test_a_program_that_is_silent_in_its_folder_is_not_called_a_coordinator() -> None:
+    ours, theirs = socket.socketpair()
+    with ours, theirs, pytest.raises(Failure) as raised:
+        Client((Place(host="shop", port=0, connect=ours.dup),), lambda _writes: None, timeout=0.1).get("status")
+    assert raised.value.message == "the program does not answer (shop: no whole answer in time)"
+    assert "--timeout" in raised.value.hint
+
+
 def test_a_host_name_that_does_not_exist_is_unreachable_not_a_crash() -> None:
     with pytest.raises(Failure) as raised:
         client("no-such-host.invalid:7400").get("status")

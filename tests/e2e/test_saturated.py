@@ -1,0 +1,18 @@
+"""A process whose event loop never rests still runs its threads: the log, uploads, and the coordinator of its folder."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.test_one_folder import cleancut, start  # noqa: F401 - fixtures
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+
+PROGRAM = str(Path(__file__).with_name("restless_program.py"))
+
+
+@pytest.mark.parametrize(("durability", "turns"), [("turn", "plain"), ("epoch", "plain"), ("epoch", "awaits")])
+def test_commands_get_answers_and_epochs_commit(start, cleancut, durability, turns):  # noqa: F811
+    start(durability, turns, program=PROGRAM).order()
+    assert cleancut("status --timeout 20")["leader"] == "embedded"
+    assert cleancut("epoch trigger --timeout 20")["state"] == "committed"

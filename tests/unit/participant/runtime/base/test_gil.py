@@ -1,0 +1,27 @@
+"""How long a busy loop pauses for the other threads."""
+
+from participant.runtime.base.gil import PAUSE_NS_MAX, PAUSE_NS_MIN, next_pause
+from protocol.limits import TURN_SLICE_NS
+
+
+def pauses(used):
+    found = [PAUSE_NS_MIN]
+    for _ in range(10):
+        found.append(next_pause(paused=found[-1], worked=TURN_SLICE_NS, used=used(found[-1])))
+    return found
+
+
+def test_a_thread_that_fills_each_pause_gets_half_of_the_time_and_no_more():
+    assert pauses(lambda paused: paused)[-3:] == [PAUSE_NS_MAX] * 3
+
+
+def test_idle_threads_cost_the_shortest_pause():
+    assert {*pauses(lambda _: 0)} == {PAUSE_NS_MIN}
+
+
+def test_a_thread_with_little_work_gets_little_time():
+    assert 100_000 <= max(pauses(lambda paused: min(paused, 100_000))) <= 200_000
+
+
+def test_threads_that_need_no_gil_do_not_slow_the_loop_down():
+    assert {*pauses(lambda paused: paused + TURN_SLICE_NS)} == {PAUSE_NS_MIN}
