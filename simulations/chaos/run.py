@@ -106,11 +106,15 @@ async def run(
             await supervisor.stop()
             outcome.problems += supervisor.findings
             outcome.ended_by_themselves = supervisor.fenced
-        outcome.consistent = outcome.epochs_committed > 0 and not outcome.problems
         await cluster.stop()
         await outside.child.stop()
         if broker is not None:
             await broker.stop()
+    # The agents have worked on after the last cut was judged.
+    last, problems = charges.audit_orders(outside.charges(), {})
+    outcome.charges, outcome.charges_cents, outcome.charges_duplicated = last.charges, last.cents, len(last.duplicated)
+    outcome.problems += [problem for problem in problems if problem not in outcome.problems]
+    outcome.consistent = outcome.epochs_committed > 0 and not outcome.problems
     return outcome
 
 

@@ -107,9 +107,11 @@ async def test_an_operator_aborts_at_once_what_would_be_given_up(cluster):
 @pytest.mark.parametrize("point", sorted(each for each in POINTS if not each.startswith("seal.")))
 async def test_a_leader_that_dies_while_it_gives_up_an_epoch_leaves_that_to_the_next(cluster, point):
     number, victim = await orphaned(cluster, flip)
-    await cluster.restart(victim)
     second = await cluster.leader()
+    # The restart may take longer than the new leader waits.
+    second.child.ended_on_purpose = True
     cluster.ticket(point)
+    await cluster.restart(victim)
     await cluster.has_ended_with(second.child)
     assert second.id in cluster.fired(point)
     await cluster.wait_leader(other_than=second.id)

@@ -218,10 +218,22 @@ async def has_rejoined(member: RaftProcess) -> bool:
     return not (await member.ask("status"))["rejoining"]
 
 
+async def first_read(member: RaftProcess) -> list[str]:
+    """A read is refused until the member knows a leader. The first one that is answered must be up to date."""
+    answers = []
+
+    async def answered() -> bool:
+        answers.append(await member.ask("read", timeout=2.0))
+        return answers[-1]["outcome"] == "ok"
+
+    await eventually(answered)
+    return answers[-1]["sequence"]
+
+
 async def test_a_command_submitted_to_a_follower_reaches_the_leader_and_is_readable_there(tmp_path):
     async with raft_processes(tmp_path) as group:
         leader = await group.wait_leader()
         follower = next(member for member in group.members if member is not leader)
         assert await follower.submit("passed-on") == "ok"
         for member in group.members:
-            assert (await member.ask("read", timeout=2.0))["sequence"] == ["passed-on"]
+            assert await first_read(member) == ["passed-on"]
