@@ -117,6 +117,7 @@ class HotSpot(AwaitedWorkload):
         self._load_bytes = random.pick((10, 100, 1000))
         self.in_flight_bytes_max = log_uniform(random, 1_000, 40_000)
         self._lives = 0
+        self._held_up: dict[str, int] = {}
         self._left = JOBS_MAX
         self.accepted = 0
         self.refused = 0
@@ -139,7 +140,8 @@ class HotSpot(AwaitedWorkload):
         random = self._clients
         if not self.switch.on or self._left <= 0:
             return
-        check_memory(life, self.in_flight_bytes_max, growth=GROWTH, bounded=life.name != self.home)
+        held_up = self._held_up.get(life.name, 0)
+        check_memory(life, self.in_flight_bytes_max, growth=GROWTH, bounded=life.name != self.home, held_up=held_up)
         for _ in range(GREEDY if random.chance(1, 6) else 1 + random.below(self.options.burst)):
             direct = random.chance(1, 6)
             target = f"hot/{self.home}" if direct else f"gate/{life.name}"
@@ -147,6 +149,7 @@ class HotSpot(AwaitedWorkload):
             if refusal is None:
                 self.accepted += 1
                 self._left -= 1
+                self._held_up[life.name] = life.machine.unrouted_bytes
             else:
                 self.refused += 1
                 if isinstance(refusal, Overloaded):

@@ -2,7 +2,7 @@
 
 Before the product accepts an input, it compares the limit with sums that it keeps up to date. This judge computes the sums from the queues
 themselves. If all messages come from outside and agents only pass them on, there is at most the limit and one message in flight. A message may
-grow while it is passed on.
+grow while it is passed on. Messages for an agent that nobody hosts have a limit of their own, and keep no other input out.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ MESSAGE_MAX: Final = 2_000
 """Bytes of one message, its envelope included."""
 
 
-def check_memory(life: ParticipantLife, limit: int, *, growth: int, bounded: bool = True) -> None:
+def check_memory(life: ParticipantLife, limit: int, *, growth: int, bounded: bool = True, held_up: int = 0) -> None:
     """Judge one participant now.
 
     Args:
@@ -26,6 +26,7 @@ def check_memory(life: ParticipantLife, limit: int, *, growth: int, bounded: boo
         limit: On what is in flight when an input is accepted.
         growth: A message may grow by this factor while it is passed on.
         bounded: All of its input comes from outside; False: only the sums are looked at.
+        held_up: Bytes that waited for a missing agent when the last input was accepted.
 
     Raises:
         Violation: I33.
@@ -41,7 +42,7 @@ def check_memory(life: ParticipantLife, limit: int, *, growth: int, bounded: boo
         },
     )
     if bounded:
-        check_bound(life.name, life.in_flight_bytes, growth * (limit + MESSAGE_MAX))
+        check_bound(life.name, life.in_flight_bytes, growth * (limit + MESSAGE_MAX) + held_up)
 
 
 def check_sums(name: str, sums: dict[str, tuple[int, int]]) -> None:
