@@ -19,6 +19,8 @@ PAUSE_NS_MAX: Final = TURN_SLICE_NS
 """The loop keeps at least half of the time."""
 RARELY_NS: Final = 4 * TURN_SLICE_NS
 """Between two pauses while no other thread uses them."""
+BURST_LOOKS: Final = 6
+"""The loop must be found busy so often before it pauses. A short burst starves nobody, and pauses would add to its latency."""
 _BUSY_SHARE: Final = 0.9
 _USED_SHARE: Final = 0.7
 
@@ -44,7 +46,7 @@ class GilSharing:
         self._looked_at = self._look_at = monotonic_ns()
         self._own = thread_time_ns()
         self._others = process_time_ns() - self._own
-        self._paused = 0
+        self._paused = self._busy_looks = 0
 
     def pause_if_busy(self, *, more: bool) -> None:
         """Call this between turns. `more`: further turns are ready."""
@@ -53,7 +55,9 @@ class GilSharing:
             return
         worked, own = now - self._looked_at, thread_time_ns()
         others, pause = process_time_ns() - own, 0
-        if more or own - self._own > _BUSY_SHARE * worked:
+        busy = more or own - self._own > _BUSY_SHARE * worked
+        self._busy_looks = min(self._busy_looks + 1, 2 * BURST_LOOKS) if busy else self._busy_looks // 2
+        if busy and self._busy_looks >= BURST_LOOKS:
             pause = next_pause(paused=self._paused, worked=worked, used=others - self._others)
             sleep(pause / 1e9)
         self._looked_at, self._own, self._others = monotonic_ns(), own, others

@@ -1,6 +1,7 @@
 """How long a busy loop pauses for the other threads."""
 
-from participant.runtime.base.gil import PAUSE_NS_MAX, PAUSE_NS_MIN, next_pause
+from participant.runtime.base import gil
+from participant.runtime.base.gil import BURST_LOOKS, PAUSE_NS_MAX, PAUSE_NS_MIN, RARELY_NS, GilSharing, next_pause
 from protocol.limits import TURN_SLICE_NS
 
 
@@ -25,3 +26,23 @@ def test_a_thread_with_little_work_gets_little_time():
 
 def test_threads_that_need_no_gil_do_not_slow_the_loop_down():
     assert {*pauses(lambda paused: paused + TURN_SLICE_NS)} == {PAUSE_NS_MIN}
+
+
+def test_only_a_loop_that_stays_busy_pauses(monkeypatch):
+    now, slept = [0], []
+    monkeypatch.setattr(gil, "monotonic_ns", lambda: now[0])
+    monkeypatch.setattr(gil, "thread_time_ns", lambda: 0)
+    monkeypatch.setattr(gil, "sleep", slept.append)
+    sharing = GilSharing()
+
+    def look(times, *, more):
+        for _ in range(times):
+            now[0] += RARELY_NS
+            sharing.pause_if_busy(more=more)
+
+    for _ in range(3):
+        look(BURST_LOOKS - 1, more=True)
+        look(3, more=False)
+    assert slept == []
+    look(BURST_LOOKS, more=True)
+    assert len(slept) == 1
