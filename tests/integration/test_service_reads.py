@@ -15,11 +15,7 @@ MORE_READS = ("/v1/epochs/latest/manifest", "/v1/epochs/1/agents", "/v1/policy",
 
 
 async def trigger(running, *, at, wait=True):
-    async def reaches_the_leader():
-        answer = await running.call("POST", "/v1/epochs", {"reason": "test", "wait": wait}, at=at)
-        return None if answer[1].get("error", {}).get("code") == "no-leader" else answer
-
-    status, document, _ = await until(reaches_the_leader, "this coordinator knows the leader")
+    status, document, _ = await running.call("POST", "/v1/epochs", {"reason": "test", "wait": wait}, at=at)
     assert status == 201, document
     return document
 

@@ -40,8 +40,8 @@ _UNSPENT: Final = "(closed_after < 0 OR NOT spent)"
 _BY_EPOCH: Final = "lasts IN (0, 1, 2) AND closed_after"
 _AMONG: Final = "IN (SELECT value FROM json_each(?))"
 _NEIGHBOURS: Final = """
-SELECT * FROM (SELECT token, token_crc FROM entries WHERE token >= ?1 ORDER BY token ASC LIMIT 1) UNION ALL
-SELECT * FROM (SELECT token, token_crc FROM entries WHERE token < ?1 ORDER BY token DESC LIMIT 1)
+SELECT * FROM (SELECT token, token_crc FROM entries WHERE token >= ? ORDER BY token ASC LIMIT 1) UNION ALL
+SELECT * FROM (SELECT token, token_crc FROM entries WHERE token < ? ORDER BY token DESC LIMIT 1)
 """
 _SCHEMA: Final = f"""
 PRAGMA auto_vacuum = FULL;
@@ -105,7 +105,7 @@ class Archive:
         """The entry with this token."""
         # A damaged token would look like a step that was never done. So both neighbours of its position must be whole.
         try:
-            found = dict(self._lookups.execute(_NEIGHBOURS, (token,)))
+            found = dict(self._lookups.execute(_NEIGHBOURS, (token, token)))
         except sqlite3.DatabaseError as error:
             raise self._failure(error) from error
         for each, crc in found.items():
