@@ -260,6 +260,15 @@ class Cluster:
         assert status == 200, (status, document)
         return document
 
+    async def wait_in_touch(self, one: Coordinator) -> None:
+        """Until then a follower refuses what it would pass on to the leader."""
+
+        async def answers() -> bool:
+            status, _, _ = await self.call("GET", "/v1/status?fresh=1", at=one)
+            return status == 200
+
+        await until(answers, f"{one.name} is in touch with the leader")
+
     async def leader(self, *, other_than: str = "") -> Coordinator:
         async def ask() -> Coordinator | None:
             for each in self.coordinators:
@@ -302,6 +311,8 @@ async def cluster(
             await made.start()
             for each in made.coordinators:
                 assert each.ready, each.text()
+            for each in made.coordinators if count > 1 else ():
+                await made.wait_in_touch(each)
             yield made
         finally:
             for line in made.lines.values():

@@ -113,6 +113,7 @@ async def test_the_log_of_turns_keeps_what_waits_and_how_often_it_has_failed(ser
     async with Cluster(Till("main"), Books("main"), local=str(tmp_path), durability="turn") as cluster:
         for cents in (1, 2):
             await cluster.send("till/main", Pay(cents))
+        await cluster.idle()  # the clock also moves while messages wait for the disk
         await cluster.advance(1)
         tried = service.attempts[-1][1]
         assert tried >= 3

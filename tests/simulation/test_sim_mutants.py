@@ -186,7 +186,7 @@ FIRST = {
     "old-incarnation": 33,
     "sealed-aborted": 42,
     "call-unlogged": 4,
-    "answer-in-flight-ignored": 95,
+    "answer-in-flight-ignored": 175,
     "circle-unseen": 6,
     "replies-not-restored": 6,
     "busy-unheard": 1,
