@@ -11,6 +11,7 @@ import asyncio
 from dataclasses import dataclass
 
 from participant import Agent, Context, DidNotHappen, Retry, handler, keyed, value
+from protocol.lazy import import_quickly
 
 START_CENTS = 1_000_00
 """Every account begins with this much."""
@@ -138,6 +139,8 @@ class BankClient:
         Args:
             url: Address of the bank, ``http://host:port``.
         """
+        # At the first charge this import would hold the event loop, and the demo would blame a cut.
+        self._http = import_quickly("aiohttp")
         self._url = url
 
     async def charge(self, order: str, cents: int, *, token: str) -> str:
@@ -146,10 +149,8 @@ class BankClient:
         Returns:
             The receipt.
         """
-        from aiohttp import ClientSession, ClientTimeout
-
         async with (
-            ClientSession(timeout=ClientTimeout(total=BANK_SECONDS)) as session,
+            self._http.ClientSession(timeout=self._http.ClientTimeout(total=BANK_SECONDS)) as session,
             session.post(
                 f"{self._url}/charges",
                 json={"token": token, "order": order, "cents": cents},
@@ -160,10 +161,8 @@ class BankClient:
 
     async def find_charge(self, token: str) -> str | DidNotHappen:
         """Ask the bank whether it made a charge whose answer was lost."""
-        from aiohttp import ClientSession, ClientTimeout
-
         async with (
-            ClientSession(timeout=ClientTimeout(total=BANK_SECONDS)) as session,
+            self._http.ClientSession(timeout=self._http.ClientTimeout(total=BANK_SECONDS)) as session,
             session.get(f"{self._url}/charges/{token}") as response,
         ):
             if response.status == 404:
