@@ -1178,6 +1178,7 @@ async def test_a_turn_that_waits_while_new_code_gives_its_steps_keys_or_none_doe
             await cluster.restore(epoch)
             await cluster.idle()
             assert Bank.charges == ["o1"]
+            assert bool(cluster.participant_of("shipping/main").parked) == (how == "in doubt")
         if how == "in doubt":
             (parked,) = cluster.participant_of("shipping/main").parked
             await cluster.settle(parked.token, Happened("found by hand"))
