@@ -59,8 +59,8 @@ Results are JSON objects: ``{"ok": true, ...}`` or ``{"ok": false, "code": ..., 
 
 from __future__ import annotations
 
+import codecs
 import json
-import re
 from typing import Final, assert_never
 
 import msgspec
@@ -145,8 +145,17 @@ class _Dump(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 _commands: Final[msgspec.json.Decoder[Command]] = msgspec.json.Decoder(Command)
 _heads: Final = msgspec.json.Decoder(_Head)
 _dumps: Final = msgspec.json.Decoder(_Dump)
-_NOT_ASCII: Final = re.compile(r"[^\x00-\x7f]")
-"""In JSON these stand inside strings only, where an escape means the same."""
+_JSON_ESCAPES: Final = "cleancut.json-escapes"
+
+
+def _escape(error: UnicodeError) -> tuple[str, int]:
+    """JSON has other characters than ASCII only inside strings, where an escape means the same."""
+    assert isinstance(error, UnicodeEncodeError)
+    return json.dumps(error.object[error.start : error.end])[1:-1], error.end
+
+
+# The codec finds these characters several times as fast as a regular expression does.
+codecs.register_error(_JSON_ESCAPES, _escape)
 
 
 class Ledger:
@@ -261,7 +270,7 @@ class Ledger:
             for name, client in self._clients.items()
         ]
         text = msgspec.json.encode(_Dump(state=state, clients=clients)).decode()
-        return text if text.isascii() else _NOT_ASCII.sub(lambda found: json.dumps(found[0])[1:-1], text)
+        return text if text.isascii() else text.encode("ascii", _JSON_ESCAPES).decode()
 
     def load(self, text: str) -> None:
         """Take the state of a `dump`.

@@ -3,7 +3,9 @@
 import json
 import time
 from random import Random
+from timeit import timeit
 
+import msgspec
 import pytest
 
 from coordinator.ledger import (
@@ -769,8 +771,8 @@ def test_snapshot_that_is_not_one_is_refused_and_changes_nothing(spoil):
     assert ledger.dump() == before
 
 
-def test_dump_of_a_full_history_takes_less_time_than_an_election_timeout():
-    """The dump is made on the thread that sends Raft's heartbeats, so 0.5 s would depose the leader at each compaction."""
+def test_dump_of_a_full_history_is_faster_than_pythons_json():
+    """The thread that sends Raft's heartbeats makes the dump. With `json`, a slow machine would lose its leader at each compaction."""
     log = Log()
     log.members(*(f"participant-{i:03}" for i in range(200)))
     for _ in range(EPOCH_MEMBER_ROWS_MAX // 200):
@@ -779,14 +781,21 @@ def test_dump_of_a_full_history_takes_less_time_than_an_election_timeout():
         for member in record.members.values():
             member.snapshot, member.timings = SNAPSHOT, dict.fromkeys(("channels", "encode", "record", "upload"), 10**8)
         log.do(AbortCommand, epoch=number, phase="operator", cause="ä\u2028\U0001f600" * 100)
-    took = []
-    for _ in range(3):
-        begun = time.thread_time()
-        dump = log.ledger.dump()
-        took.append(time.thread_time() - begun)
+    ours, pythons = [], []
+    for _ in range(5):
+        ours.append(timeit(log.ledger.dump, timer=time.thread_time, number=1))
+        pythons.append(
+            timeit(
+                lambda: json.dumps(msgspec.to_builtins(log.ledger.state), sort_keys=True),
+                timer=time.thread_time,
+                number=1,
+            )
+        )
+    assert min(ours) < 0.5 * min(pythons), (ours, pythons)
+    dump = log.ledger.dump()
     assert len(dump) > 5_000_000
     assert dump.isascii()
-    assert min(took) < 0.2, took
+    assert json.dumps("ä\u2028\U0001f600" * 10)[1:-1] in dump
     copy = Ledger("shop")
     copy.load(dump)
     assert copy.state == log.ledger.state
