@@ -8,6 +8,7 @@ Everything raises `ObjectCorrupt` with the name that the caller gives, and nothi
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -69,14 +70,18 @@ def decode_envelope(data: bytes | msgspec.Raw, name: str) -> Envelope:
     return _checked(_decode(_envelope, data, name), name)
 
 
+_check_agent: Final = lru_cache(maxsize=1024)(agent_id)
+"""A long mailbox names the same few agents again and again."""
+
+
 def _checked(envelope: Envelope, name: str) -> Envelope:
     if len(envelope.id) != MESSAGE_ID_BYTES:
         raise ObjectCorrupt("get", name, f"a message id of {len(envelope.id)} bytes, not {MESSAGE_ID_BYTES}")
     if len(envelope.body) > MESSAGE_BYTES_MAX and envelope.type != MIGRATION_TYPE:
         raise ObjectCorrupt("get", name, f"a message of {len(envelope.body)} bytes; at most {MESSAGE_BYTES_MAX}")
     try:
-        agent_id(envelope.source)
-        agent_id(envelope.target)
+        _check_agent(envelope.source)
+        _check_agent(envelope.target)
     except IllegalName as error:
         raise ObjectCorrupt("get", name, f"message {envelope.id.hex()}: {error}") from None
     return envelope
