@@ -9,7 +9,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def copy_of_packages(folder: Path) -> Path:
-    """Put them into a folder, which then goes into PYTHONPATH."""
+    """Put them into a folder, which then goes into PYTHONPATH. Their bytecode goes along: to compile them takes seconds."""
     for package in PACKAGES:
-        shutil.copytree(ROOT / package, folder / package, ignore=shutil.ignore_patterns("__pycache__"))
+        shutil.copytree(ROOT / package, folder / package)
     return folder
