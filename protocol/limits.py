@@ -103,6 +103,8 @@ SCRUB_BYTES: Final = 4 * MIB
 """A participant reads so much of its last epoch again in `SCRUB_NS`: 6 GB a day, so 1 GB of state takes four hours."""
 SCRUB_REQUEST_BYTES: Final = 256 * KIB
 """A smaller pack counts as so much, because buckets charge for each request: 23,000 a day."""
+SCRUB_AT_REST: Final = 9
+"""While no epoch commits, it waits so many times `SCRUB_NS` longer: an idle cluster should cost little."""
 SAVEPOINTS_MAX: Final = 256
 """Savepoints of a cluster. Each one keeps its epoch's record in every snapshot of the ledger, for ever. An archive is better made of
 forks, which need no running cluster."""

@@ -224,6 +224,7 @@ def _phases(cluster: SimulatedCluster, injector: Injector, what: Run) -> None:
     cluster.oracles.history.check_replicas()
     cluster.oracles.history.check_forsaken()
     cluster.workload.judge_end(cluster)
+    cluster.demand_scrub()
 
 
 def _fill(outcome: Outcome, cluster: SimulatedCluster, injector: Injector) -> None:

@@ -113,6 +113,7 @@ class CoordinatorLink:
             return None
         for progress in driver.machine.still_recording():
             self._control.send(progress)
+        driver.scrubber.look()
         beat = driver.machine.heartbeat()
         listed, count, questions = driver.operator_answers.waiting(driver.scheduler.troubled(), WAITING_LISTED_MAX)
         if beat is None:

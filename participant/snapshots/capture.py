@@ -66,7 +66,13 @@ class _Base(NamedTuple):
 
     def shared_packs(self) -> set[str]:
         """The packs of what belongs to no agent."""
-        return {chunk.ref().pack for chunks in (self.unrouted, *self.tokens.values()) for chunk in chunks}
+        channels = self.head.snapshot.incoming if self.head is not None else ()
+        recorded = {ref.pack for channel in channels for ref in channel.chunks}
+        return recorded | {chunk.ref().pack for chunks in (self.unrouted, *self.tokens.values()) for chunk in chunks}
+
+    def shares(self, packs: set[str]) -> bool:
+        """Whether what belongs to no agent needs one of these packs."""
+        return bool(packs) and not packs.isdisjoint(self.shared_packs())
 
 
 class Capturer:
@@ -219,12 +225,11 @@ class Capturer:
         """Epochs that are frozen, and neither committed nor dropped."""
         return tuple(self._frozen)
 
-    def lower_objects(self) -> list[str]:
-        """Objects of the last committed snapshot that the leader does not read, the oldest first."""
+    def snapshot_objects(self) -> list[str]:
+        """The objects of the last committed local snapshot, the oldest first."""
         table = self._base.table
-        return [
-            each.name for each in table.layers if each.name not in {"", self._base.name} and table.size > ALONE_BYTES
-        ]
+        lower = [each.name for each in table.layers] if table.size > ALONE_BYTES else []
+        return [name for name in dict.fromkeys([*lower, self._base.name]) if name]
 
     @property
     def table_bytes(self) -> int:
@@ -379,8 +384,7 @@ class Frozen:
             yield from self._steps(self._agent(host))
             if number % AGENTS_PER_STEP == 0:
                 yield None
-        damaged = self._capturer.damaged_packs
-        old = _Base() if damaged and damaged & base.shared_packs() else base
+        old = _Base() if base.shares(self._capturer.damaged_packs) else base
         unrouted = yield from self._steps(array_chunks(self.unrouted, len(self.unrouted), old.unrouted, writer))
         tokens = yield from self._steps(block_chunks(self.input_tokens, bytes, old.tokens, writer))
         self.result = _Base(base.table, tokens, unrouted)
@@ -474,7 +478,8 @@ class Frozen:
             data = yield from local_snapshot_steps((yield from self._whole(head)))
             self.new_bytes += len(data)
             return Objects(name := digest(data), {name: data})
-        same = may_repeat and table is base.table and base.name != self._capturer.doubted
+        sound = base.name != self._capturer.doubted and not base.shares(self._capturer.damaged_packs)
+        same = may_repeat and sound and table is base.table
         if same and base.head is not None and still_holds(base.head.snapshot, head, timed=table.timed > 0):
             self.result, self.repeated = base, True
             return Objects(base.name, {})

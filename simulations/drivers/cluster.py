@@ -15,6 +15,7 @@ from simulations.drivers.loop import Killed
 from simulations.drivers.participant import RuntimeParticipantLife
 from simulations.drivers.strangers import Stranger
 from simulations.nodes.cluster import SimulatedCluster
+from simulations.oracles.stored.scrub import demand_healed
 from simulations.workloads.catalog import workload_of
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import stream
@@ -225,6 +226,12 @@ class RuntimeCluster(SimulatedCluster):
     def demand_drivers(self) -> None:
         """See `SimulatedCluster`."""
         demand_nothing_left(self)
+
+    def demand_scrub(self) -> None:
+        """See `SimulatedCluster`."""
+        # The store has the only copy of a sleeping agent. Epochs need not commit beside agents that never rest.
+        if self.knobs.quick_scrub and self.workload.comes_to_rest and self.workload.idle_after is None:
+            demand_healed(self)
 
     def heal(self) -> None:
         """See `SimulatedCluster`."""

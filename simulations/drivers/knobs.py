@@ -60,7 +60,7 @@ class Knobs:
         self.idle_seconds = random.pick((3.0, 30.0))
         self.write_seconds = random.pick((2.0, 20.0))
         self._rules = Retention(keep_last=stream(seed, "retention").pick((2, 3)), keep_hourly=0, keep_daily=0)
-        self.scrub_ns = 300_000_000 if stream(seed, "scrub").chance(1, 4) else SCRUB_NS
+        self.quick_scrub = stream(seed, "scrub").chance(1, 4)
         random = stream(seed, "knobs of logs")
         self.segment_bytes = random.pick((1, 2000, 20_000)) if random.chance(3, 4) else turn_keeper.SEGMENT_BYTES
         self.batch_bytes = random.pick((400, 4000)) if random.chance(1, 3) else LOG_BATCH_TARGET_BYTES
@@ -88,7 +88,7 @@ class Knobs:
             (refusals, "filters", []),  # its throttle goes by the wall clock
             (records, "DEFAULT", self._rules),
             (retention, "EXPIRY_PAUSE_NS", 0),
-            (scrubber, "SCRUB_NS", self.scrub_ns),
+            (scrubber, "SCRUB_NS", 300_000_000 if self.quick_scrub else SCRUB_NS),
             (listeners, "read_clocks", clocks),
             (driver, "STORE_SECONDS_MAX", self.store_seconds),
             (driver, "OWN_STORE_THREADS", self.store_threads),

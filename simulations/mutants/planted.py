@@ -618,6 +618,18 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "packs-unread": Mutant(what="verification does not look into packs", patch=at_store.packs_unread),
     "listing-believed": Mutant(what="what a listing does not name is called lost", patch=at_store.listing_believed),
     "damage-stays": Mutant(what="a damaged object is in the way of the right one", patch=at_store.damage_stays),
+    "packs-unscrubbed": Mutant(
+        what="the scrub reads no packs", patch=at_store.scrub_skips("_check_packs"), runtimes=True
+    ),
+    "layers-unscrubbed": Mutant(
+        what="the scrub reads no local snapshots", patch=at_store.scrub_skips("_check_layers"), runtimes=True
+    ),
+    "scrub-needs-commits": Mutant(
+        what="a cluster at rest is not scrubbed", patch=at_store.scrub_needs_commits, runtimes=True, adaptive=True
+    ),
+    "damaged-pack-kept": Mutant(
+        what="a pack is found damaged and named again", patch=at_store.damaged_pack_kept, runtimes=True
+    ),
     "mac-unchecked": Mutant(what="frames are taken whatever their MAC is", patch=at_store.mac_unchecked),
     "aborted-forgets": Mutant(
         what="what had changed before an aborted epoch counts as stored", patch=at_store.aborted_forgets

@@ -125,6 +125,37 @@ def mac_unchecked(patcher: Patcher) -> None:
     patcher.method(FrameCodec, "verify_and_open", make)
 
 
+# --- the scrub --------------------------------------------------------------------------------------------------------
+
+
+def scrub_skips(check: str) -> Callable[[Patcher], None]:
+    """The scrub leaves out one of its checks."""
+
+    async def skipped(*_args: object, **_more: object) -> int:
+        return 0
+
+    def patch(patcher: Patcher) -> None:
+        from participant.runtime.epochs.scrubber import Scrubber
+
+        patcher.method(Scrubber, check, lambda _: skipped)
+
+    return patch
+
+
+def scrub_needs_commits(patcher: Patcher) -> None:
+    """The scrub runs only after a commit."""
+    from participant.runtime.epochs.scrubber import Scrubber
+
+    patcher.method(Scrubber, "look", lambda _: lambda self: None)
+
+
+def damaged_pack_kept(patcher: Patcher) -> None:
+    """The scrub finds a damaged pack, and its chunks are named again."""
+    from participant.snapshots.table import Record
+
+    patcher.method(Record, "names", lambda _: lambda self, packs: False)
+
+
 # --- what an aborted epoch leaves -------------------------------------------------------------------------------------
 
 

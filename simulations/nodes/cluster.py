@@ -205,6 +205,13 @@ class SimulatedCluster:
             LivenessViolation: It does not.
         """
 
+    def demand_scrub(self) -> None:
+        """Check that drivers heal damage. This damages the store, so it comes last.
+
+        Raises:
+            LivenessViolation: They do not.
+        """
+
     def make_participant(self, name: str, number: int, agents: Sequence[Agent]) -> ParticipantLife:
         """A life begins."""
         return ParticipantLife(self, name, number, agents)

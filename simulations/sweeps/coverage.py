@@ -105,6 +105,7 @@ WANTED_PROBES: Final = (
     "rot.committed_epoch_damaged",
     "rot.later_epoch_whole",
     "rot.noticed_by_assembler",
+    "scrub.healed",
     "state.extended",
     "state.merged",
     "state.rewritten",

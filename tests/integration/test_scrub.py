@@ -1,9 +1,11 @@
 """A participant finds damage in the objects that its epochs go on naming, and writes their content anew."""
 
+import asyncio
+
 import pytest
 
 from participant.testing import Cluster
-from protocol.epochs.digests import PACKS_PREFIX, snapshot_key
+from protocol.epochs.digests import PACKS_PREFIX, SNAPSHOTS_PREFIX, snapshot_key
 from protocol.epochs.walk import walk_epoch
 from protocol.limits import SCRUB_BYTES, SCRUB_REQUEST_BYTES
 from protocol.offline.verify import verify_epoch
@@ -82,6 +84,23 @@ async def test_a_damaged_older_layer_is_found_and_later_epochs_do_without_it(cap
         await scrub(cluster)
         assert key in caplog.text
         assert await next_is_whole(cluster)
+
+
+@pytest.mark.parametrize("prefix", [PACKS_PREFIX, SNAPSHOTS_PREFIX])
+async def test_a_cluster_at_rest_is_scrubbed_every_ten_minutes(prefix):
+    async with library(1, 3, pages=100) as cluster:
+        await cluster.epoch()
+        (key,) = cluster.store.list(prefix)
+        damage(cluster.store, key)
+        (link,) = (each._running().coordinators for each in cluster.participants.values())
+        await cluster.advance(590)
+        link.heartbeat_message()
+        assert cluster.statistics()["scrub_rounds"] == 0
+        assert not any(task.get_name() == "scrub" for task in asyncio.all_tasks())
+        await cluster.advance(11)
+        await until(lambda: cluster.statistics()["scrub_rounds"] == 1)
+        await cluster.committed(2)
+        assert verify_epoch(cluster.store, 2, None).ok
 
 
 class ReadStore(MemoryStore):

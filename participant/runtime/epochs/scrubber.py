@@ -19,6 +19,7 @@ from protocol.epochs.packs import ChunkReader, is_pack
 from protocol.errors import ObjectCorrupt, ObjectMissing, SnapshotError
 from protocol.limits import (
     PACK_OBJECT_BYTES_MAX,
+    SCRUB_AT_REST,
     SCRUB_BYTES,
     SCRUB_NS,
     SCRUB_REQUEST_BYTES,
@@ -40,7 +41,7 @@ _DAMAGE: Final = (ObjectCorrupt, ObjectMissing)
 
 
 class Scrubber(Part):
-    """Works in rounds. A round follows a commit, and reads all older layers and the next few packs."""
+    """Works in rounds. A round reads the local snapshot with all its layers, and the next few packs."""
 
     def __init__(self, driver: Driver, store: ObjectStore) -> None:
         self._driver = driver
@@ -54,8 +55,16 @@ class Scrubber(Part):
     def committed(self, epoch: Epoch) -> None:
         """See `Part`."""
         del epoch
+        self._begin(0)
+
+    def look(self) -> None:
+        """Call this now and then. A cluster at rest takes no epochs, and its objects can be damaged all the same."""
+        if self._driver.scheduler.running:
+            self._begin(SCRUB_AT_REST * SCRUB_NS)
+
+    def _begin(self, delay: int) -> None:
         driver = self._driver
-        if self._due is not None and driver.clock.now() >= self._due:
+        if self._due is not None and driver.clock.now() >= self._due + delay:
             self._due = None
             driver.tasks.spawn(self._round(driver.epoch_writer.capturer), name="scrub")
 
@@ -71,11 +80,11 @@ class Scrubber(Part):
         self._due = self._driver.clock.now() + max(SCRUB_NS, SCRUB_NS * spent // SCRUB_BYTES)
 
     async def _check_layers(self, capturer: Capturer) -> None:
-        for name in capturer.lower_objects():
+        for name in capturer.snapshot_objects():
             try:
                 await in_thread(self._read_layer, name)
             except _DAMAGE as error:
-                if name in capturer.lower_objects():  # else the collector may have taken it
+                if name in capturer.snapshot_objects():  # else the collector may have taken it
                     capturer.doubted = name
                     self._ask_for_epoch(capturer, error)
                 return

@@ -9,7 +9,7 @@ So an agent may write more than what has changed only if it replaces other chunk
 * to merge its overlays, when there are `OVERLAYS` of them (the base then stays); or
     * to be written anew, when at least half as many entries as it had have changed since the last time.
 
-So over time an epoch writes what has changed, and the whole state once for each half of it that has changed. Agents count in their own state
+An agent that needs a damaged pack is written anew, too. So over time an epoch writes what has changed, and the whole state once for each half of it that has changed. Agents count in their own state
 what they write and touch. Chunks, sizes and names come from the local snapshots.
 """
 
@@ -17,6 +17,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from protocol.epochs.digests import pack_key
+from protocol.epochs.documents import agent_refs
 from simulations.oracles.cuts.channel_states import cuts_of
 from simulations.oracles.stored.chunks import state_refs
 from simulations.world.violations import Violation
@@ -48,6 +50,8 @@ class Part(NamedTuple):
     keys: int
     base: Chunks
     """Chunks of the keyed field when it was last written anew."""
+    packs: frozenset[str]
+    """Keys of all packs that it needs."""
     base_keys: int = 0
     base_touched: int = 0
     overlays: int = 0
@@ -69,9 +73,13 @@ class GrowthLedger:
         epoch = int(reader.manifest.epoch)
         cut = cuts_of(cluster.ghost, reader.manifest)[reader.host_of(agent)]
         before = self._parts.get((cut.session, agent, cut.since))
-        part, what = judge_growth(
-            f"epoch {epoch}, {agent}", before, reader.agent_snapshot(agent), reader.state(agent).fields
-        )
+        where, snapshot, fields = f"epoch {epoch}, {agent}", reader.agent_snapshot(agent), reader.state(agent).fields
+        try:
+            part, what = judge_growth(where, before, snapshot, fields)
+        except Violation:
+            if before is None or before.packs.isdisjoint(cluster.store.spoiled.meant):
+                raise
+            part, what = judge_growth(where, None, snapshot, fields)  # the scrub has had it written anew
         self._parts[cut.session, agent, epoch] = part
         if what:
             cluster.probes.hit(f"state.{what}")
@@ -107,6 +115,7 @@ def judge_growth(where: str, before: Part | None, agent: AgentSnapshot, fields: 
         int(fields.get("touched", 0)),
         len(fields.get("entries", ())),
         base=entries,
+        packs=frozenset(pack_key(ref.pack) for ref in agent_refs(agent)),
         base_keys=len(fields.get("entries", ())),
         base_touched=int(fields.get("touched", 0)),
     )
