@@ -228,6 +228,11 @@ def _driver(participant: Participant) -> Driver:
     return participant._running()  # noqa: SLF001 - no part of a participant's interface
 
 
+def _writes_turns(participant: Participant) -> bool:
+    turn_log = _driver(participant).turn_log
+    return turn_log is not None and turn_log.writing
+
+
 def _named(participant: Participant) -> list[Agent]:
     return [host.agent for host in _driver(participant).hosts if not host.on_demand]
 
@@ -439,8 +444,11 @@ class Cluster:
             await self._settle()
             if not any(participant.outgoing_bytes for participant in self.participants.values()):
                 return
-            # Acknowledgements wait a few milliseconds for a frame that can carry them, or for a disk. A longer step
-            # would let frames be sent again.
+            if any(map(_writes_turns, self.participants.values())):
+                await asyncio.sleep(_STEP_SECONDS)  # the speed of the disk must not decide which timers fire
+                continue
+            # Acknowledgements wait a few milliseconds for a frame that can carry them. A longer step would let frames
+            # be sent again.
             at, most = self.clock.next_at, self.clock.now() + _STEP_NS
             self.clock.move_to(most if at is None else min(at, most))
         raise LimitExceeded("messages still travel after all this time: do agents send each other in a circle?")

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import time
 
 import msgspec
 import pytest
 
 from participant import Agent, Context, DeadLetter, Participant, Retry, Stop, handler, keyed, value
 from participant.agents.failure import Backoff
+from participant.runtime.disk.durable_log import DurableLog
 from participant.sinks import FileSink
 from participant.testing import SECRET, Cluster, ManualClock
 from protocol.errors import ConfigError, IllegalName, Overloaded, Refused, StoreError, UnknownAgent, Unsavable
@@ -485,3 +487,19 @@ async def test_participants_that_have_ended_hold_no_file(tmp_path, durability) -
         assert [name for name in open_files(folder) if "/p1/" in name] == []
         await cluster.restore(epoch)
     assert open_files(folder) == []
+
+
+async def test_the_clock_stands_still_while_messages_wait_for_a_slow_disk(tmp_path, monkeypatch):
+    write = DurableLog.write
+
+    def slow_write(log, job):
+        time.sleep(0.1)
+        write(log, job)
+
+    accounts = [Account("a", ("account/b",))], [Account("b", ("account/a",))]
+    async with Cluster(*accounts, local=str(tmp_path), durability="turn") as cluster:
+        monkeypatch.setattr(DurableLog, "write", slow_write)
+        await cluster.send("account/a", Pay(1, hops=3))
+        began = cluster.clock.now()
+        await cluster.advance(0.2)
+        assert (cluster["account/b"].cents, cluster.clock.now() - began) == (101, 200_000_000)

@@ -43,6 +43,11 @@ class GroupCommit:
         self._closed = False
         self._held = False
 
+    @property
+    def writing(self) -> bool:
+        """Whether a batch is on its way to the disk."""
+        return self._task is not None
+
     def hold(self) -> None:
         """Write nothing until `release`, because something else must be durable first."""
         self._held = True

@@ -771,6 +771,11 @@ class TurnLog(Part):
         return self._logger.position
 
     @property
+    def writing(self) -> bool:
+        """Whether records, or the beginning of the log, are on their way to the disk."""
+        return self._logger.writing or (self._beginning is not None and not self._beginning.done())
+
+    @property
     def bytes_since_base(self) -> int:
         """Of the records that no epoch covers."""
         return self._logger.logged_bytes - self._base_bytes

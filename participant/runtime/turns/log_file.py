@@ -85,6 +85,11 @@ class TurnLogFile:
         """Number of the last record that was flushed. A cut records this after a `flush`."""
         return self.log.next - 1
 
+    @property
+    def writing(self) -> bool:
+        """See `GroupCommit.writing`."""
+        return self._group.writing
+
     def recover(
         self,
         hosts: Mapping[str, AgentHost],
