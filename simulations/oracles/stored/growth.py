@@ -51,7 +51,7 @@ class Part(NamedTuple):
     base: Chunks
     """Chunks of the keyed field when it was last written anew."""
     packs: frozenset[str]
-    """Keys of all packs that it needs."""
+    """All packs that it needs."""
     base_keys: int = 0
     base_touched: int = 0
     overlays: int = 0
@@ -77,7 +77,7 @@ class GrowthLedger:
         try:
             part, what = judge_growth(where, before, snapshot, fields)
         except Violation:
-            if before is None or before.packs.isdisjoint(cluster.store.spoiled.meant):
+            if before is None or cluster.store.spoiled.meant.keys().isdisjoint(map(pack_key, before.packs)):
                 raise
             part, what = judge_growth(where, None, snapshot, fields)  # the scrub has had it written anew
         self._parts[cut.session, agent, epoch] = part
@@ -115,7 +115,7 @@ def judge_growth(where: str, before: Part | None, agent: AgentSnapshot, fields: 
         int(fields.get("touched", 0)),
         len(fields.get("entries", ())),
         base=entries,
-        packs=frozenset(pack_key(ref.pack) for ref in agent_refs(agent)),
+        packs=frozenset(ref.pack for ref in agent_refs(agent)),
         base_keys=len(fields.get("entries", ())),
         base_touched=int(fields.get("touched", 0)),
     )
