@@ -112,12 +112,13 @@ class Customer(Teller, kind="customer"):
             due = self.got[ctx.source] = self.got.get(ctx.source, 0) + 1
             expect(visit.number == due, f"{self.id} gets visit {visit.number} of {ctx.source}, and {due} is due")
         self.visits += 1
+        if dice[2] % 10 == 0:
+            # This charge comes first: its place in the turn must not depend on the order of messages.
+            await self._pay(ctx, dice.hex())
         if self.visits == 2 and self._workload.shared:
             # After a rollback another message may be the second. Only a ledger that has the step can tell.
             await self._pay(ctx, f"second visit to {self.id}")
         match dice[2] % 10:
-            case 0:
-                await self._pay(ctx, dice.hex())
             case 1:
                 await ctx.call(TELLERS[dice[3] % len(TELLERS)], Once(dice.hex()), timeout=None)
             case 2:
