@@ -104,7 +104,7 @@ SCRUB_BYTES: Final = 4 * MIB
 SCRUB_REQUEST_BYTES: Final = 256 * KIB
 """A smaller pack counts as so much, because buckets charge for each request: 23,000 a day."""
 SCRUB_AT_REST: Final = 9
-"""While no epoch commits, it waits so many times `SCRUB_NS` longer: an idle cluster should cost little."""
+"""Extra intervals of `SCRUB_NS` between two rounds while no epoch commits, so that an idle cluster costs little."""
 SAVEPOINTS_MAX: Final = 256
 """Savepoints of a cluster. Each one keeps its epoch's record in every snapshot of the ledger, for ever. An archive is better made of
 forks, which need no running cluster."""

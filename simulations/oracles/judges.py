@@ -12,7 +12,7 @@ module              invariants (`docs/design/invariants.md`)
 `durability`        I12 a visible manifest has all its objects; I14 a power cut takes no committed epoch
 `collection`        I15 the collector takes nothing of a kept epoch; L6 it takes the others
 `rot`               I16 damaged objects are noticed before they are used, and named; I14 all others are whole
-`scrub`             L11 a later epoch does without a damaged object
+`scrub`             L11 a later epoch writes damaged state anew
 `repeats`           I39 timers in an epoch are due when they were; L6 an idle participant writes nothing
 `rollbacks`         I22 to I28: fences, sessions, the epoch, and what each participant was given back
 `placement`         I35 each agent of an epoch has one host, under its name; I36 what is refused has no effect

@@ -166,7 +166,6 @@ SCENARIOS: Final[dict[str, Scenario]] = {
             Run(
                 options=_options(
                     70 + index,
-                    faults_ns=7 * SECOND,
                     deadline_ns=2 * SECOND,
                     interval_ns=400 * MS,
                     # An abort needs a reason.

@@ -343,12 +343,13 @@ class Scripted:
         self.orders: list[StartEpoch] = []
         self.committed: list[int] = []
         self.aborted: dict[int, str] = {}
-        self.store = open_store(cluster.store_url, ClusterName(CLUSTER))
         self._socket: aiohttp.ClientWebSocketResponse | None = None
         self._task: asyncio.Task[None] | None = None
         self._ended = False
 
     async def __aenter__(self) -> Self:
+        # On the event loop, a slow disk would stop the heartbeats of the other participants.
+        self.store = await asyncio.to_thread(open_store, self.cluster.store_url, ClusterName(CLUSTER))
         self._task = asyncio.create_task(self._run())
         await until(lambda: self.is_member, f"{self.name} is a member")
         return self

@@ -493,7 +493,7 @@ async def test_the_clock_stands_still_while_messages_wait_for_a_slow_disk(tmp_pa
     write = DurableLog.write
 
     def slow_write(log, job):
-        time.sleep(0.1)
+        time.sleep(0.1)  # the slow disk itself, in the log's thread
         write(log, job)
 
     accounts = [Account("a", ("account/b",))], [Account("b", ("account/a",))]

@@ -9,8 +9,10 @@ So an agent may write more than what has changed only if it replaces other chunk
 * to merge its overlays, when there are `OVERLAYS` of them (the base then stays); or
     * to be written anew, when at least half as many entries as it had have changed since the last time.
 
-An agent that needs a damaged pack is written anew, too. So over time an epoch writes what has changed, and the whole state once for each half of it that has changed. Agents count in their own state
+So over time an epoch writes what has changed, and the whole state once for each half of it that has changed. Agents count in their own state
 what they write and touch. Chunks, sizes and names come from the local snapshots.
+
+One exception: an agent that needs a damaged pack may be written anew.
 """
 
 from __future__ import annotations
@@ -77,9 +79,10 @@ class GrowthLedger:
         try:
             part, what = judge_growth(where, before, snapshot, fields)
         except Violation:
-            if before is None or cluster.store.spoiled.meant.keys().isdisjoint(map(pack_key, before.packs)):
+            damaged = before is not None and any(pack_key(pack) in cluster.store.spoiled.meant for pack in before.packs)
+            if not (damaged and cluster.options.runtimes):  # only the real drivers scrub
                 raise
-            part, what = judge_growth(where, None, snapshot, fields)  # the scrub has had it written anew
+            part, what = judge_growth(where, None, snapshot, fields)
         self._parts[cut.session, agent, epoch] = part
         if what:
             cluster.probes.hit(f"state.{what}")

@@ -1,4 +1,4 @@
-"""L11: damage does not last. If its content is still in memory, a later epoch does without a damaged object."""
+"""L11: if a damaged object holds state that is still in memory, a later epoch writes that state anew."""
 
 from __future__ import annotations
 

@@ -771,8 +771,8 @@ def test_snapshot_that_is_not_one_is_refused_and_changes_nothing(spoil):
     assert ledger.dump() == before
 
 
-def test_dump_of_a_full_history_is_faster_than_pythons_json():
-    """The thread that sends Raft's heartbeats makes the dump. With `json`, a slow machine would lose its leader at each compaction."""
+def test_dump_of_a_full_history_takes_less_time_than_an_election_timeout():
+    """The dump is made on the thread that sends Raft's heartbeats, so 0.5 s would depose the leader at each compaction."""
     log = Log()
     log.members(*(f"participant-{i:03}" for i in range(200)))
     for _ in range(EPOCH_MEMBER_ROWS_MAX // 200):
@@ -791,6 +791,7 @@ def test_dump_of_a_full_history_is_faster_than_pythons_json():
                 number=1,
             )
         )
+    assert min(ours) < 0.2, ours
     assert min(ours) < 0.5 * min(pythons), (ours, pythons)
     dump = log.ledger.dump()
     assert len(dump) > 5_000_000
