@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from coordinator.config import Address, CoordinatorConfig, PeerConfig, TlsConfig, load_config
     from coordinator.leader.assembler import Assembled, AssemblyRequest, Refusal, assemble
     from coordinator.leader.leader import Leader
-    from coordinator.ledger.released import Ledger
+    from coordinator.ledger.public import Ledger
     from coordinator.policy import PolicySettings
 
 __all__ = [
@@ -52,7 +52,7 @@ if not TYPE_CHECKING:  # a type checker that saw __getattr__ would let every mis
                 "TlsConfig",
                 "load_config",
             ),
-            "ledger.released": ("Ledger",),
+            "ledger.public": ("Ledger",),
             "leader.leader": ("Leader",),
             "policy": ("PolicySettings",),
         },

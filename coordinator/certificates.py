@@ -19,9 +19,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from protocol.errors import ConfigError
-from protocol.folder import write_durably
-from protocol.fsync import sync_file
 from protocol.ids import CoordinatorId, check_name
+from protocol.system.folder import write_durably
+from protocol.system.fsync import sync_file
 
 if TYPE_CHECKING:
     from cryptography import x509

@@ -14,15 +14,15 @@ from protocol.lazy import lazy_exports
 if TYPE_CHECKING:
     from participant.agents.agent import Agent, handler
     from participant.agents.blocking import BlockingContext
-    from participant.agents.call_errors import CallDeadlock, CallFailed, CallTimeout
-    from participant.agents.codec import Codec
+    from participant.agents.calls.errors import CallDeadlock, CallFailed, CallTimeout
     from participant.agents.context import Context
-    from participant.agents.failure import Backoff, DeadLetter, DeadLettered, Retry, Stop, Stopped
+    from participant.agents.failures.policies import Backoff, DeadLetter, DeadLettered, Retry, Stop, Stopped
     from participant.agents.messages import message
     from participant.agents.migrations import migration
     from participant.agents.restoration import Restoration
     from participant.agents.running import current
-    from participant.agents.steps import (
+    from participant.agents.steps.codec import Codec
+    from participant.agents.steps.rules import (
         DidNotHappen,
         DoubtfulStep,
         InDoubt,
@@ -122,7 +122,7 @@ if not TYPE_CHECKING:  # a type checker that saw __getattr__ would let every mis
             "agents.messages": ("message",),
             "config": ("ParticipantConfig",),
             "agents.blocking": ("BlockingContext",),
-            "agents.codec": ("Codec",),
+            "agents.steps.codec": ("Codec",),
             "agents.context": ("Context",),
             "agents.running": ("current",),
             "effects.entries": ("State",),
@@ -146,14 +146,14 @@ if not TYPE_CHECKING:  # a type checker that saw __getattr__ would let every mis
                 "StepInDoubt",
                 "TurnDiverged",
             ),
-            "agents.failure": ("Backoff", "DeadLetter", "DeadLettered", "Retry", "Stop", "Stopped"),
-            "agents.call_errors": ("CallDeadlock", "CallFailed", "CallTimeout"),
+            "agents.failures.policies": ("Backoff", "DeadLetter", "DeadLettered", "Retry", "Stop", "Stopped"),
+            "agents.calls.errors": ("CallDeadlock", "CallFailed", "CallTimeout"),
             "agents.restoration": ("Restoration",),
             "runtime.steps.settlement": ("AnswerResult", "Happened", "Question", "TakeRecorded"),
             "agents.migrations": ("migration",),
             "runtime.participant": ("Participant",),
             "state.fields": ("keyed", "value"),
-            "agents.steps": (
+            "agents.steps.rules": (
                 "DidNotHappen",
                 "DoubtfulStep",
                 "InDoubt",

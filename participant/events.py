@@ -1,13 +1,13 @@
 """The events that `Participant.events()` yields.
 
-`DeadLettered` and `Stopped`, from `participant.agents.failure`, are events, too.
+`DeadLettered` and `Stopped`, from `participant.agents.failures.policies`, are events, too.
 """
 
 from __future__ import annotations
 
 from typing import Any, TypeAlias
 
-from participant.agents.failure import DeadLettered, Stopped
+from participant.agents.failures.policies import DeadLettered, Stopped
 from protocol.outputs.output import Output
 from protocol.plain import Plain
 from protocol.restore.plan import Outside

@@ -24,4 +24,4 @@ def demand_package(name: str, module: str) -> None:
         )
 
 
-demand_package("protocol", "failpoints")
+demand_package("protocol", "envelope")

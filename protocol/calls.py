@@ -45,7 +45,7 @@ class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
     to: str = ""
     """Registered name of its type; "": it came from outside, so the agent that answers keeps this as a *reply*."""
     type: str = ""
-    """Names the type of the value (`participant.agents.answer_types`)."""
+    """Names the type of the value (`participant.agents.calls.answer_types`)."""
     value: bytes = b""
     """msgpack of what the handler returned; empty: the request is a dead letter."""
     reason: str = ""

@@ -160,7 +160,7 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     runtimes: bool = False
     """The second mode: the asyncio drivers of participants and coordinators run, too."""
     elsewhere: bool = False
-    """With `recovery`: an operator moves, renames and gives up agents, and participants come and go for good (`simulations.operators.operator`)."""
+    """With `recovery`: an operator moves, renames and gives up agents, and participants come and go for good (`simulations.faults.operators.operator`)."""
     takeover_ns: int = 0
     """With `elsewhere`: participants take the agents of one that stays away for this long; 0: they take none. With `PATIENT_NS` agents move
     only if an operator says so, and a lost host has to come back."""

@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Final, TextIO
 import msgspec
 
 from simulations.faults.injection import Injector
+from simulations.faults.operators.forking import options_of_fork, run_fork
 from simulations.mutants.planted import planted
 from simulations.nodes.cluster import SimulatedCluster
-from simulations.operators.forking import options_of_fork, run_fork
 from simulations.oracles.liveness import (
     commits_at_work,
     demand_all_members,
@@ -38,9 +38,9 @@ from simulations.world.violations import Violation
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from simulations.operators.forking import Forked
+    from simulations.commands.pictures.recorder import Recorder
+    from simulations.faults.operators.forking import Forked
     from simulations.options import Run
-    from simulations.pictures.recorder import Recorder
     from simulations.workloads.catalog import MakeWorkload
 
 SAFETY: Final = "safety"

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from participant.agents.failure import DeadLettered
+from participant.agents.failures.policies import DeadLettered
 from participant.agents.host import AgentHost
 from participant.agents.messages import MessageRegistry
 from participant.snapshots.capture import Capturer
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from participant.agents.agent import Agent
-    from participant.state.serializers import PickleAllowed
+    from participant.state.encoding.serializers import PickleAllowed
     from protocol.epochs.manifest import AgentSnapshot, ChunkRef
 
 

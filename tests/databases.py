@@ -13,7 +13,7 @@ from pathlib import Path
 import psycopg
 import pymysql
 
-from simulations.demo.ports import free_ports
+from simulations.real.demo.ports import free_ports
 from tests.prerequisites import program
 from tests.redis_server import _die_with_parent
 

@@ -5,7 +5,7 @@ import msgspec
 from participant.logs.recovery import LogIdentity
 from participant.runtime.disk.durable_log import DurableLog
 from participant.runtime.disk.folder import Life, LogFiles, Owner
-from simulations.raft.prng import Prng
+from simulations.small.raft.prng import Prng
 from simulations.storage.log_disk import SimulatedLogFiles
 
 IDENTITY = LogIdentity("turns", "demo", "p1")

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from participant import Agent, Context, Participant, Retry, handler, value
-from participant.agents.failure import Backoff
+from participant.agents.failures.policies import Backoff
 from participant.logs.recovery import LogIdentity
 from participant.logs.turns.records import EndedRecord, TurnRecord, encode_record
 from participant.runtime.disk.durable_log import DurableLog

@@ -7,17 +7,17 @@ import msgspec
 
 from participant import Agent, Context, DeadLetter, Stop, handler, keyed, value
 from participant.agents.context import encode_envelope
-from participant.agents.failure import DeadLettered
+from participant.agents.failures.policies import DeadLettered
 from participant.agents.host import AgentHost
 from participant.agents.messages import MessageRegistry
 from participant.logs.turns.replay import Replay, Replayed
 from participant.logs.turns.writer import TurnLogWriter
 from participant.state.cells import KeyedState, WholeCell
+from participant.state.encoding.serializers import _SEAL, PickleAllowed
 from participant.state.history import CutClock
-from participant.state.serializers import _SEAL, PickleAllowed
 from protocol.envelope import Envelope
 from protocol.ids import AgentId, Epoch
-from protocol.uptime import Clocks
+from protocol.system.uptime import Clocks
 
 ALLOWED = PickleAllowed(Epoch(1), _SEAL)
 

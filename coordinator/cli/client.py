@@ -329,7 +329,7 @@ class _GivenConnection(http.client.HTTPConnection):
 
 
 def _written(body: dict[str, Any]) -> bytes:
-    from protocol import exact_json
+    from protocol.values import exact_json
 
     return exact_json.dumps(body)
 

@@ -11,8 +11,8 @@ import msgspec
 
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.output import note
-from protocol import arrays
 from protocol.limits import MIB
+from protocol.values import arrays
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

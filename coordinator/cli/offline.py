@@ -17,10 +17,10 @@ from protocol.epochs.documents import decode_manifest, verify_signature
 from protocol.epochs.tombstones import is_forsaken
 from protocol.errors import ObjectMissing
 from protocol.limits import MANIFEST_BYTES_MAX
-from protocol.mounts import mount_of
 from protocol.offline.reader import EpochReader
 from protocol.offline.state_pages import Page, PageReader
 from protocol.offline.verify import committed_epochs, newest_epoch, verify_epoch
+from protocol.system.mounts import mount_of
 
 if TYPE_CHECKING:
     from protocol.keys import ClusterKeys

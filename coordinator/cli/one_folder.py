@@ -17,7 +17,7 @@ from coordinator.cli.client import Place
 from coordinator.cli.output import note
 from coordinator.runtime.embedded import api_socket
 from protocol.errors import ConfigError
-from protocol.folder import FolderLock
+from protocol.system.folder import FolderLock
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -69,8 +69,8 @@ class OneFolder:
         """The code that ran last, as if this Python ran it; None: it is not known."""
         from msgspec.structs import replace
 
-        from protocol.pickles import THIS_PYTHON
         from protocol.restore.last_program import read_last_program
+        from protocol.values.pickles import THIS_PYTHON
 
         last = read_last_program(self.path)
         return (

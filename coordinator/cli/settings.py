@@ -17,8 +17,8 @@ import click
 
 from coordinator.cli.options import PLACE_DEFAULT, TIMEOUT_DEFAULT, cluster_options
 from protocol.errors import ConfigError
-from protocol.folder import DESCRIPTION_NAME, LOCAL_NAME, local_root, read_description
 from protocol.settings import bare, decode_text, read_api_address, read_list, read_location, read_path
+from protocol.system.folder import DESCRIPTION_NAME, LOCAL_NAME, local_root, read_description
 
 if TYPE_CHECKING:
     import ssl

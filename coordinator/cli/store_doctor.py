@@ -7,11 +7,11 @@ from pathlib import Path
 
 from protocol.errors import ConfigError, SnapshotError
 from protocol.ids import cluster_name
-from protocol.mounts import mount_of
 from protocol.storage import connect
 from protocol.storage.credentials import find_credentials
 from protocol.storage.probe import probe, probe_folder
 from protocol.storage.urls import BUCKET_EXTRAS, folder_of, scheme_of
+from protocol.system.mounts import mount_of
 
 
 def probed(url: str, cluster: str | None) -> tuple[bool, str, str]:

@@ -4,7 +4,7 @@ One round:
 
 1. List the store.
 2. Wait for the epochs that had started by then. Each listed object was written for one of them, or for an earlier one.
-3. Choose the epochs that stay (`coordinator.retention`, `coordinator.leader.holds`), and mark all that they name.
+3. Choose the epochs that stay (`coordinator.retention`, `coordinator.leader.needed_epochs`), and mark all that they name.
 4. Retire the others with one entry in the ledger.
 5. Delete their manifests, then the other listed objects without a mark. Repack packs that are mostly dead.
 
@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.leader.collector_jobs import Delete, Failed, Garbage, Listed, ListStore, Mark
 from coordinator.leader.events import CollectRequested, RoundEnded, RunJob
-from coordinator.leader.holds import held
+from coordinator.leader.needed_epochs import held
 from coordinator.ledger.commands import RetainCommand, RetireCommand
 from coordinator.ledger.records import COMMITTED, SEALED, STARTED
 from coordinator.retention import wanted

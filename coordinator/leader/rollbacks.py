@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from coordinator.leader import series
+from coordinator.leader import crash_loops
 from coordinator.leader.ages import Spacing, rollback_begun
 from coordinator.leader.placement import missing_in_words, place, standby_in_words
 from coordinator.leader.restore_points import CAUSE_CHARS, RestorePoints
@@ -226,7 +226,7 @@ class Rollbacks:
         context, ledger = self._context, self._ledger
         if context.proposals.busy("rollback") or any(each.state == SEALED for each in ledger.epochs.open()):
             return
-        if self._request is None and now < series.rollback_not_before(self._context):
+        if self._request is None and now < crash_loops.rollback_not_before(self._context):
             self.waiting = "a pause after the last rollbacks"
             return
         suspected = context.leases.suspected()
@@ -481,7 +481,7 @@ class Rollbacks:
             return None
         takeover_ns = self._ledger.policy.takeover_after_ns
         ends = [Instant(since + takeover_ns) for since in self._gone_since.values()]
-        until = max([series.rollback_not_before(self._context), *ends])
+        until = max([crash_loops.rollback_not_before(self._context), *ends])
         return until if until > now else None
 
     def next_instant(self) -> Iterator[Instant]:
@@ -490,7 +490,7 @@ class Rollbacks:
         if self._need_since is None:
             return
         yield self.points.retry_at
-        yield series.rollback_not_before(self._context)
+        yield crash_loops.rollback_not_before(self._context)
         takeover_ns = self._ledger.policy.takeover_after_ns
         if takeover_ns:
             for since in self._gone_since.values():

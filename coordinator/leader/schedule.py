@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from coordinator.leader import series
+from coordinator.leader import crash_loops
 from coordinator.leader.adaptive import Interval, choose_interval
 from coordinator.leader.ages import rollback_begun
 from coordinator.ledger.records import COMMITTED
@@ -66,7 +66,7 @@ class Schedule:
         due = next_start(chosen, last_started=self.last_started, last_ended=last_ended, failures=0)
         if due is None:
             return None
-        due = series.epoch_due(self._context, last_started=self.last_started, by_policy=due)
+        due = crash_loops.epoch_due(self._context, last_started=self.last_started, by_policy=due)
         if self._event():
             # A limit stays reached while epochs fail, so it must not start them in a tight loop.
             due = min(due, Instant((last_ended or 0) + state.failures * _RETRY_PAUSE_NS))
@@ -108,7 +108,7 @@ class Schedule:
             return None
         ns, why = self.interval()
         by_policy = Instant(self.last_started + ns)
-        due = series.epoch_due(self._context, last_started=self.last_started, by_policy=by_policy)
+        due = crash_loops.epoch_due(self._context, last_started=self.last_started, by_policy=by_policy)
         if due < by_policy:
             ns, why = due - self.last_started, "it is shorter for a while, after a crash"
         return {"interval_ms": ns // MILLISECOND_NS, "why": why, "idle": self.idle}

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from protocol.uptime import boot_id
+from protocol.system.uptime import boot_id
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -25,7 +25,7 @@ AGES_NAME: Final = "ages.json"
 
 class _Kept(msgspec.Struct, kw_only=True):
     boot: str
-    """Of the machine (`protocol.uptime`)."""
+    """Of the machine (`protocol.system.uptime`)."""
     since: dict[str, int]
 
 

@@ -12,9 +12,9 @@ import json
 import os
 from typing import TYPE_CHECKING, Final
 
-from protocol.descriptors import keep_from_children
 from protocol.errors import ConfigError
-from protocol.fsync import sync_file
+from protocol.system.descriptors import keep_from_children
+from protocol.system.fsync import sync_file
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -73,10 +73,10 @@ from coordinator.runtime.participants.probes import PROBES_MAX, probe
 from protocol.control.messages import Register
 from protocol.epochs.digests import digest, manifest_key, snapshot_key
 from protocol.errors import ConfigError, LimitExceeded, ObjectConflict, Refused, SnapshotError, Unreachable
-from protocol.failpoints import fp, fp_store
 from protocol.ids import Epoch, Instant
 from protocol.limits import COLLECTOR_JOBS_MAX, CONCURRENT_EPOCHS_MAX
 from protocol.storage.repair import put_content, put_manifest, take_manifest_key
+from protocol.system.failpoints import fp, fp_store
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Mapping

@@ -32,9 +32,9 @@ from coordinator.runtime.ledger_events import LedgerEvents
 from coordinator.runtime.logs import set_up_logs
 from coordinator.runtime.python_gc import collect_less
 from protocol.errors import ConfigError, Refused, SnapshotError, StoreError, Unreachable
-from protocol.failpoints import arm_failpoints, armed
 from protocol.keys import ClusterKeys, read_secret, trust
-from protocol.room import lacks_room, start_with_room
+from protocol.system.disk_space import lacks_room, start_with_room
+from protocol.system.failpoints import arm_failpoints, armed
 
 if TYPE_CHECKING:
     import ssl

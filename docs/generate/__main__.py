@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from docs.generate import command, http_api, settings
-from simulations.strategies.pictures import pictures
+from simulations.small.strategies.pictures import pictures
 
 if TYPE_CHECKING:
     from collections.abc import Callable

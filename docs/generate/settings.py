@@ -15,8 +15,8 @@ from coordinator.retention import DEFAULT
 from docs.generate.text import MADE, described, plain, sections, table
 from participant import Participant
 from participant.config import ParticipantConfig
-from protocol import failpoints
 from protocol.limits import KIB, MIB
+from protocol.system import failpoints
 from simulations.users import location
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ TESTS: Final = """
 | variable | what it does |
 | --- | --- |
 | `CLEANCUT_DEBUG` | 1: the command `cleancut` shows the traceback of an error. |
-| `{failpoints}` | Makes a process die, fail or wait at a [named point](../../protocol/failpoints.py). Needs `{permission}=1`, and is refused where others can connect. |
+| `{failpoints}` | Makes a process die, fail or wait at a [named point](../../protocol/system/failpoints.py). Needs `{permission}=1`, and is refused where others can connect. |
 
 `simulations.simulate` reads these, so that a failing test can be run again:
 

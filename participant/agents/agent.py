@@ -36,23 +36,23 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar, get_args, get_origin, overload
 
 from participant.agents.context import Context
-from participant.agents.failure import PATIENT, DeadLetter, Retry, Stop
+from participant.agents.failures.policies import PATIENT, DeadLetter, Retry, Stop
 from participant.agents.message_types import shown_type
 from participant.agents.messages import MessageRegistry, is_message_type
 from participant.agents.migrations import migrations_of
 from participant.agents.restoration import Restoration
 from participant.agents.unsaved import warn_of_unsaved
+from participant.state.encoding.serializers import SERIALIZERS
 from participant.state.fields import AgentState, Field, Serializer, whole_cell
-from participant.state.serializers import SERIALIZERS
 from protocol.errors import IllegalName
 from protocol.ids import AgentId, agent_id, check_name
-from protocol.pickles import THIS_PYTHON
 from protocol.restore.plan import AgentCode
+from protocol.values.pickles import THIS_PYTHON
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from participant.agents.failure import FailurePolicy
+    from participant.agents.failures.policies import FailurePolicy
 
 F = TypeVar("F", bound="Callable[..., Any]")
 

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar, overload
 
 from participant.agents.context import Context
-from participant.agents.steps import DoubtfulStep
+from participant.agents.steps.rules import DoubtfulStep
 
 T = TypeVar("T")
 

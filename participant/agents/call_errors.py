@@ -1,22 +1,5 @@
-"""How a call ends without an answer."""
+"""Pickled state may name these classes here. They are defined in `participant.agents.calls.errors`."""
 
-from __future__ import annotations
+from participant.agents.calls.errors import CallDeadlock, CallFailed, CallTimeout
 
-from protocol.errors import SnapshotError
-
-
-class CallFailed(SnapshotError):
-    """The call has no answer: its message has become a dead letter, or it could not be made."""
-
-    definite = False
-
-
-class CallDeadlock(CallFailed):
-    """The call closes a circle of agents that wait for each other."""
-
-
-class CallTimeout(TimeoutError):
-    """No answer came in time. The request is not taken back: the agent still handles it."""
-
-    def __init__(self, *arguments: object) -> None:  # else `inspect.signature` finds none
-        super().__init__(*arguments)
+__all__ = ["CallDeadlock", "CallFailed", "CallTimeout"]

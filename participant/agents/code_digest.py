@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 from blake3 import blake3
 
-from participant.agents.failure import DeadLetter, Retry, Stop
+from participant.agents.failures.policies import DeadLetter, Retry, Stop
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -11,35 +11,35 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol, Typ
 import msgspec
 from blake3 import blake3
 
-from participant.agents.failure import Retry
+from participant.agents.failures.policies import Retry
 from participant.agents.messages import is_message_type
-from participant.agents.steps import (
+from participant.agents.steps.rules import (
     BY_PLACE,
     DEFAULT_LIMIT,
     EVERYTHING,
     IN_STEP,
     NOT_GIVEN,
-    Calls,
     DoubtfulStep,
     OnDiverged,
+    TurnSteps,
     ask_call,
     nanoseconds,
     step_call,
 )
-from participant.state.lenient import encode_plain
-from participant.state.schema import Schema
-from protocol.arrays import holds_array
+from participant.state.encoding.lenient import encode_plain
+from participant.state.encoding.schema import Schema
 from protocol.envelope import Envelope
 from protocol.errors import ConfigError, LimitExceeded, LocalProtocolError, Overloaded, Unsavable
 from protocol.ids import MESSAGE_ID_BYTES, AgentId, MessageId, agent_id
 from protocol.limits import CALL_SECONDS, MESSAGE_BYTES_MAX
 from protocol.outputs.output import output_id
+from protocol.values.arrays import holds_array
 
 if TYPE_CHECKING:
     from collections.abc import Container
 
     from participant.agents.messages import MessageRegistry
-    from participant.agents.steps import Steps
+    from participant.agents.steps.rules import Steps
 
 NS_PER_SECOND: Final = 1_000_000_000
 DELAY_SECONDS_MAX: Final = 100 * 366 * 24 * 3600
@@ -202,7 +202,7 @@ class Context:
         self.sends: list[tuple[Envelope, bytes]] = []
         """Messages that leave when the turn commits, in order."""
         self.closed = self.forgets = False
-        self.calls: Calls | None = None
+        self.calls: TurnSteps | None = None
         """Steps and questions of the turn; None: it has none."""
         self._timers: list[tuple[int, Envelope, bytes]] | None = None
         self._requests: list[str] | None = None
@@ -323,7 +323,7 @@ class Context:
         settings = CallSettings(answer, None if timeout is None else nanoseconds(timeout, "call"), diverged)
         if host.check_target is not None:
             host.check_target(host.id, known, message)
-        self.calls = self.calls or Calls()
+        self.calls = self.calls or TurnSteps()
         return host.caller.call(self, known, message, settings)
 
     def after(self, seconds: float, message: object) -> None:
@@ -577,7 +577,7 @@ class Context:
         steps = host.steps
         return () if steps is None else await steps.in_doubt((host.id, host.id_bytes.decode()))
 
-    def _calls_begun(self) -> tuple[Calls, Steps]:
+    def _calls_begun(self) -> tuple[TurnSteps, Steps]:
         self.check_open()
         steps = self._host.steps
         if steps is None:
@@ -586,7 +586,7 @@ class Context:
                 "local=..., or effects=..."
             )
         if self.calls is None:
-            self.calls = Calls()
+            self.calls = TurnSteps()
         return self.calls, steps
 
     def forget(self) -> None:

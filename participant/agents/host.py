@@ -31,10 +31,12 @@ import msgspec
 from blake3 import blake3
 
 from participant.agents.agent import Agent, Handler
-from participant.agents.answers import answering
+from participant.agents.calls.answers import answering
+from participant.agents.calls.replies import KeptReplies
 from participant.agents.context import Context, encode_envelope
-from participant.agents.failed_steps import give_up
-from participant.agents.failure import (
+from participant.agents.failures.dead_letters import Letters
+from participant.agents.failures.failed_steps import give_up
+from participant.agents.failures.policies import (
     ASK_AGAIN,
     DeadLettered,
     FailureOutcome,
@@ -45,15 +47,13 @@ from participant.agents.failure import (
     decide,
     until_it_succeeds,
 )
-from participant.agents.letters import Letters
+from participant.agents.failures.retries import Retries
 from participant.agents.loading import load_fields
 from participant.agents.message_types import nearest
 from participant.agents.messages import RESERVED_PREFIX
 from participant.agents.migration_turn import decode_old_state, load_at_once, migration_handler, migration_message
-from participant.agents.replies import Replies
 from participant.agents.restoration import RESTORED_TYPE, Restoration, restored_message
-from participant.agents.retries import Retries
-from participant.agents.steps import Parking
+from participant.agents.steps.rules import Parking
 from participant.agents.unmade import NO_STATE
 from participant.effects.parked import Parked
 from participant.effects.reach import added
@@ -69,15 +69,15 @@ if TYPE_CHECKING:
     from participant.agents.message_types import MessageType
     from participant.agents.messages import MessageRegistry
     from participant.agents.migrations import SavedField
-    from participant.agents.steps import Steps
+    from participant.agents.steps.rules import Steps
     from participant.effects.undone import UndoneEffects
     from participant.state.changes import Change
+    from participant.state.encoding.schema import Schema
+    from participant.state.encoding.serializers import PickleAllowed
     from participant.state.fields import CutClock
-    from participant.state.schema import Schema
-    from participant.state.serializers import PickleAllowed
     from protocol.calls import Answer
+    from protocol.epochs.dead_letters import Letter
     from protocol.epochs.journal import FinishedStep, Position
-    from protocol.epochs.letters import Letter
     from protocol.epochs.manifest import AgentSnapshot, StopCause
     from protocol.ids import ClusterIdentity
     from protocol.outputs.output import Output
@@ -412,7 +412,7 @@ class AgentHost:
         """Stopped by its failure policy."""
         self.stop_cause: StopCause | None = None
         self.letters = Letters()
-        """Its dead letters. The driver adds them, since it knows the time of day (`participant.agents.letters`)."""
+        """Its dead letters. The driver adds them, since it knows the time of day (`participant.agents.failures.dead_letters`)."""
         self.wait_until = 0
         """Instant before which no turn begins: the message at the head has failed, and all others wait behind it."""
         self.failure: RetryAfter | None = None
@@ -445,7 +445,7 @@ class AgentHost:
         """Makes the steps of turns; the participant sets it."""
         self.caller: Caller | None = None
         """Makes the calls of turns; the participant sets it."""
-        self.replies: Replies | None = None
+        self.replies: KeptReplies | None = None
         """Its answers to calls from outside; None: it has had none."""
         self.parked: Parked | None = None
         """Set while the message at the head waits for a decision from outside."""
@@ -731,7 +731,7 @@ class AgentHost:
         self.dead = dead
         self.stop_cause = stop_cause
         self.letters = Letters(letters)
-        self.replies = Replies(replies) if replies else None
+        self.replies = KeptReplies(replies) if replies else None
         self.wait_until = 0
         self.retries = Retries()
 

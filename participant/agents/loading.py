@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from participant.agents.agent import Agent
     from participant.agents.migrations import SavedField
-    from participant.state.serializers import PickleAllowed
+    from participant.state.encoding.serializers import PickleAllowed
 
 
 def load_fields(

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, get_args
 
 import msgspec
 
-from participant.state.models import is_pydantic
-from participant.state.protobuf import is_protobuf
-from participant.state.schema import Schema
+from participant.state.encoding.models import is_pydantic
+from participant.state.encoding.protobuf import is_protobuf
+from participant.state.encoding.schema import Schema
 from protocol.errors import ConfigError
 
 if TYPE_CHECKING:

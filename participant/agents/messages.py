@@ -32,8 +32,8 @@ from participant.agents.message_types import (
     subclasses_of,
 )
 from participant.agents.type_arguments import with_arguments
-from participant.state.canonical import canonical
-from participant.state.schema import encode, released_encoding, type_name
+from participant.state.encoding.canonical import canonical
+from participant.state.encoding.schema import encode, released_encoding, type_name
 from protocol.errors import ConfigError, LimitExceeded, UndecodableMessage, Unsavable
 from protocol.limits import MESSAGE_BYTES_MAX
 
@@ -221,7 +221,7 @@ class MessageRegistry:
     def spellings(self, name: str, version: int, body: bytes) -> tuple[bytes, ...]:
         """All encodings under which the same message may have been remembered. New entries use the first.
 
-        The first does not depend on how the message was written (`participant.state.canonical`). Data of older versions
+        The first does not depend on how the message was written (`participant.state.encoding.canonical`). Data of older versions
         has the others: the encoding in which the message was sent.
         """
         entry = self._by_name.get((name, version)) or self.sent.get((name, version)) or self.find(name, version)

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from participant.agents.agent import Agent
     from participant.agents.context import Context
-    from participant.state.serializers import PickleAllowed
+    from participant.state.encoding.serializers import PickleAllowed
     from protocol.ids import AgentId
 
 

@@ -39,20 +39,20 @@ import inspect
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
-from participant.state.schema import encode
-from participant.state.serializers import pickle_bytes, unpickle
-from protocol import arrays
+from participant.state.encoding.schema import encode
+from participant.state.encoding.serializers import pickle_bytes, unpickle
 from protocol.epochs.contents import decode_keys, decode_segment, decode_value
 from protocol.errors import RecoveryError, describe
 from protocol.offline.reader import hashable
 from protocol.restore.plan import version_problem
+from protocol.values import arrays
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from participant.agents.agent import Agent
     from participant.agents.context import Context
-    from participant.state.serializers import PickleAllowed
+    from participant.state.encoding.serializers import PickleAllowed
 
     Step: TypeAlias = Callable[..., Any]
 

@@ -7,7 +7,7 @@ from typing import Final, cast
 
 from participant.agents.blocking import BlockingContext
 from participant.agents.context import Context
-from participant.agents.steps import IN_STEP
+from participant.agents.steps.rules import IN_STEP
 from participant.state.fields import TURN_CONTEXT
 from protocol.errors import LocalProtocolError
 

@@ -8,7 +8,7 @@ from types import NoneType, UnionType
 from typing import Any, TypeVar, Union, get_args, get_origin, get_type_hints
 
 from participant.agents.message_types import is_message_type
-from participant.state.models import is_pydantic
+from participant.state.encoding.models import is_pydantic
 
 
 def with_arguments(value: object) -> Any:  # noqa: ANN401 - a class, or a generic one with its arguments

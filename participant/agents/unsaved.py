@@ -7,7 +7,7 @@ import sys
 import warnings
 from typing import Any, ClassVar, Final, get_origin
 
-from participant.state.exact import is_plain
+from participant.state.encoding.exact import is_plain
 
 OWN: Final = frozenset({"kind", "state_version", "serializer", "failure", "id"})
 """Names that `Agent` itself declares."""

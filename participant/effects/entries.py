@@ -190,7 +190,7 @@ def next_token(token: str) -> str:
 
 
 def round_token(token: str, number: int) -> str:
-    """The token of a place whose step had failed and is done anew (`participant.agents.failed_steps`)."""
+    """The token of a place whose step had failed and is done anew (`participant.agents.failures.failed_steps`)."""
     return _token(b"cleancut effect round", token, str(number)) if number else token
 
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Literal
 from protocol.plain import Plain
 
 if TYPE_CHECKING:
-    from participant.state.schema import Schema
+    from participant.state.encoding.schema import Schema
     from protocol.envelope import Envelope
 
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from participant.agents.host import AgentHost
     from participant.machine.machine import ParticipantMachine
     from participant.runtime.base.clock import Clock
-    from protocol.room import Room
+    from protocol.system.disk_space import DiskSpace
 
 log = logging.getLogger("cleancut.participant")
 
@@ -94,9 +94,9 @@ class MissingAgents:
         return Alert(kind=MISSING_AGENT, agent=agent, count=senders.total(), sender=first, detail=detail)
 
 
-def disk_alerts(room: Room) -> Iterator[Alert]:
+def disk_alerts(space: DiskSpace) -> Iterator[Alert]:
     """One alert while a write to the participant's own folder waits."""
-    if why := room.lacking:
+    if why := space.lacking:
         yield Alert(kind=DISK_FULL, detail=why)
 
 

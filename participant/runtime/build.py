@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Final
 
 from participant.runtime.base.clock import LoopClock
 from participant.runtime.base.threads import in_thread
-from participant.runtime.control import ControlClient
+from participant.runtime.control.connection import ControlClient
 from participant.runtime.disk.folder import LocalFolder
 from participant.runtime.steps.settlement import dry_run_backend, make_backend
 from protocol.errors import ConfigError, StoreError
-from protocol.failpoints import arm_failpoints
-from protocol.folder import FORKS_FOLDER
 from protocol.ids import ClusterIdentity
 from protocol.keys import ClusterKeys, read_secret, trust
+from protocol.system.failpoints import arm_failpoints
+from protocol.system.folder import FORKS_FOLDER
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from participant.config import ParticipantConfig
     from participant.effects.backend import EffectBackend
     from participant.runtime.base.clock import Clock
-    from participant.runtime.control import Control
+    from participant.runtime.control.connection import Control
     from participant.sinks.base import Sink
     from protocol.ports import ObjectStore, Transport
     from protocol.restore.forks import Fork
@@ -229,7 +229,7 @@ def make_wire(config: ParticipantConfig, keys: ClusterKeys) -> Transport:
 
         return MemoryTransport(config.participant_id, hub_of(config.cluster))
     if config.transport == "websocket":
-        from participant.runtime.transports.websocket import WebSocketTransport
+        from participant.runtime.transports.websocket.transport import WebSocketTransport
 
         return WebSocketTransport(
             cluster=config.cluster_name,

@@ -47,17 +47,26 @@ from participant.machine.events import (
     TimerFired,
 )
 from participant.machine.machine import ParticipantMachine
-from participant.runtime.activity import ActivityReporter
 from participant.runtime.alerts import AlertCollector, disk_alerts
-from participant.runtime.arrival import Arrival
 from participant.runtime.base.gil import GilSharing
 from participant.runtime.base.tasks import TaskSet
-from participant.runtime.control import ControlClient
-from participant.runtime.coordinator_link import CoordinatorLink
-from participant.runtime.departure import Departure
+from participant.runtime.control.activity import ActivityReporter
+from participant.runtime.control.connection import ControlClient
+from participant.runtime.control.coordinator_link import CoordinatorLink
+from participant.runtime.control.loop_watch import LoopWatch
+from participant.runtime.control.retention import Retention
 from participant.runtime.disk.processes import NOTED, FolderProcesses
 from participant.runtime.epochs.scrubber import Scrubber
 from participant.runtime.epochs.writer import EpochWriter
+from participant.runtime.hosting.arrival import Arrival
+from participant.runtime.hosting.departure import Departure
+from participant.runtime.hosting.forgetting import Forgetting
+from participant.runtime.hosting.membership import Membership
+from participant.runtime.hosting.on_demand import OnDemand
+from participant.runtime.hosting.release import ShardRelease
+from participant.runtime.hosting.restorer import Restorer
+from participant.runtime.hosting.sleepers import Sleepers
+from participant.runtime.hosting.waker import Waker
 from participant.runtime.listeners import (
     CallSurroundings,
     DeliveryOutcomes,
@@ -66,10 +75,7 @@ from participant.runtime.listeners import (
     TurnLogOutcomes,
     TurnOutcomes,
 )
-from participant.runtime.liveness.loop_watch import LoopWatch
-from participant.runtime.membership import Membership
 from participant.runtime.observer import observed
-from participant.runtime.on_demand import OnDemand
 from participant.runtime.operators.agent_list import list_agents
 from participant.runtime.operators.answers import OperatorAnswers
 from participant.runtime.operators.failures import Failures
@@ -77,22 +83,16 @@ from participant.runtime.operators.state_check import check_states
 from participant.runtime.outside.caller import OutsideCaller
 from participant.runtime.outside.input_gate import InputGate
 from participant.runtime.outside.output_delivery import OutputDelivery
-from participant.runtime.outside.replies import ReplyDesk
-from participant.runtime.peer_link import PeerLink
-from participant.runtime.release import ShardRelease
-from participant.runtime.restorer import Restorer
-from participant.runtime.retention import Retention
-from participant.runtime.sleep.forgetting import Forgetting
-from participant.runtime.sleep.sleepers import Sleepers
-from participant.runtime.sleep.waker import Waker
+from participant.runtime.outside.replies import Replies
 from participant.runtime.steps.runner import StepRunner
+from participant.runtime.transports.peer_link import PeerLink
 from participant.runtime.turns.scheduler import TurnScheduler
 from participant.runtime.turns.targets import TargetCheck
 from protocol.channels.frames import FrameCodec
 from protocol.errors import FencedError, Refused
 from protocol.limits import FULL_DISK_RETRY_SECONDS
 from protocol.restore.ancestry import identity_of
-from protocol.room import Room, start_with_room
+from protocol.system.disk_space import DiskSpace, start_with_room
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -104,9 +104,9 @@ if TYPE_CHECKING:
     from participant.runtime.event_stream import EventStream
     from participant.runtime.lifetime import Lifetime
     from participant.runtime.observer import Observer
-    from participant.runtime.own_checkpoints import OwnCheckpoints
     from participant.runtime.program import Program
-    from participant.runtime.turns.log import TurnLog
+    from participant.runtime.turn_log.log import TurnLog
+    from participant.runtime.turn_log.own_checkpoints import OwnCheckpoints
     from protocol.errors import SnapshotError
     from protocol.ids import ClusterIdentity
 
@@ -171,9 +171,9 @@ class Driver:
             digests=digests_with(program.registry),
         )
         self.alerts = AlertCollector(lambda: self.scheduler.troubled(), self.machine, self.clock)  # noqa: PLW0108 - it is made later
-        self.room = Room() if resources.folder is None else resources.folder.room
+        self.space = DiskSpace() if resources.folder is None else resources.folder.space
         self._room_timer: asyncio.TimerHandle | None = None
-        self.alerts.sources.append(partial(disk_alerts, self.room))
+        self.alerts.sources.append(partial(disk_alerts, self.space))
         self._make_parts(resources, boot_id)
         self.targets = TargetCheck(program, self.machine.router, self.scheduler.look_at)
         parts = (
@@ -257,7 +257,7 @@ class Driver:
         self.scheduler.begin_agent = self.on_demand.begin
         self.scheduler.forget_agent = self.forgetting.after_turn
         self.scheduler.calls.around = CallSurroundings(self)
-        self.replies = ReplyDesk(self)
+        self.replies = Replies(self)
         self.caller = OutsideCaller(self, resources.keys.participant_token(self.id))
         self.alerts.sources += (self.waker.alerts, self.failures.alerts, self.scheduler.calls.alerts)
         self.alerts.sources.append(lambda: self.output_delivery.alerts())  # noqa: PLW0108 - it is made below
@@ -301,8 +301,8 @@ class Driver:
         self.checkpoints: OwnCheckpoints | None = None
         """Both are set with durability ``turn``."""
         if config.durability == "turn":
-            from participant.runtime import own_checkpoints
-            from participant.runtime.turns import log as turns_log
+            from participant.runtime.turn_log import log as turns_log
+            from participant.runtime.turn_log import own_checkpoints
 
             assert folder is not None, "the configuration was checked"
             turn_log = self.turn_log = turns_log.TurnLog(
@@ -397,7 +397,7 @@ class Driver:
         if self._processes is not None:
             begin = self._processes.begin
             await start_with_room(asyncio.sleep, lambda: asyncio.to_thread(begin), given_up)
-        self.room.may_wait, self.room.given_up = not self.lifetime.ended.is_set(), given_up
+        self.space.may_wait, self.space.given_up = not self.lifetime.ended.is_set(), given_up
         if self.input.log is not None:
             await self.input.log.open()
         if self.observer is not None:
@@ -406,7 +406,7 @@ class Driver:
         await self.wire.start(self.peers)
         if self.observer is None:  # a simulated world has neither threads nor real time
             self._loop_watch.start()
-        self.room.given_up = None
+        self.space.given_up = None
         await self.control.start(self.coordinators)
 
     def end(self, error: SnapshotError | None) -> None:
@@ -414,7 +414,7 @@ class Driver:
         if self.lifetime.ended.is_set():
             return
         self.lifetime.failure = error
-        self.room.may_wait = False
+        self.space.may_wait = False
         if error is not None:
             log.error("participant %s ends: %s", self.id, error)
             # A fenced participant must have no effect any more: no turn, no frame, no upload, no heartbeat.
@@ -509,7 +509,7 @@ class Driver:
 
     def _waits_for_room(self) -> bool:
         """No turn begins while the log of turns has no room. Their records would fill the memory."""
-        if self.turn_log is None or not self.room.lacking:
+        if self.turn_log is None or not self.space.lacking:
             return False
         if self._room_timer is not None:
             self._room_timer.cancel()

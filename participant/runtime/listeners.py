@@ -16,12 +16,12 @@ from participant.events import (
 from participant.machine.events import EpochWanted, LogSynced, TurnCommitted
 from participant.runtime.turns.calls import Surroundings
 from protocol.errors import FencedError, SnapshotError
-from protocol.uptime import read_clocks
+from protocol.system.uptime import read_clocks
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from participant.agents.failure import DeadLettered, RetryAfter, Stopped
+    from participant.agents.failures.policies import DeadLettered, RetryAfter, Stopped
     from participant.agents.host import AgentHost
     from participant.effects.parked import Parked
     from participant.machine.events import Delivery, LocalFailed, LocalPersisted, LocalProgressed

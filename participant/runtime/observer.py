@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, Any, Protocol
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from participant.agents.failure import DeadLettered, Stopped
+    from participant.agents.failures.policies import DeadLettered, Stopped
     from participant.agents.host import AgentHost
     from participant.effects.parked import Parked
     from participant.machine.events import Effect, Event
     from participant.runtime.driver import Driver
-    from participant.runtime.turns.log import Recovered
-    from participant.runtime.turns.log_base import TurnBase
+    from participant.runtime.turn_log.base import TurnBase
+    from participant.runtime.turn_log.log import Recovered
 
 
 class TurnLogObserver(Protocol):

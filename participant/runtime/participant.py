@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, overload
 
 from participant.agents.agent import Agent
-from participant.agents.failure import DeadLettered, Retrying
+from participant.agents.failures.policies import DeadLettered, Retrying
 from participant.config import ParticipantConfig, check_interpreter
 from participant.effects.backend import EffectBackend
 from participant.effects.entries import Entry, State
@@ -20,7 +20,7 @@ from participant.effects.parked import Parked
 from participant.events import ParticipantEvent
 from participant.runtime.base.clock import Clock
 from participant.runtime.build import open_resources
-from participant.runtime.control import Control
+from participant.runtime.control.connection import Control
 from participant.runtime.disk.folder import LocalFolder
 from participant.runtime.disk.processes import NOTED
 from participant.runtime.driver import Driver
@@ -46,7 +46,7 @@ from protocol.limits import (
     RECORDING_BYTES_MAX,
 )
 from protocol.ports import ObjectStore, Transport
-from protocol.room import start_with_room
+from protocol.system.disk_space import start_with_room
 
 if TYPE_CHECKING:
     from types import TracebackType

@@ -15,10 +15,10 @@ import msgspec
 from blake3 import blake3
 
 from participant.machine.outbox import Outcome, Receipt
-from protocol import moments
 from protocol.errors import SnapshotError
 from protocol.ids import check_name
 from protocol.outputs.output import FencingToken, OlderIncarnation
+from protocol.values import moments
 
 __all__ = [
     "FencingToken",

@@ -32,10 +32,10 @@ from participant.sinks.expiry import Expiry, expire
 from participant.sinks.tables import Tables
 from participant.sinks.threads import OwnThread
 from protocol.errors import FencedError
-from protocol.failpoints import fp
-from protocol.fsync import sync_file
 from protocol.outputs.output import FencingToken
 from protocol.settings import read_path
+from protocol.system.failpoints import fp
+from protocol.system.fsync import sync_file
 
 if TYPE_CHECKING:
     from protocol.outputs.sql_fence import Cursor

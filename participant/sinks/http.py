@@ -33,10 +33,10 @@ import msgspec
 
 from participant.machine.outbox import DELIVERED, DUPLICATE, Outcome, Receipt
 from participant.sinks.base import IN_DOUBT, SinkError, SinkOutput, sink_name
-from protocol.descriptors import keep_from_children
 from protocol.errors import ConfigError, printable
 from protocol.lazy import LazyModule
 from protocol.outputs.output import FencingToken, OlderIncarnation
+from protocol.system.descriptors import keep_from_children
 
 if TYPE_CHECKING:
     import aiohttp

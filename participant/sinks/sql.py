@@ -25,9 +25,9 @@ from participant.sinks.expiry import Expiry, expire
 from participant.sinks.tables import Tables
 from participant.sinks.threads import OwnThread
 from protocol.errors import FencedError
-from protocol.failpoints import fp
 from protocol.outputs.output import FencingToken
 from protocol.outputs.sql_fence import Connection
+from protocol.system.failpoints import fp
 
 if TYPE_CHECKING:
     from protocol.outputs.sql_fence import Cursor

@@ -11,20 +11,20 @@ from participant.snapshots.lists import array_chunks, block_chunks, lasting_chun
 from participant.snapshots.packing import PIECE_BYTES
 from participant.snapshots.segments import encode_cell
 from participant.snapshots.table import Record
-from participant.state.schema import ENCODER
-from participant.state.serializers import pickler
+from participant.state.encoding.schema import ENCODER
+from participant.state.encoding.serializers import pickler
 from protocol.epochs.documents import agent_refs
 from protocol.epochs.manifest import AgentSnapshot, FieldRef
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator, Sequence
 
+    from participant.agents.calls.replies import Block
     from participant.agents.host import AgentHost
-    from participant.agents.replies import Block
     from participant.snapshots.packing import Chunk, ChunkWriter
     from participant.snapshots.segments import SavedCell
+    from protocol.epochs.dead_letters import Letter
     from protocol.epochs.journal import FinishedStep, OpenQuestion
-    from protocol.epochs.letters import Letter
     from protocol.epochs.manifest import ChunkRef, StopCause
     from protocol.outputs.output import Output
 

@@ -15,10 +15,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from participant.agents.host import AgentHost
-    from participant.state.serializers import PickleAllowed
+    from participant.state.encoding.serializers import PickleAllowed
     from protocol.calls import Answer
+    from protocol.epochs.dead_letters import Letter
     from protocol.epochs.journal import FinishedStep, OpenQuestion
-    from protocol.epochs.letters import Letter
     from protocol.epochs.manifest import AgentSnapshot, ChunkRef, FieldRef
     from protocol.outputs.output import Output
 

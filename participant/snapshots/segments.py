@@ -11,7 +11,7 @@ Theory of operation:
     * `OVERLAYS_MAX` overlays are merged into one. When the overlays have half as many entries as the base, the field is
       written anew. So the number of chunks, and the bytes that a restore reads, stay within a constant factor.
     * A list or dict in a `value` field is written as its header, and one chunk for each block of 32 items
-      (`participant.state.blocks`). A block that the last committed epoch has keeps its chunk, wherever it is now.
+      (`participant.state.long.blocks`). A block that the last committed epoch has keeps its chunk, wherever it is now.
       So are long ones inside a value, between the other bytes of it.
     * Everything else is cut into pieces of `EncodingLimits.piece_bytes`. A piece with a known digest is not written
       again.
@@ -27,12 +27,12 @@ from itertools import accumulate, chain
 from operator import add
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from participant.state import split
-from participant.state.blocks import Blocks, container_header, joined_blocks
 from participant.state.cells import KeyedState, ObjectCell, PlainCell, WholeCell
+from participant.state.encoding.schema import ENCODER
 from participant.state.history import MISSING
-from participant.state.schema import ENCODER
-from participant.state.split import Split, as_blocks, container_of
+from participant.state.long import split
+from participant.state.long.blocks import Blocks, container_header, joined_blocks
+from participant.state.long.split import Split, as_blocks, container_of
 from protocol.epochs.json_form import to_json
 
 if TYPE_CHECKING:

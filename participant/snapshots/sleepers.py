@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from participant.agents.host import AgentHost
     from participant.snapshots.loading import SavedAgent
-    from participant.state.serializers import PickleAllowed
+    from participant.state.encoding.serializers import PickleAllowed
     from protocol.epochs.manifest import AgentSnapshot
 
 

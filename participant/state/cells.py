@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 import msgspec
 
 from participant.state.changes import NOTHING, Change
-from participant.state.exact import step_into
+from participant.state.encoding.exact import step_into
+from participant.state.encoding.schema import ENCODER, INT_MAX, INT_MIN
+from participant.state.encoding.serializers import PickleAllowed, Serializer
 from participant.state.forms import Form, container_header
 from participant.state.history import DELETED, MISSING, RELEASED, Cell
 from participant.state.key_order import KeyOrder, prefix_type
-from participant.state.schema import ENCODER, INT_MAX, INT_MIN
-from participant.state.serializers import PickleAllowed, Serializer
 from protocol.errors import RecoveryError, Unsavable, describe
 from protocol.limits import VALUE_BYTES_MAX
 

@@ -14,7 +14,7 @@ Theory of operation:
       is compared with the committed form when it is read.
 
 A handler that reads a mutable value pays for its encoding when it is read and at turn commit, also if it did not change it.
-Long lists and dicts are the exception (`participant.state.long_values`).
+Long lists and dicts are the exception (`participant.state.long.values`).
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, Protocol, TypeV
 import msgspec
 
 from participant.state.cells import KeyedState, ObjectCell, PlainCell, WholeCell
+from participant.state.encoding.lenient import CapturedForm
+from participant.state.encoding.schema import Kind, Schema
+from participant.state.encoding.serializers import Serializer
 from participant.state.forms import BlocksForm, Form, PickleForm, whole_form
 from participant.state.history import MISSING, Cell, CutClock
-from participant.state.lenient import CapturedForm
-from participant.state.long_values import LongCell
+from participant.state.long.values import LongCell
 from participant.state.redaction import RedactedForm
-from participant.state.schema import Kind, Schema
-from participant.state.serializers import Serializer
 from protocol.errors import LocalProtocolError, Unsavable
 
 if TYPE_CHECKING:

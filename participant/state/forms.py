@@ -2,7 +2,7 @@
 
 Three forms, chosen per field:
     * `WholeForm`: the msgpack bytes of the value. `ArrayForm` is the same, and compares faster.
-    * `BlocksForm`: for a `value` declared as list or dict (`participant.state.blocks`). A block that a turn did not change
+    * `BlocksForm`: for a `value` declared as list or dict (`participant.state.long.blocks`). A block that a turn did not change
       keeps its bytes *and* its identity, so it is neither logged nor written in an epoch.
     * `PickleForm`: cloudpickle, opt-in per agent.
 """
@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, cast
 
 import msgspec
 
-from participant.state.blocks import BLOCK_BYTES, BLOCK_ITEMS, NO_BLOCKS, Blocks, joined_blocks, size_of
-from participant.state.blocks import container_header as container_header  # noqa: PLC0414 - for all that write msgpack by hand
-from participant.state.edits import Edit, edited, edits_between
-from participant.state.schema import ENCODER, Kind, Schema, check_size, type_name
-from participant.state.serializers import PickleAllowed, check_pickler, pickle_bytes, unpickle, unpickle_own
-from protocol import arrays
+from participant.state.encoding.schema import ENCODER, Kind, Schema, check_size, type_name
+from participant.state.encoding.serializers import PickleAllowed, check_pickler, pickle_bytes, unpickle, unpickle_own
+from participant.state.long.blocks import BLOCK_BYTES, BLOCK_ITEMS, NO_BLOCKS, Blocks, joined_blocks, size_of
+from participant.state.long.blocks import container_header as container_header  # noqa: PLC0414 - for all that write msgpack by hand
+from participant.state.long.edits import Edit, edited, edits_between
 from protocol.errors import Unsavable
+from protocol.values import arrays
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     import msgspec
 
     from participant.state.changes import Change
+    from participant.state.encoding.serializers import PickleAllowed
     from participant.state.fields import AgentState, Field
-    from participant.state.serializers import PickleAllowed
 
 
 class _Mark:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from participant.state.schema import type_name
+from participant.state.encoding.schema import type_name
 from protocol.errors import Unsavable
 
 if TYPE_CHECKING:

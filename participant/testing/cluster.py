@@ -28,13 +28,13 @@ from time import monotonic_ns
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from participant.agents.agent import Agent
-from participant.agents.call_errors import CallTimeout
-from participant.agents.failure import DeadLettered
+from participant.agents.calls.errors import CallTimeout
+from participant.agents.failures.policies import DeadLettered
 from participant.agents.message_types import RESERVED_PREFIX
 from participant.agents.messages import MessageRegistry
 from participant.effects.backend import MemoryEffects
 from participant.events import ParticipantEvent
-from participant.runtime.local_control import LocalControl
+from participant.runtime.control.local import LocalControl
 from participant.runtime.operators.failures import Decided
 from participant.runtime.participant import Participant
 from participant.runtime.program import hosted_classes
@@ -42,7 +42,6 @@ from participant.runtime.steps.settlement import AnswerResult, Question, Settlem
 from participant.runtime.transports.memory import Faults, MemoryHub, MemoryTransport
 from participant.sinks.base import Sink
 from participant.testing.coordinator import coordinator_in_memory
-from protocol.arrays import with_arrays
 from protocol.epochs.contents import decode_value
 from protocol.epochs.journal import FinishedStep
 from protocol.epochs.manifest import Manifest
@@ -53,6 +52,7 @@ from protocol.limits import IDLE_AFTER_SECONDS
 from protocol.offline.reader import EpochReader
 from protocol.ports import ObjectStore
 from protocol.storage.memory import MemoryStore
+from protocol.values.arrays import with_arrays
 
 if TYPE_CHECKING:
     from types import TracebackType

@@ -13,18 +13,18 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from protocol import moments
 from protocol.calls import Answer
 from protocol.channels.items import KIND_MESSAGE, item_kind, message_payload, split_items
 from protocol.envelope import MIGRATION_TYPE, Envelope
+from protocol.epochs.dead_letters import Letter
 from protocol.epochs.journal import FinishedStep, OpenQuestion
 from protocol.epochs.json_form import from_json
-from protocol.epochs.letters import Letter
 from protocol.epochs.manifest import FieldRef
 from protocol.errors import IllegalName, MalformedFrame, ObjectCorrupt, printable
 from protocol.ids import MESSAGE_ID_BYTES, agent_id
 from protocol.limits import MESSAGE_BYTES_MAX, NESTING_MAX
 from protocol.outputs.output import Output
+from protocol.values import moments
 
 _T = TypeVar("_T")
 

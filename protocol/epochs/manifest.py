@@ -68,7 +68,7 @@ class FieldRef(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_default
     removed: tuple[ChunkRef, ...] = ()
     """Chunks that joined are one msgpack array of keys that segments hold and the state does not."""
     written_by: Text = ""
-    """Python and cloudpickle of a pickled field (`protocol.pickles`)."""
+    """Python and cloudpickle of a pickled field (`protocol.values.pickles`)."""
 
 
 class StopCause(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -105,7 +105,7 @@ class AgentSnapshot(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_de
     stop_cause: StopCause | None = None
     """None: it has not stopped, or an older build wrote this."""
     letters: tuple[ChunkRef, ...] = ()
-    """msgpack array of its dead letters (`protocol.epochs.letters`), oldest first."""
+    """msgpack array of its dead letters (`protocol.epochs.dead_letters`), oldest first."""
     letters_count: Count = 0
     replies: tuple[ChunkRef, ...] = ()
     """Its answers to calls from outside (`protocol.calls.Answer`), oldest first. Each chunk is a msgpack array."""

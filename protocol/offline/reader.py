@@ -17,7 +17,6 @@ from typing import Any, Final
 
 import msgspec
 
-from protocol import arrays
 from protocol.calls import CALL, decode_note
 from protocol.envelope import Envelope
 from protocol.epochs.contents import (
@@ -35,9 +34,9 @@ from protocol.epochs.contents import (
     messages_of,
     msgpack_of,
 )
+from protocol.epochs.dead_letters import Letter
 from protocol.epochs.digests import snapshot_key
 from protocol.epochs.journal import FinishedStep, OpenQuestion
-from protocol.epochs.letters import Letter
 from protocol.epochs.manifest import AgentSnapshot, ChunkRef, FieldRef, LocalSnapshot, Manifest
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.stored import StoredEpoch, read_outline
@@ -51,6 +50,7 @@ from protocol.limits import (
 from protocol.outputs.output import Output
 from protocol.ports import ObjectStore
 from protocol.shards import NO_SHARDS
+from protocol.values import arrays
 
 _INTEGER_MAX: Final = 2**53
 """Larger integers are text in JSON documents: JavaScript would round them."""

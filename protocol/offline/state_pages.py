@@ -12,7 +12,7 @@ from protocol.offline.reader import EpochReader, shown
 
 if TYPE_CHECKING:
     from protocol.envelope import Envelope
-    from protocol.epochs.letters import Letter
+    from protocol.epochs.dead_letters import Letter
     from protocol.epochs.manifest import Manifest
     from protocol.offline.reader import AgentState
     from protocol.ports import ObjectStore

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from protocol.folder import COORDINATOR_NAME, write_durably
 from protocol.restore.plan import AgentCode
+from protocol.system.folder import COORDINATOR_NAME, write_durably
 
 if TYPE_CHECKING:
     from pathlib import Path

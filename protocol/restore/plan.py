@@ -23,8 +23,8 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 import msgspec
 
 from protocol.errors import RecoveryError
-from protocol.pickles import pickle_problem
 from protocol.shards import Shards
+from protocol.values.pickles import pickle_problem
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -55,7 +55,7 @@ class AgentCode(msgspec.Struct, frozen=True, kw_only=True):
     messages: tuple[tuple[str, int], ...] | None = None
     """Registered name and version of each that it handles; None: not known here."""
     python: str = ""
-    """That runs it (`protocol.pickles`); "": not known here."""
+    """That runs it (`protocol.values.pickles`); "": not known here."""
 
 
 class SavedAgent(msgspec.Struct, frozen=True, kw_only=True):

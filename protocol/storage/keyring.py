@@ -11,8 +11,8 @@ from typing import Final
 from blake3 import blake3
 
 from protocol.errors import ConfigError
-from protocol.folder import write_durably
-from protocol.fsync import sync_file
+from protocol.system.folder import write_durably
+from protocol.system.fsync import sync_file
 
 VARIABLE: Final = "CLEANCUT_KEYRING_FILE"
 ENCRYPTED_LAYOUT: Final = 2

@@ -16,12 +16,12 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import quote
 
-from protocol.drafts import remove_old
 from protocol.errors import ConfigError, ObjectConflict, StoreError
 from protocol.ports import ObjectStore
 from protocol.storage.filesystem import FilesystemStore
 from protocol.storage.memory import MemoryStore
 from protocol.storage.system import NO_LINKS, SystemCalls
+from protocol.system.temp_files import remove_old
 
 log = logging.getLogger(__name__)
 

@@ -9,8 +9,8 @@ import secrets
 import stat
 from typing import Final
 
-from protocol.descriptors import keep_from_children
-from protocol.fsync import sync_file
+from protocol.system.descriptors import keep_from_children
+from protocol.system.fsync import sync_file
 
 NO_LINKS: Final = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOTSUP, errno.ENOSYS, errno.EMLINK})
 """Errors of link() on file systems without hard links (FAT, some FUSE and network ones)."""

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import click
 
 from simulations.commands.exits import EPILOG_WORK
-from simulations.pictures.diagram import sentences
+from simulations.commands.pictures.diagram import sentences
 
 if TYPE_CHECKING:
     from simulations.options import Run
@@ -38,10 +38,10 @@ def explain_command(
 
     FILE is a replay file (run --save, or of your own agents) or a trace (run --trace). The picture has tooltips with ids and numbers.
     """
+    from simulations.commands.pictures.diagram import draw
+    from simulations.commands.pictures.recorder import Recorder
+    from simulations.commands.pictures.scene import NothingToShow, scene_of
     from simulations.faults.swarm import draw_run
-    from simulations.pictures.diagram import draw
-    from simulations.pictures.recorder import Recorder
-    from simulations.pictures.scene import NothingToShow, scene_of
     from simulations.replay_files import compare, load
     from simulations.run import run
 

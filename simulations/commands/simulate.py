@@ -205,7 +205,7 @@ def _register() -> None:
     from simulations.commands.explain import explain_command
     from simulations.commands.judge import mutants_command, shrink_command
     from simulations.commands.sweep import sweep_command
-    from simulations.strategies.command import literature_command, strategies_command
+    from simulations.small.strategies.command import literature_command, strategies_command
 
     for command in (
         sweep_command,

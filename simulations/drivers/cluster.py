@@ -6,7 +6,7 @@ import logging
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
-from protocol.failpoints import disarm_failpoints, watch_failpoints
+from protocol.system.failpoints import disarm_failpoints, watch_failpoints
 from simulations.drivers.coordinator import RuntimeCoordinatorLife
 from simulations.drivers.demands import demand_nothing_left
 from simulations.drivers.knobs import Knobs
@@ -24,10 +24,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from participant.agents.agent import Agent
-    from protocol.uptime import Clocks
+    from protocol.system.uptime import Clocks
     from simulations.drivers.loop import DriverLoop
+    from simulations.faults.operators.forking import Forked
     from simulations.nodes.coordinator import CoordinatorLife
-    from simulations.operators.forking import Forked
     from simulations.options import Options
     from simulations.workloads.catalog import MakeWorkload
     from simulations.world.event_queue import Process

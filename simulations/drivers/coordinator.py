@@ -25,7 +25,7 @@ from simulations.drivers.stores import ProcessStore
 from simulations.drivers.threads import SimulatedThreads
 from simulations.nodes.coordinator import CoordinatorLife
 from simulations.oracles.stored.rot import check_noticed
-from simulations.outside.bank import SinkFence
+from simulations.workloads.outside.bank import SinkFence
 from simulations.world.prng import stream
 
 if TYPE_CHECKING:

@@ -10,14 +10,14 @@ import coordinator.runtime.driver as driver
 import coordinator.runtime.participants.connections as connections
 import participant.runtime.base.backoff as backoff
 import participant.runtime.build as parts
+import participant.runtime.control.retention as retention
 import participant.runtime.disk.durable_log as durable_log
 import participant.runtime.epochs.scrubber as scrubber
 import participant.runtime.listeners as listeners
-import participant.runtime.own_checkpoints as own_checkpoints
-import participant.runtime.retention as retention
 import participant.runtime.steps.local_ledger as local_ledger
-import participant.runtime.turns.log as turn_keeper
-import participant.runtime.turns.log_file as turn_logger
+import participant.runtime.turn_log.file as turn_logger
+import participant.runtime.turn_log.log as turn_keeper
+import participant.runtime.turn_log.own_checkpoints as own_checkpoints
 from coordinator.retention import Retention
 from coordinator.runtime.logs import refusals
 from protocol.limits import LOG_BATCH_TARGET_BYTES, MIB, SCRUB_NS
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from contextlib import ExitStack
 
-    from protocol.uptime import Clocks
+    from protocol.system.uptime import Clocks
 
 
 class _SeededNames:

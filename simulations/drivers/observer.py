@@ -32,7 +32,7 @@ from participant.machine.events import (
     TurnCommitted,
 )
 from participant.runtime.epochs.loader import Loaded
-from participant.runtime.turns.log_base import read_base
+from participant.runtime.turn_log.base import read_base
 from simulations.drivers.loop import Killed
 from simulations.oracles.recovery.checkpoints import check_restart, check_taken
 from simulations.world.violations import Violation
@@ -40,13 +40,13 @@ from simulations.world.violations import Violation
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from participant.agents.failure import DeadLettered, Stopped
+    from participant.agents.failures.policies import DeadLettered, Stopped
     from participant.agents.host import AgentHost
     from participant.machine.events import Effect, Event
     from participant.runtime.disk.folder import LocalFolder
     from participant.runtime.driver import Driver
-    from participant.runtime.turns.log import Recovered
-    from participant.runtime.turns.log_base import TurnBase
+    from participant.runtime.turn_log.base import TurnBase
+    from participant.runtime.turn_log.log import Recovered
     from protocol.control.messages import Restore
     from simulations.drivers.participant import RuntimeParticipantLife
 

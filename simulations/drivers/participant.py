@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from participant.events import EpochAborted, EpochCommitted
 from participant.machine.machine import ParticipantMachine
-from participant.runtime.control import ControlClient, ControlListener
+from participant.runtime.control.connection import ControlClient, ControlListener
 from participant.runtime.participant import Participant
 from protocol.control.messages import Consult
 from protocol.errors import Overloaded, Refused, SnapshotError

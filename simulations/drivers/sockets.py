@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from aiohttp import WSMessage, WSMsgType
 
-from participant.runtime.websocket.framing import ABNORMAL, Closed
+from participant.runtime.transports.websocket.framing import ABNORMAL, Closed
 
 if TYPE_CHECKING:
     from simulations.drivers.lines import RuntimeLine

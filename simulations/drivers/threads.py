@@ -12,8 +12,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from participant.runtime.disk.durable_log import DurableLog
-from participant.runtime.turns.checkpoint_files import CheckpointFiles
-from participant.runtime.turns.log_base import write_base
+from participant.runtime.turn_log.base import write_base
+from participant.runtime.turn_log.checkpoint_files import CheckpointFiles
 from protocol.errors import StoreError
 from simulations.drivers.loop import Killed
 from simulations.storage.local_disk import SimulatedFolder

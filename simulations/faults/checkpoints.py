@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from participant.runtime.turns.checkpoint_files import FOLDER_NAME
+from participant.runtime.turn_log.checkpoint_files import FOLDER_NAME
 from simulations.options import Fault, Run
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import log_uniform, stream

@@ -10,15 +10,15 @@ import errno
 from typing import TYPE_CHECKING, Final
 
 from coordinator.leader.events import AbortRequested, EpochTriggered, RestoreRequested
-from participant.runtime.turns.log_file import LOG_NAME
+from participant.runtime.turn_log.file import LOG_NAME
 from protocol.epochs.digests import manifest_key
 from protocol.ids import Epoch
 from simulations.faults.blocked_loops import block_loop
 from simulations.faults.deploys import deploy
+from simulations.faults.operators.forking import take_fork
+from simulations.faults.operators.operator import REASON
+from simulations.faults.operators.requests import Wish
 from simulations.nodes.control import PATIENCE_NS
-from simulations.operators.forking import take_fork
-from simulations.operators.operator import REASON
-from simulations.operators.wishes import Wish
 from simulations.options import PATIENT_NS, Fault
 from simulations.oracles.stored.rot import check_listing
 from simulations.world.event_queue import SECOND
@@ -64,7 +64,7 @@ POINTS: Final = (
     "file.after_rename",
     "journal.after_rewrite",
 )
-"""Points at which a process can be made to crash: all of `protocol.failpoints`, in the order of an epoch, then the journal's."""
+"""Points at which a process can be made to crash: all of `protocol.system.failpoints`, in the order of an epoch, then the journal's."""
 
 
 SEALED_POINTS: Final = (

@@ -29,7 +29,7 @@ from simulations.faults.injection import (
     TURN_POINTS,
     TURNS_ONLY,
 )
-from simulations.operators.wishes import ELSEWHERE_ONLY, TAKING_ONLY
+from simulations.faults.operators.requests import ELSEWHERE_ONLY, TAKING_ONLY
 from simulations.options import PATIENT_NS, TOPOLOGIES, WORKLOADS, Fault, Options, Run
 from simulations.workloads.capacity import slow_down
 from simulations.world.event_queue import MS, SECOND, US

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from participant.agents.call_journal import Places
-from participant.agents.circles import Prober
+from participant.agents.calls.circles import Prober
+from participant.agents.calls.journal import Places
 from participant.runtime.epochs import loader
-from participant.runtime.outside.replies import ReplyDesk
+from participant.runtime.outside.replies import Replies
+from participant.runtime.turn_log.log import TurnLog
 from participant.runtime.turns.calls import CallRunner
-from participant.runtime.turns.log import TurnLog
 from participant.runtime.turns.scheduler import TurnScheduler
 
 if TYPE_CHECKING:
@@ -49,10 +49,10 @@ def circle_unseen(patcher: Patcher) -> None:
 def reply_early(patcher: Patcher) -> None:
     """A reply leaves before its turn is durable."""
 
-    async def safe(self: ReplyDesk, request: bytes) -> bool:
+    async def safe(self: Replies, request: bytes) -> bool:
         return True
 
-    patcher.method(ReplyDesk, "_is_safe", lambda _: safe)
+    patcher.method(Replies, "_is_safe", lambda _: safe)
 
 
 def replies_not_restored(patcher: Patcher) -> None:

@@ -17,7 +17,7 @@ def without_unacknowledged(patcher: Patcher) -> None:
 
 def ahead_of_log(patcher: Patcher) -> None:
     """A checkpoint does not wait for the log."""
-    from participant.runtime.turns.log import TurnLog
+    from participant.runtime.turn_log.log import TurnLog
 
     async def at_once(self: TurnLog) -> None:
         del self
@@ -27,7 +27,7 @@ def ahead_of_log(patcher: Patcher) -> None:
 
 def of_any_base(patcher: Patcher) -> None:
     """A checkpoint outlives epochs and rollbacks."""
-    from participant.runtime.turns import checkpoint_files, log
+    from participant.runtime.turn_log import checkpoint_files, log
 
     for module in (checkpoint_files, log):
         patcher.method(module, "base_prefix", lambda _: lambda base: "any-")
@@ -35,14 +35,14 @@ def of_any_base(patcher: Patcher) -> None:
 
 def unread(patcher: Patcher) -> None:
     """A restart replays the whole log."""
-    from participant.runtime.turns.checkpoint_files import CheckpointFiles
+    from participant.runtime.turn_log.checkpoint_files import CheckpointFiles
 
     patcher.method(CheckpointFiles, "read", lambda _: lambda self, base: None)
 
 
 def without_steps(patcher: Patcher) -> None:
     """A checkpoint does not say which turns have made steps."""
-    from participant.runtime.turns.log import TurnLog
+    from participant.runtime.turn_log.log import TurnLog
 
     patcher.method(TurnLog, "_note_stepped", lambda _: lambda self, message: None)
 

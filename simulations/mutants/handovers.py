@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 def works_on(patcher: Patcher) -> None:
     """A participant asks to leave, and its agents go on."""
     from participant.machine.events import SuspendRequested
-    from participant.runtime.departure import Departure
+    from participant.runtime.hosting.departure import Departure
 
     def restless(self: Any, _need_ledger: object) -> None:  # noqa: ANN401 - as the method
         self._driver.scheduler.paused = False

@@ -13,9 +13,9 @@ if TYPE_CHECKING:
 
 def claim_after_call(patcher: Patcher) -> None:
     """A step is claimed only after it was done."""
-    from participant.agents.steps import finished_of
+    from participant.agents.steps.rules import finished_of
     from participant.effects.ledger import Claimed
-    from participant.runtime.steps.calls import StepCaller
+    from participant.runtime.steps.attempts import StepCaller
 
     def make(perform: Any) -> Any:  # noqa: ANN401 - the patched method
         del perform

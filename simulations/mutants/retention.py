@@ -1,4 +1,4 @@
-"""Planted bugs of retention that need real participants. The collector's own are in `simulations.retention.bugs`."""
+"""Planted bugs of retention that need real participants. The collector's own are in `simulations.small.retention.bugs`."""
 
 from __future__ import annotations
 

@@ -38,14 +38,14 @@ def sent_by_both(patcher: Patcher) -> None:
 
 def unlogged(patcher: Patcher) -> None:
     """The log of turns does not say which shards are here."""
-    from participant.runtime.turns.log import TurnLog
+    from participant.runtime.turn_log.log import TurnLog
 
     patcher.method(TurnLog, "shards_changed", lambda _: lambda _self, _effect: None)
 
 
 def never_released(patcher: Patcher) -> None:
     """A host that joins gets no shards."""
-    from participant.runtime.release import ShardRelease
+    from participant.runtime.hosting.release import ShardRelease
 
     patcher.method(ShardRelease, "enter", lambda _: lambda _self: None)
 

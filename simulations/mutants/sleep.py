@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING, Any
 
 from participant.agents.shard_notes import ShardNotes
 from participant.runtime.epochs import loader
-from participant.runtime.sleep import forgetting, waker
-from participant.runtime.sleep.sleepers import Sleepers
-from participant.runtime.turns.log import TurnLog
+from participant.runtime.hosting import forgetting, waker
+from participant.runtime.hosting.sleepers import Sleepers
+from participant.runtime.turn_log.log import TurnLog
 from participant.snapshots.capture import Capturer
 
 if TYPE_CHECKING:

@@ -36,7 +36,7 @@ def sent_unlogged(patcher: Patcher) -> None:
 
 def released_unlogged(patcher: Patcher) -> None:
     """Outputs leave before the log has the turns that emitted them."""
-    from participant.runtime.turns.log import TurnLog
+    from participant.runtime.turn_log.log import TurnLog
 
     def make(tick: Any) -> Any:  # noqa: ANN401 - the patched method
         def hasty(self: TurnLog, machine: Any, output_delivery: Any) -> None:  # noqa: ANN401 - as the method
@@ -50,7 +50,7 @@ def released_unlogged(patcher: Patcher) -> None:
 
 def reported_unlogged(patcher: Patcher) -> None:
     """A part is reported, and its base is written, before the turns that it covers are durable in the log."""
-    from participant.runtime.turns.log import TurnLog
+    from participant.runtime.turn_log.log import TurnLog
 
     def make(covered: Any) -> Any:  # noqa: ANN401 - the patched method
         del covered
@@ -65,7 +65,7 @@ def reported_unlogged(patcher: Patcher) -> None:
 
 def beginning_unlogged(patcher: Patcher) -> None:
     """The base names the record before the log's first one, so a lost log looks like one that has not begun."""
-    from participant.runtime.turns.log_file import TurnLogFile
+    from participant.runtime.turn_log.file import TurnLogFile
 
     patcher.method(TurnLogFile, "start_over", lambda start: lambda self, *arguments: start(self, *arguments) - 1)
 
@@ -97,7 +97,7 @@ def holes_passed_over(patcher: Patcher) -> None:
 
 def logged_timers_by_wall_clock(patcher: Patcher) -> None:
     """How old logged timers are is the difference of two times of day."""
-    from protocol.uptime import Clocks
+    from protocol.system.uptime import Clocks
 
     patcher.method(Clocks, "since", lambda _: lambda self, earlier: max(0, self.wall - earlier.wall))
 
@@ -133,7 +133,7 @@ def unknown_not_rebased(patcher: Patcher) -> None:
 
 def truncated_at_report(patcher: Patcher) -> None:
     """The log is shortened when a part is stored, before the epoch is committed."""
-    from participant.runtime.turns.log import TurnLog
+    from participant.runtime.turn_log.log import TurnLog
 
     def make(persisted: Any) -> Any:  # noqa: ANN401 - the patched method
         def eager(self: TurnLog, epoch: int, snapshot: str, repeated: object = None) -> None:
@@ -177,14 +177,14 @@ def failed_sync_forgotten(patcher: Patcher) -> None:
 
 def not_claimed(patcher: Patcher) -> None:
     """After a recovery a twin can still write to the log."""
-    from participant.runtime.turns.log_file import TurnLogFile
+    from participant.runtime.turn_log.file import TurnLogFile
 
     patcher.method(TurnLogFile, "claim", lambda _: lambda self, life, hosts: None)
 
 
 def twins_input_unread(patcher: Patcher) -> None:
     """A recovery does not read the outside input that a twin accepted before it lost the folder."""
-    from participant.runtime.restorer import Restorer
+    from participant.runtime.hosting.restorer import Restorer
 
     def make(recover: Any) -> Any:  # noqa: ANN401 - the patched method
         async def deaf(self: Any) -> Any:  # noqa: ANN401 - as the method

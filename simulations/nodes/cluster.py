@@ -14,12 +14,12 @@ from protocol.control.messages import Registered, Restore, StartEpoch, TopologyC
 from protocol.epochs.digests import manifest_key, snapshot_key
 from protocol.ids import ClusterIdentity, ClusterName
 from protocol.keys import ClusterKeys
-from protocol.uptime import Clocks
+from protocol.system.uptime import Clocks
+from simulations.faults.operators.forking import FORK_NAME, FORK_SECRET
+from simulations.faults.operators.operator import Operator
 from simulations.nodes.control import ControlLine
 from simulations.nodes.coordinator import CoordinatorLife
 from simulations.nodes.participant import ParticipantLife
-from simulations.operators.forking import FORK_NAME, FORK_SECRET
-from simulations.operators.operator import Operator
 from simulations.options import PATIENT_NS
 from simulations.oracles.ghost import GhostLog
 from simulations.oracles.judges import Oracles
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from coordinator.ledger import LedgerState
     from participant.agents.agent import Agent
     from protocol.control.messages import ToParticipant
-    from simulations.operators.forking import Forked
+    from simulations.faults.operators.forking import Forked
     from simulations.options import Options
     from simulations.workloads.catalog import MakeWorkload
     from simulations.world.prng import Prng

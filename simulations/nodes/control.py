@@ -1,6 +1,6 @@
 """The control connection of a participant in the first mode.
 
-It follows the rules of `participant.runtime.control.ControlClient`: it dials one coordinator after the other, goes where they point, sends
+It follows the rules of `participant.runtime.control.connection.ControlClient`: it dials one coordinator after the other, goes where they point, sends
 heartbeats, and tries again with growing pauses. A message without a connection is lost. Bytes arrive in order in both directions, until the
 line is cut.
 """

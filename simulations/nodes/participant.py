@@ -60,7 +60,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Sequence
 
     from participant.agents.agent import Agent
-    from participant.agents.failure import DeadLettered, RetryAfter, Stopped
+    from participant.agents.failures.policies import DeadLettered, RetryAfter, Stopped
     from participant.effects.entries import Entry
     from participant.effects.parked import Parked
     from participant.machine.events import Delivery, Effect, Event

@@ -1,6 +1,6 @@
 """Restores agents in the first mode: puts the incarnation on the disk, reads the epoch, loads the agents.
 
-It does the same as `participant.runtime.restorer`, with the product's loader, but without threads. A load happens at one moment, some time
+It does the same as `participant.runtime.hosting.restorer`, with the product's loader, but without threads. A load happens at one moment, some time
 after its order. A store that fails is asked again for a while.
 """
 

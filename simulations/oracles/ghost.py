@@ -15,7 +15,7 @@ from protocol.control.messages import AwaitMarkers, Registered, Restore
 from protocol.ids import ParticipantId
 from protocol.shards import NO_SHARDS, Shards
 from simulations.oracles.cuts.idle_channels import check_idle
-from simulations.oracles.delivery.letters import Failed
+from simulations.oracles.delivery.dead_letters import Failed
 from simulations.oracles.delivery.outputs import Outputs
 from simulations.oracles.recovery.rollbacks import Rollbacks
 from simulations.oracles.recovery.sleep import GhostSleep

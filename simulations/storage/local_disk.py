@@ -11,10 +11,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from participant.runtime.turns.checkpoint_files import FOLDER_NAME
-from participant.runtime.turns.log_base import BASE_NAME, TurnBase, decode_base
+from participant.runtime.turn_log.base import BASE_NAME, TurnBase, decode_base
+from participant.runtime.turn_log.checkpoint_files import FOLDER_NAME
 from protocol.errors import FencedError
-from protocol.room import Room
+from protocol.system.disk_space import DiskSpace
 from simulations.storage.log_disk import ProcessDied, SimulatedLogFiles
 
 if TYPE_CHECKING:
@@ -151,7 +151,7 @@ class SimulatedFolder:
         """The path that people are shown. None: the folder has no place for files other than logs."""
         self._life: Life | None = None
         self._taking = 0
-        self.room = Room()
+        self.space = DiskSpace()
 
     def files(self, log: str, *, wait: bool = True) -> SimulatedLogFiles | FilesOfLife:
         """See `LocalFolder`."""
@@ -251,7 +251,7 @@ class FilesOfLife:
         self._folder = folder
         self._files = files
         self.where = files.where
-        self.room = files.room
+        self.space = files.space
 
     def names(self) -> list[str]:
         """See `LogFiles.names`."""

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from protocol.errors import FencedError
-from protocol.room import Room
+from protocol.system.disk_space import DiskSpace
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -41,7 +41,7 @@ class SimulatedLogFiles:
         self._prng = prng
         self._files: dict[str, _File] = {}
         self.where = where
-        self.room = Room()
+        self.space = DiskSpace()
         self.operations = 0
         """Number of operations so far. A test can let the process die at each of them in turn."""
         self.die_at: int | None = None

@@ -180,7 +180,7 @@ class Reported:
         path = os.environ.get(EXPLAIN, "")
         if not path:
             return
-        from simulations.pictures.scene import NothingToShow
+        from simulations.commands.pictures.scene import NothingToShow
 
         window = json.loads(os.environ.get(WINDOW, "") or "[null, null, null]")
         try:

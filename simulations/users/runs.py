@@ -11,8 +11,8 @@ from protocol.errors import ConfigError
 from protocol.limits import CHANNEL_WINDOW_BYTES
 from simulations.faults.deploys import NOT_WITH_DEPLOYS, with_deploys
 from simulations.faults.injection import LOSSES_ONLY, POINTS, TURNS_ONLY
+from simulations.faults.operators.requests import ELSEWHERE_ONLY
 from simulations.faults.swarm import SPOILING, draw_faults, draw_options, for_drivers
-from simulations.operators.wishes import ELSEWHERE_ONLY
 from simulations.options import TOPOLOGIES, Fault, Run
 from simulations.run import Outcome, run
 from simulations.sweeps.shrink import NODES_MIN, Shrinker, with_options
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
     from typing import TextIO
 
+    from simulations.commands.pictures.recorder import Recorder
     from simulations.options import Options, UserTest
-    from simulations.pictures.recorder import Recorder
     from simulations.users.workload import UserPlan
 
 LOSING: Final = ("crash", "takeover", "leave", "power-cut", "disk-died")
@@ -124,9 +124,9 @@ def picture(
     Args:
         plan: The users' agents.
         what: The run.
-        epoch: As for `simulations.pictures.scene.scene_of`.
-        begin: As for `simulations.pictures.scene.scene_of`.
-        end: As for `simulations.pictures.scene.scene_of`.
+        epoch: As for `simulations.commands.pictures.scene.scene_of`.
+        begin: As for `simulations.commands.pictures.scene.scene_of`.
+        end: As for `simulations.commands.pictures.scene.scene_of`.
 
     Returns:
         The SVG, and a description in sentences.
@@ -134,10 +134,10 @@ def picture(
     Raises:
         NothingToShow: The run has no such epoch or window.
     """
-    from simulations.pictures.diagram import draw as drawn
-    from simulations.pictures.diagram import sentences
-    from simulations.pictures.recorder import Recorder
-    from simulations.pictures.scene import scene_of
+    from simulations.commands.pictures.diagram import draw as drawn
+    from simulations.commands.pictures.diagram import sentences
+    from simulations.commands.pictures.recorder import Recorder
+    from simulations.commands.pictures.scene import scene_of
 
     recorder = Recorder()
     outcome, _ = run_plan(plan, what, recorder=recorder)

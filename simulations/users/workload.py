@@ -9,7 +9,7 @@ from blake3 import blake3
 
 from participant.agents.agent import Agent
 from participant.agents.context import encode_envelope
-from participant.agents.failure import Stopped
+from participant.agents.failures.policies import Stopped
 from participant.agents.host import decode_envelope
 from participant.agents.messages import MessageRegistry
 from participant.testing import EpochView
@@ -29,7 +29,7 @@ from simulations.world.violations import Violation
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from participant.agents.failure import DeadLettered
+    from participant.agents.failures.policies import DeadLettered
     from participant.machine.events import DeadLetter
     from participant.runtime.turns.scheduler import TurnScheduler
     from protocol.offline.reader import EpochReader

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from participant.agents.agent import Agent
-    from participant.agents.failure import DeadLettered, Stopped
+    from participant.agents.failures.policies import DeadLettered, Stopped
     from participant.effects.backend import EffectBackend
     from participant.effects.parked import Parked
     from participant.machine.events import DeadLetter

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, ClassVar, Final, cast
 import msgspec
 
 from participant import Agent, Backoff, CallDeadlock, CallFailed, CallTimeout, Context, Retry, handler, keyed
-from participant.agents.failure import DeadLettered
+from participant.agents.failures.policies import DeadLettered
 from protocol.errors import SnapshotError
 from simulations.oracles.delivery.calls import CallJudge
 from simulations.workloads.awaited import WorkloadWithoutTotal
@@ -23,7 +23,7 @@ from simulations.world.topologies import names_of
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
-    from participant.agents.failure import Stopped
+    from participant.agents.failures.policies import Stopped
     from participant.machine.events import DeadLetter
     from participant.runtime.driver import Driver
     from participant.sinks.base import Sink

@@ -1,7 +1,7 @@
 """Workload `failing`: workers give jobs to themselves and to each other, and a service that they need has outages.
 
 There is one kind of worker for each way to fail: patient retries, dead letters, and a stop. An operator retries and drops dead letters
-and resumes agents, at any moment. `simulations.oracles.delivery.letters` judges it.
+and resumes agents, at any moment. `simulations.oracles.delivery.dead_letters` judges it.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import msgspec
 from participant import Agent, Backoff, Context, Retry, StepFailed, Stop, Stopped, handler, keyed, value
 from participant.machine.events import DeadLetter
 from protocol.control.operator_requests import DecideLetters, ResumeAgent
-from simulations.oracles.delivery.letters import FailureJudge
+from simulations.oracles.delivery.dead_letters import FailureJudge
 from simulations.workloads.awaited import WorkloadWithoutTotal
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.names import first_of
@@ -22,7 +22,7 @@ from simulations.world.topologies import names_of
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
-    from participant.agents.failure import DeadLettered
+    from participant.agents.failures.policies import DeadLettered
     from participant.agents.host import AgentHost
     from participant.sinks.base import Sink
     from protocol.offline.reader import EpochReader

@@ -18,9 +18,9 @@ from participant.runtime.outside.input_log import Taken
 from protocol.errors import DryRun, Refused, SnapshotError
 from protocol.ids import MessageId
 from simulations.oracles.delivery.orders import check_orders, demand_orders
-from simulations.outside.bank import ArchiveSink, Outside, Ways
-from simulations.outside.shared_ledger import SharedEffects
 from simulations.workloads.awaited import AwaitedWorkload
+from simulations.workloads.outside.bank import ArchiveSink, Outside, Ways
+from simulations.workloads.outside.shared_ledger import SharedEffects
 from simulations.workloads.settling import Settler, answered_by_consulting
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.names import Names, first_of

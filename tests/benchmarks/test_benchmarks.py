@@ -6,9 +6,9 @@ import math
 import pytest
 from click.testing import CliRunner
 
-from simulations.bench.catalog import MODULES, USUAL, module_of, run_benchmark, title_of
-from simulations.bench.command import bench
-from simulations.bench.measure import Row, Settings, row_of
+from simulations.real.bench.catalog import MODULES, USUAL, module_of, run_benchmark, title_of
+from simulations.real.bench.command import bench
+from simulations.real.bench.measure import Row, Settings, row_of
 
 pytestmark = pytest.mark.slow
 

@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from simulations.bench.command import bench
-from simulations.bench.measure import row_of
-from simulations.bench.peers import table
-from simulations.bench.peers.installed import PACKAGES, find
-from simulations.bench.peers.load import Load, latency_of, measure_load
-from simulations.bench.peers.mesh import mesh
-from simulations.bench.peers.running import python_program
+from simulations.real.bench.command import bench
+from simulations.real.bench.measure import row_of
+from simulations.real.bench.peers import table
+from simulations.real.bench.peers.installed import PACKAGES, find
+from simulations.real.bench.peers.load import Load, latency_of, measure_load
+from simulations.real.bench.peers.mesh import mesh
+from simulations.real.bench.peers.running import python_program
 from tests.prerequisites import ROOT
 
 LOAD = Load(4, warm_up=1, rate=1000)

@@ -22,9 +22,9 @@ import msgspec
 
 from participant import Participant
 from protocol.errors import SnapshotError
-from protocol.failpoints import VARIABLE
-from simulations.demo import agents as bank
-from simulations.demo.process import Spec
+from protocol.system.failpoints import VARIABLE
+from simulations.real.demo import agents as bank
+from simulations.real.demo.process import Spec
 from tests.e2e import odd_agents
 
 if TYPE_CHECKING:

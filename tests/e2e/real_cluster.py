@@ -19,11 +19,11 @@ import aiohttp
 import msgspec
 
 from protocol.errors import SnapshotError
-from protocol.failpoints import EXIT_CODE, PERMISSION, VARIABLE
 from protocol.ids import cluster_name
 from protocol.storage import open_store
-from simulations.demo import agents, children, summary
-from simulations.demo.cluster import Coordinator, LocalCluster
+from protocol.system.failpoints import EXIT_CODE, PERMISSION, VARIABLE
+from simulations.real.demo import agents, children, summary
+from simulations.real.demo.cluster import Coordinator, LocalCluster
 from tests.e2e.process import ME, OddSpec
 
 if TYPE_CHECKING:

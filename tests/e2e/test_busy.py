@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from participant.runtime.liveness.watchdog import GIL_HELD, is_stopped
+from participant.runtime.control.watchdog import GIL_HELD, is_stopped
 from tests.cli_cluster import CliCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]

@@ -10,7 +10,7 @@ import pytest
 
 from coordinator.cli.root import run
 from protocol.limits import LEASE_NS
-from simulations.demo.ports import free_ports
+from simulations.real.demo.ports import free_ports
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import aiohttp
 import pytest
 
-from protocol.failpoints import EXIT_CODE, PERMISSION, VARIABLE
+from protocol.system.failpoints import EXIT_CODE, PERMISSION, VARIABLE
 from tests.integration.coordinators import CLUSTER, cluster, until
 
 if TYPE_CHECKING:

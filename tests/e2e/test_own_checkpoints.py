@@ -8,7 +8,7 @@ import pytest
 from coordinator.cli.root import run
 from participant import Participant
 from protocol.errors import ConfigError
-from protocol.failpoints import EXIT_CODE, PERMISSION, VARIABLE
+from protocol.system.failpoints import EXIT_CODE, PERMISSION, VARIABLE
 from tests.e2e.test_one_folder import cleancut, lines, start, until  # noqa: F401 - fixtures
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]

@@ -8,7 +8,7 @@ import subprocess
 import pytest
 import pytest_asyncio
 
-from protocol.failpoints import PERMISSION, VARIABLE
+from protocol.system.failpoints import PERMISSION, VARIABLE
 from tests.e2e.process import EXIT_ENDED
 from tests.e2e.real_cluster import cleancut, cleancut_command, real_cluster, until
 from tests.e2e.test_recovery import kill, recovered, status

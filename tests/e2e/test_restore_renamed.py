@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from simulations.demo import summary
+from simulations.real.demo import summary
 from tests.e2e.real_cluster import cleancut, real_cluster, until
 from tests.e2e.test_recovery import kill
 

@@ -8,8 +8,8 @@ from collections import Counter, defaultdict
 import pytest
 
 from participant import Participant
-from simulations.demo import children
-from simulations.demo.ports import free_ports
+from simulations.real.demo import children
+from simulations.real.demo.ports import free_ports
 from tests.e2e.real_cluster import cleancut, cleancut_command
 from tests.e2e.services import PATIENCE, ended, services
 from tests.integration.coordinators import until

@@ -13,13 +13,13 @@ import pytest
 import pytest_asyncio
 
 from participant.runtime.transports import handshake
-from participant.runtime.transports.websocket import PATH
+from participant.runtime.transports.websocket.transport import PATH
 from protocol.channels.frames import FrameCodec
 from protocol.channels.items import encode_marker_item, encode_message_item
 from protocol.ids import ChannelId, ParticipantId, cluster_name
 from protocol.keys import ClusterKeys
 from protocol.limits import FRAME_BYTES_MAX
-from simulations.demo.ports import free_ports
+from simulations.real.demo.ports import free_ports
 from tests.e2e.real_cluster import real_cluster, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120), pytest.mark.asyncio(loop_scope="module")]

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from participant.runtime.disk.folder import LocalFolder
-from participant.runtime.turns.log_file import TurnLogFile
+from participant.runtime.turn_log.file import TurnLogFile
 from tests.turnlog_world import World
 
 SCRIPT = Path(__file__).with_name("turnlog_process.py")

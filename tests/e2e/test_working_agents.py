@@ -7,7 +7,7 @@ import pytest
 import pytest_asyncio
 
 from protocol.offline.reader import EpochReader
-from simulations.demo import summary
+from simulations.real.demo import summary
 from tests.e2e.real_cluster import real_cluster, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240), pytest.mark.asyncio(loop_scope="module")]

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from protocol.failpoints import PERMISSION, VARIABLE
+from protocol.system.failpoints import PERMISSION, VARIABLE
 from tests.e2e.process import EXIT_ENDED
 from tests.e2e.real_cluster import real_cluster
 

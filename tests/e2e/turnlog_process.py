@@ -9,9 +9,9 @@ import sys
 from pathlib import Path
 
 from participant.runtime.disk.folder import Life, LocalFolder
-from participant.runtime.turns.log_file import TurnLogFile
+from participant.runtime.turn_log.file import TurnLogFile
 from protocol.errors import FencedError, StoreError
-from protocol.failpoints import arm_failpoints
+from protocol.system.failpoints import arm_failpoints
 from tests.turnlog_world import World
 
 

@@ -44,7 +44,7 @@ from protocol.ids import ClusterName, coordinator_id
 from protocol.keys import ClusterKeys, read_secret
 from protocol.snapshot.topology import Topology
 from protocol.storage import open_store
-from simulations.demo.ports import free_ports
+from simulations.real.demo.ports import free_ports
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable

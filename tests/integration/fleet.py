@@ -10,7 +10,7 @@ import msgspec
 
 from coordinator.runtime.embedded.in_memory import InMemoryCoordinator
 from participant import Agent, Context, Participant, handler, value
-from participant.runtime.local_control import LocalControl
+from participant.runtime.control.local import LocalControl
 from participant.runtime.transports.memory import MemoryHub, MemoryTransport
 from protocol.ids import cluster_name
 from protocol.keys import ClusterKeys

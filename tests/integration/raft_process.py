@@ -21,7 +21,7 @@ from coordinator.certificates import make_certificates
 from coordinator.runtime.raft import RaftConfig, RaftGroup, TlsFiles, timing_preset
 from protocol.errors import Refused, SnapshotError, Unreachable
 from protocol.ids import ClusterName, CoordinatorId
-from simulations.demo.ports import free_ports
+from simulations.real.demo.ports import free_ports
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

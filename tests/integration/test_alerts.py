@@ -7,7 +7,7 @@ import json
 import sys
 
 from participant import Agent, Context, DeadLetter, Retry, Stop, handler
-from participant.agents.failure import Backoff
+from participant.agents.failures.policies import Backoff
 from participant.runtime.alerts import retry_alerts
 from participant.testing import Cluster
 from tests.integration.coordinators import Scripted, until

@@ -9,7 +9,7 @@ from contextlib import suppress
 import pytest
 
 from coordinator.runtime.http.access import allowed_roles
-from participant.runtime.liveness.watchdog import tell
+from participant.runtime.control.watchdog import tell
 from protocol.keys import ROLES, ClusterKeys
 from tests.integration.coordinators import Scripted, cluster
 

@@ -62,7 +62,7 @@ async def test_on_start_is_tried_until_it_succeeds_whatever_the_policy(policy):
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
 @pytest.mark.parametrize("size", [2 * MIB, -1, -2], ids=["result too large", "step raises", "step refuses"])
 async def test_corrected_code_begins_an_agent_whose_step_had_failed(tmp_path, monkeypatch, durability, size):
-    monkeypatch.setattr("participant.agents.steps.STEP_RESULT_BYTES_MAX", MIB)
+    monkeypatch.setattr("participant.agents.steps.rules.STEP_RESULT_BYTES_MAX", MIB)
 
     def embed(size):
         if size < 0:

@@ -7,7 +7,8 @@ from dataclasses import dataclass, field
 import pytest
 
 from participant import Agent, Context, DeadLetter, DeadLettersDropped, StepFailed, Stop, handler, value
-from participant.agents import letters, steps
+from participant.agents.failures import dead_letters as letters
+from participant.agents.steps import rules as steps
 from participant.testing import Cluster
 from protocol.errors import Refused
 

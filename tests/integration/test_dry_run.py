@@ -12,7 +12,7 @@ from participant import Agent, Context, handler, value
 from participant.effects.backend import MemoryEffects
 from participant.effects.entries import Entry, Kind, State, effect_token
 from participant.logs.inputs import process_message_id
-from participant.runtime.coordinator_link import CoordinatorLink
+from participant.runtime.control.coordinator_link import CoordinatorLink
 from participant.sinks import MemorySink
 from protocol import DryRun
 from protocol.epochs.documents import canonical_json

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from participant import Agent, Context, Participant, Stop, handler, migration, value
-from participant.runtime.coordinator_link import CoordinatorLink
+from participant.runtime.control.coordinator_link import CoordinatorLink
 from participant.sinks import MemorySink
 from protocol.errors import Refused
 from protocol.ids import cluster_name

@@ -25,9 +25,9 @@ from participant import (
     handler,
     value,
 )
-from participant.runtime.local_control import LocalControl
+from participant.runtime.control.local import LocalControl
 from participant.runtime.transports.memory import MemoryHub, MemoryTransport
-from participant.runtime.transports.websocket import WebSocketTransport
+from participant.runtime.transports.websocket.transport import WebSocketTransport
 from protocol.channels.frames import FrameCodec
 from protocol.channels.items import encode_message_item
 from protocol.errors import ConfigError, FencedError, Refused, StoreError

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from participant import EpochCommitted, Lost, Participant
-from participant.runtime import control
+from participant.runtime.control import connection as control
 from protocol.control.messages import Fenced, Heartbeat, Register, Registered, encode_control
 from protocol.errors import ConfigError, FencedError, Refused
 from protocol.offline.reader import EpochReader

@@ -10,7 +10,7 @@ import pytest
 
 from coordinator.runtime.participants import probes
 from coordinator.runtime.participants.probes import probe
-from simulations.demo.ports import free_ports
+from simulations.real.demo.ports import free_ports
 from tests.integration.coordinators import Line, cluster, until
 from tests.integration.test_participant_coordinators import make
 

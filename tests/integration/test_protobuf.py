@@ -7,7 +7,7 @@ from google.protobuf.api_pb2 import Api, Method
 
 from participant import Agent, Context, handler, keyed, value
 from participant.sinks import MemorySink
-from participant.state.schema import Schema
+from participant.state.encoding.schema import Schema
 from participant.testing import Cluster
 from protocol.errors import Unsavable
 

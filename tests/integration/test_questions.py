@@ -18,7 +18,7 @@ from participant import (
     handler,
     value,
 )
-from participant.agents.failure import Backoff
+from participant.agents.failures.policies import Backoff
 from participant.effects.backend import MemoryEffects
 from participant.testing import Cluster
 from protocol.errors import Refused, Unsavable

@@ -15,7 +15,7 @@ from participant.runtime.steps.redis_ledger import RedisEffects
 from participant.testing import Cluster
 from protocol.errors import ConfigError, Unreachable
 from protocol.outputs.output import FencingToken
-from simulations.demo.ports import free_ports
+from simulations.real.demo.ports import free_ports
 from tests.conformance.test_effect_backends import FENCE, LATER, entry
 from tests.redis_server import RedisServer
 

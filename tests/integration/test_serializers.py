@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from participant import Agent, Context, DeadLetter, handler, keyed, value
 from participant.agents.loading import load_fields, stand_in
 from participant.snapshots.loading import read_fields
-from participant.state import serializers
+from participant.state.encoding import serializers
 from participant.testing import Cluster
 from protocol.epochs.json_form import from_json, to_json
 from protocol.errors import RecoveryError

@@ -2,7 +2,7 @@
 
 import pytest
 
-from simulations.bench.measurements.participant_start import cluster_folder, enter
+from simulations.real.bench.measurements.participant_start import cluster_folder, enter
 
 pytestmark = pytest.mark.slow
 
@@ -28,4 +28,4 @@ async def test_a_member_of_a_cluster_loads_no_coordinator_and_no_log_that_it_doe
 async def test_a_program_that_runs_alone_loads_no_server(tmp_path):
     for _ in ("a new folder", "one with an epoch"):
         entered = await enter(tmp_path / "folder", "turn")
-        assert {*entered.modules} & {*NEVER, "participant.runtime.transports.websocket"} == set()
+        assert {*entered.modules} & {*NEVER, "participant.runtime.transports.websocket.transport"} == set()

@@ -26,7 +26,7 @@ from participant import (
     keyed,
     value,
 )
-from participant.agents.failure import Backoff
+from participant.agents.failures.policies import Backoff
 from participant.effects.entries import State
 from participant.testing import Cluster
 from protocol.errors import LocalProtocolError, Refused, Unreachable, Unsavable

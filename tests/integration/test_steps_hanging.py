@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from participant import Agent, Context, DidNotHappen, Happened, Retry, handler, value
-from participant.agents.failure import Backoff
+from participant.agents.failures.policies import Backoff
 from participant.testing import Cluster
 from protocol.errors import Refused
 

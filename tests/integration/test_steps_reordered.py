@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from participant import Agent, Context, DidNotHappen, Happened, Retry, handler, keyed, value
-from participant.agents.failure import Backoff
+from participant.agents.failures.policies import Backoff
 from participant.effects.backend import MemoryEffects
 from participant.testing import Cluster
 from protocol.errors import Unreachable

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from participant import Agent, Context, DeadLetter, Participant, Retry, Stop, handler, keyed, value
-from participant.agents.failure import Backoff
+from participant.agents.failures.policies import Backoff
 from participant.runtime.disk.durable_log import DurableLog
 from participant.sinks import FileSink
 from participant.testing import SECRET, Cluster, ManualClock

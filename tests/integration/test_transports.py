@@ -18,7 +18,7 @@ from participant.runtime.base.pings import Pings
 from participant.runtime.transports import handshake
 from participant.runtime.transports.memory import MemoryHub, MemoryTransport
 from participant.runtime.transports.mqtt import MqttSettings, MqttTransport
-from participant.runtime.transports.websocket import PATH, WebSocketTransport
+from participant.runtime.transports.websocket.transport import PATH, WebSocketTransport
 from protocol.errors import ConfigError, ForgedFrame
 from protocol.ids import ChannelId, cluster_name, participant_id
 from protocol.keys import ClusterKeys
@@ -391,7 +391,7 @@ def test_broker_settings_do_not_print_the_password() -> None:
 
 @pytest.fixture
 def quick_pings(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("participant.runtime.transports.websocket.PING_SECONDS", 0.1)
+    monkeypatch.setattr("participant.runtime.transports.websocket.transport.PING_SECONDS", 0.1)
 
 
 async def test_time_in_which_the_loop_was_held_does_not_count_against_an_answer() -> None:

@@ -13,10 +13,10 @@ import pytest
 
 from coordinator.runtime.embedded.in_memory import InMemoryCoordinator
 from participant import Agent, Context, Participant, ReleasedBeyond, Restoration, Resumed, handler, value
+from participant.runtime.control.local import LocalControl
 from participant.runtime.disk.folder import Life, LocalFolder
-from participant.runtime.local_control import LocalControl
 from participant.runtime.transports.memory import MemoryHub, MemoryTransport
-from participant.runtime.turns.log import TurnLog
+from participant.runtime.turn_log.log import TurnLog
 from participant.sinks.memory import MemorySink
 from protocol.errors import ConfigError, FencedError
 from tests.integration.fleet import CLUSTER, KEYS, SECRET, until
@@ -208,7 +208,7 @@ async def pay(world: Turned, name: str, count: int, *, hops: int, first: int = 1
 
 
 async def test_a_long_log_asks_for_an_epoch_and_not_again_for_what_that_covers(turned, monkeypatch):
-    monkeypatch.setattr("participant.runtime.turns.log.WANTS_EPOCH_BYTES", 4000)
+    monkeypatch.setattr("participant.runtime.turn_log.log.WANTS_EPOCH_BYTES", 4000)
     asked = []
     monkeypatch.setattr("participant.runtime.listeners.TurnLogOutcomes.epoch_wanted", lambda _, why: asked.append(why))
     async with turned("a", "b") as world:

@@ -14,13 +14,13 @@ import pytest
 from coordinator.ledger.lineage import Lineage
 from coordinator.runtime.embedded.in_memory import InMemoryCoordinator
 from participant import Agent, Context, Participant, handler, value
+from participant.runtime.control.local import LocalControl
 from participant.runtime.disk.folder import Life, LocalFolder
-from participant.runtime.local_control import LocalControl
+from participant.runtime.hosting.restorer import Restorer
 from participant.runtime.outside.input_log import InputLog
-from participant.runtime.restorer import Restorer
 from participant.runtime.transports.memory import MemoryHub, MemoryTransport
-from participant.runtime.turns.log import TurnLog
-from participant.runtime.turns.log_base import BASE_NAME, TurnBase, read_base
+from participant.runtime.turn_log.base import BASE_NAME, TurnBase, read_base
+from participant.runtime.turn_log.log import TurnLog
 from protocol.errors import FencedError, RecoveryError, SnapshotError
 from protocol.restore.ancestry import Ancestry, Named
 from protocol.storage.memory import MemoryStore

@@ -1,6 +1,6 @@
 """The watchdog process: one for all participants of a process, replaced when it dies, gone with the last of them."""
 
-from participant.runtime.liveness.monitor import Monitor
+from participant.runtime.control.monitor import Monitor
 
 
 def report():

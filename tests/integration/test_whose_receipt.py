@@ -16,8 +16,8 @@ import pytest
 
 from participant import Agent, DidNotHappen, Participant, handler, keyed
 from participant.effects.entries import Entry, Kind
+from participant.runtime.control.local import LocalControl
 from participant.runtime.disk.folder import LocalFolder
-from participant.runtime.local_control import LocalControl
 from participant.runtime.steps.local_ledger import LocalEffects
 from participant.runtime.transports.memory import MemoryTransport
 from participant.sinks import FileSink, MemorySink, SqlSink

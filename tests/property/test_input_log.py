@@ -18,7 +18,7 @@ from participant.runtime.disk.folder import Life
 from participant.runtime.outside.input_log import InputLog
 from protocol.errors import FencedError, RecoveryError, Refused, StoreError
 from protocol.ids import AgentId, MessageId
-from simulations.raft.prng import Prng
+from simulations.small.raft.prng import Prng
 from simulations.storage.log_disk import ProcessDied, SimulatedLogFiles
 
 AGENT = AgentId("shop/main")

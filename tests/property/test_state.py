@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, initialize, invariant, rule
 
 from participant.agents.agent import Agent, handler
-from participant.agents.failure import DeadLetter
+from participant.agents.failures.policies import DeadLetter
+from participant.state.encoding.schema import Schema
 from participant.state.fields import keyed, value
-from participant.state.schema import Schema
 from protocol.errors import Unsavable
 from tests.agents_world import AgentWorld
 

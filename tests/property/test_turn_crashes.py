@@ -35,7 +35,7 @@ from participant.machine.events import (
     TurnCommitted,
 )
 from participant.machine.machine import ParticipantMachine
-from participant.runtime.turns.log import _streams
+from participant.runtime.turn_log.log import _streams
 from participant.state.fields import CutClock
 from protocol.channels.frames import FrameHeader
 from protocol.control.messages import Registered, StreamBroken, TopologyChanged

@@ -18,7 +18,7 @@ import pydantic
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from participant.state.schema import Schema
+from participant.state.encoding.schema import Schema
 from protocol.errors import Unsavable
 
 

@@ -13,15 +13,15 @@ from protocol.epochs.documents import decode_manifest
 from protocol.ids import Epoch
 from protocol.limits import MANIFEST_BYTES_MAX
 from protocol.offline.reader import EpochReader
+from simulations.commands.pictures.diagram import COORDINATORS, Arrow, Mark, Scene, Span, draw
+from simulations.commands.pictures.recorder import Recorder
+from simulations.commands.pictures.scene import ARROWS_MAX, NothingToShow, scene_of
 from simulations.commands.simulate import simulate
 from simulations.options import Fault, Options, Run, decode_run, encode_run
-from simulations.pictures.diagram import COORDINATORS, Arrow, Mark, Scene, Span, draw
-from simulations.pictures.recorder import Recorder
-from simulations.pictures.scene import ARROWS_MAX, NothingToShow, scene_of
 from simulations.run import run
 from simulations.world.event_queue import MS, SECOND
 
-PICTURE = Path(__file__).parents[2] / "simulations" / "pictures" / "cut.json"
+PICTURE = Path(__file__).parents[2] / "simulations" / "commands" / "pictures" / "cut.json"
 SVG = "{http://www.w3.org/2000/svg}"
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(120)]

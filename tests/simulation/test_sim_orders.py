@@ -10,9 +10,9 @@ from simulations.faults.injection import OUTSIDE_POINTS
 from simulations.faults.swarm import draw_run
 from simulations.nodes.cluster import SimulatedCluster
 from simulations.options import Fault, Options, Run
-from simulations.outside.bank import Bank, BankFailed
 from simulations.run import run
 from simulations.storage.local_disk import LocalDisk, SimulatedFolder
+from simulations.workloads.outside.bank import Bank, BankFailed
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import stream
 from simulations.world.trace import Trace

@@ -2,7 +2,7 @@
 
 import pytest
 
-from simulations.scenarios.catalog import SCENARIOS, play
+from simulations.faults.scenarios.catalog import SCENARIOS, play
 
 pytestmark = [pytest.mark.slow, pytest.mark.simulation, pytest.mark.timeout(300)]
 

@@ -12,10 +12,10 @@ from participant import Agent, Context, handler, keyed
 from participant.testing import Cluster
 from protocol.epochs.stored import read_outline
 from protocol.storage import open_store
-from simulations.strategies import literature
-from simulations.strategies.from_store import observe
-from simulations.strategies.machines.catalog import STRATEGIES
-from simulations.strategies.runs import Comparison, run_seed
+from simulations.small.strategies import literature
+from simulations.small.strategies.from_store import observe
+from simulations.small.strategies.machines.catalog import STRATEGIES
+from simulations.small.strategies.runs import Comparison, run_seed
 
 pytestmark = [pytest.mark.slow, pytest.mark.simulation, pytest.mark.timeout(300)]
 

@@ -22,7 +22,9 @@ from tests.stores.test_disk_faults import epochs, rest
 pytestmark = pytest.mark.timeout(600)
 
 
-@pytest.mark.parametrize("command", ["coordinator.cli demo --seconds 10", "simulations.chaos --seconds 40 --seed 1"])
+@pytest.mark.parametrize(
+    "command", ["coordinator.cli demo --seconds 10", "simulations.real.chaos --seconds 40 --seed 1"]
+)
 def test_demo_and_chaos_lose_nothing(url, proxy, tmp_path, command):
     proxy.at_random(0.05)
     arguments = [*command.split(), "--store", url, "--dir", tmp_path / "run", "--json"]

@@ -13,10 +13,10 @@ import pytest
 
 from coordinator.cli.store_doctor import probed
 from participant import Participant
-from protocol import mounts
 from protocol.errors import ConfigError
-from protocol.fsync import sync_data, sync_file
 from protocol.storage import open_store
+from protocol.system import mounts
+from protocol.system.fsync import sync_data, sync_file
 from tests.prerequisites import ROOT, leave_out
 from tests.stores.shelves import Book, Shelf
 
@@ -150,4 +150,4 @@ def test_macos_empties_the_cache_of_the_drive_and_hides_no_failure(monkeypatch, 
 def test_only_one_module_calls_fsync():
     files = [path for package in ("protocol", "participant", "coordinator") for path in (ROOT / package).rglob("*.py")]
     direct = [path for path in files if any(call in path.read_text() for call in ("os.fsync(", "os.fdatasync("))]
-    assert direct == [ROOT / "protocol" / "fsync.py"], "macOS needs protocol.fsync"
+    assert direct == [ROOT / "protocol" / "system" / "fsync.py"], "macOS needs protocol.system.fsync"

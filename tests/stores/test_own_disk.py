@@ -19,7 +19,7 @@ from coordinator.cli.root import run
 from participant import Agent, Context, Participant, handler, value
 from participant.effects.entries import State
 from protocol.errors import ConfigError
-from protocol.room import Room
+from protocol.system.disk_space import DiskSpace
 from tests.e2e import real_cluster as real
 from tests.e2e.test_one_folder import cleancut, start, until  # noqa: F401 - fixtures
 from tests.e2e.test_retention import FEW, work
@@ -231,11 +231,11 @@ def test_a_quota_is_waited_for_and_another_error_is_not(tmp_path):
     def fail():
         raise OSError(codes[-1], os.strerror(codes.pop()))
 
-    room = Room(lambda: seen.append(room.lacking.partition(":")[0]))
-    room.may_wait = True
+    space = DiskSpace(lambda: seen.append(space.lacking.partition(":")[0]))
+    space.may_wait = True
     with pytest.raises(OSError, match="Input/output"):
-        room.call(tmp_path, fail)
-    assert (seen, room.lacking) == (["EDQUOT"], "")
+        space.call(tmp_path, fail)
+    assert (seen, space.lacking) == (["EDQUOT"], "")
 
 
 BUSY = {"kind": "periodic", "interval_ms": 100, "deadline_ms": 1_000, "keep_last": 1_000}

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from simulations.faults.injection import KINDS
+from simulations.faults.scenarios.catalog import SCENARIOS
 from simulations.mutants.planted import MUTANTS
 from simulations.options import RECOVERING_WORKLOADS, TOPOLOGIES
-from simulations.scenarios.catalog import SCENARIOS
 
 ROOT = Path(__file__).parents[2]
 FENCE = re.compile(r"^(```|~~~).*?^\1", re.MULTILINE | re.DOTALL)

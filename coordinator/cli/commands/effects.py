@@ -148,7 +148,7 @@ def parse_json(what: str, text: str) -> Any:  # noqa: ANN401 - JSON
     Raises:
         Failure: It is none.
     """
-    from protocol import exact_json
+    from protocol.values import exact_json
 
     try:
         return exact_json.loads(text)

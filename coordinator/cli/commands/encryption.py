@@ -11,7 +11,7 @@ from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.output import listed, note, plural, print_json, say
 from coordinator.cli.settings import looks_at_cluster
 from coordinator.cli.stored_epoch import reads_a_store
-from protocol.folder import FolderLock
+from protocol.system.folder import FolderLock
 
 if TYPE_CHECKING:
     from pathlib import Path

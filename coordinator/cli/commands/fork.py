@@ -16,8 +16,8 @@ from coordinator.cli.holding import holding
 from coordinator.cli.kinds import named
 from coordinator.cli.output import note, print_json, say, size
 from protocol.errors import ConfigError
-from protocol.folder import read_description
-from protocol.fsync import sync_file
+from protocol.system.folder import read_description
+from protocol.system.fsync import sync_file
 
 if TYPE_CHECKING:
     from coordinator.cli.settings import Session

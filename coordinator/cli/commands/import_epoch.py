@@ -10,7 +10,7 @@ from coordinator.cli.commands.fork import open_target, place_of
 from coordinator.cli.commands.verify import FILE, verified
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.output import note, print_json, say
-from protocol.folder import DESCRIPTION_NAME, FolderLock, begin_folder, read_description
+from protocol.system.folder import DESCRIPTION_NAME, FolderLock, begin_folder, read_description
 
 
 @click.command(name="import", short_help="Begin a cluster from an exported epoch.")

@@ -23,9 +23,9 @@ from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.output import note, print_json, say
 from coordinator.cli.settings import looks_at_cluster
 from protocol.errors import ConfigError
-from protocol.folder import DESCRIPTION_NAME, SECRET_NAME
-from protocol.fsync import sync_file
 from protocol.settings import bare, read_list, read_location
+from protocol.system.folder import DESCRIPTION_NAME, SECRET_NAME
+from protocol.system.fsync import sync_file
 
 if TYPE_CHECKING:
     from coordinator.cli.settings import Session

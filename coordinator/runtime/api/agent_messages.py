@@ -19,12 +19,12 @@ from coordinator.runtime.api.replies import GRACE_SECONDS, ReplyRequests, wait_w
 from coordinator.runtime.http.errors import BODY_BYTES_MAX, BODY_SECONDS_MAX, ApiError, json_answer
 from coordinator.runtime.http.leader_client import was_passed_on
 from coordinator.runtime.participants.inputs import ANSWER_SECONDS_MAX, TRY_AGAIN
-from protocol import exact_json
 from protocol.control.messages import Ingest
 from protocol.errors import IllegalName
 from protocol.ids import agent_id
 from protocol.limits import MESSAGE_BYTES_MAX, MIB
-from protocol.slow_links import seconds_for
+from protocol.system.slow_links import seconds_for
+from protocol.values import exact_json
 
 if TYPE_CHECKING:
     from aiohttp import web

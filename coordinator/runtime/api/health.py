@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.restart_words import in_words
 from coordinator.runtime.api.alerts import alert_checks
-from protocol.room import WAY_OUT
+from protocol.system.disk_space import WAY_OUT
 
 if TYPE_CHECKING:
     from coordinator.runtime.api.metrics import Exposition

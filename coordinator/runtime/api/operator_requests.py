@@ -23,7 +23,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from coordinator.ledger.records import LOST
 from coordinator.runtime.http.errors import ApiError, json_answer, query_flag, query_number, read_large_object
 from coordinator.runtime.participants.requests import NotAsked, Unanswered
-from protocol import exact_json
 from protocol.control.messages import Consult, Consulted
 from protocol.control.operator_requests import (
     DID_NOT_HAPPEN,
@@ -42,6 +41,7 @@ from protocol.control.operator_requests import (
 from protocol.errors import IllegalName
 from protocol.ids import agent_id
 from protocol.limits import CONSULT_BYTES_MAX, CONSULT_ROWS_MAX, EFFECT_RESULT_BYTES_MAX, PARTICIPANTS_MAX
+from protocol.values import exact_json
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -22,10 +22,10 @@ from protocol.epochs.stored import read_outline
 from protocol.epochs.tombstones import TOMBSTONE_BYTES_MAX, TOMBSTONES_KEPT, decode_tombstone
 from protocol.epochs.walk import Seen, walk_epoch, walk_snapshot
 from protocol.errors import ObjectCorrupt, ObjectMissing, SnapshotError
-from protocol.failpoints import fp_store
 from protocol.limits import MIB, PACK_OBJECT_BYTES_MAX, REPACK_BYTES_MIN, ROLLBACKS_REMEMBERED_MAX
 from protocol.storage.listing import list_sizes
 from protocol.storage.probe import PROBES_PREFIX
+from protocol.system.failpoints import fp_store
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterable, Iterator

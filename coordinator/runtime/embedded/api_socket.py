@@ -7,8 +7,8 @@ import socket
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Final
 
-from protocol.descriptors import keep_from_children
-from protocol.folder import COORDINATOR_NAME
+from protocol.system.descriptors import keep_from_children
+from protocol.system.folder import COORDINATOR_NAME
 
 if TYPE_CHECKING:
     from collections.abc import Callable

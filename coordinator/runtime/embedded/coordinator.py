@@ -20,7 +20,7 @@ from coordinator.runtime.changes import Changes
 from coordinator.runtime.driver import Clock, Driver
 from coordinator.runtime.embedded.connections import DirectHub
 from protocol.errors import LimitExceeded, Refused, SnapshotError
-from protocol.failpoints import armed
+from protocol.system.failpoints import armed
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

@@ -92,7 +92,7 @@ class FolderCoordinator:
             await coordinator.change_policy(msgspec.structs.replace(policy, durability=durability))
         if coordinator.failure is not None:
             raise coordinator.failure
-        self._service.room.may_wait = True
+        self._service.space.may_wait = True
         try:
             self._socket = api_socket.bind(self._folder)
         except OSError as error:

@@ -28,7 +28,12 @@ from coordinator.runtime.raft.journal import DurableJournal
 from coordinator.runtime.raft.replica import identity_of
 from coordinator.runtime.raft.snapshot_file import SNAPSHOT_NAME, Snapshot, encode_snapshot
 from protocol.errors import ConfigError, Refused
-from protocol.folder import (
+from protocol.ids import cluster_name
+from protocol.storage import FilesystemStore, connect
+from protocol.storage.listing import list_sizes
+from protocol.storage.probe import probe
+from protocol.storage.urls import folder_of
+from protocol.system.folder import (
     COORDINATOR_NAME,
     DESCRIPTION_NAME,
     KEYRING_NAME,
@@ -41,11 +46,6 @@ from protocol.folder import (
     sync,
     write_durably,
 )
-from protocol.ids import cluster_name
-from protocol.storage import FilesystemStore, connect
-from protocol.storage.listing import list_sizes
-from protocol.storage.probe import probe
-from protocol.storage.urls import folder_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -16,8 +16,8 @@ from coordinator.runtime.embedded.coordinator import COORDINATOR_ID
 from coordinator.runtime.raft.files import RealFiles
 from coordinator.runtime.raft.journal import JOURNAL_NAME, CorruptJournal, DurableJournal
 from protocol.errors import ObjectCorrupt
-from protocol.folder import COORDINATOR_NAME, LOCAL_NAME
-from protocol.room import Room
+from protocol.system.disk_space import DiskSpace
+from protocol.system.folder import COORDINATOR_NAME, LOCAL_NAME
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -38,7 +38,7 @@ class LedgerJournal:
         cluster: The cluster's name.
         writable: False: the file stays as it is.
         compacts: False: commands are only added, which takes little room.
-        room: Lets writes wait on a full disk; None: they fail.
+        space: Lets writes wait on a full disk; None: they fail.
 
     Raises:
         ObjectCorrupt: The file is damaged or gone.
@@ -46,12 +46,12 @@ class LedgerJournal:
     """
 
     def __init__(
-        self, folder: Path, cluster: str, *, writable: bool, compacts: bool = True, room: Room | None = None
+        self, folder: Path, cluster: str, *, writable: bool, compacts: bool = True, space: DiskSpace | None = None
     ) -> None:
-        self._room = room or Room()
+        self._space = space or DiskSpace()
         self._thread = ThreadPoolExecutor(1, "cleancut-journal")
         self._compacts = compacts
-        self._files = (RealFiles if writable else _FilesToRead)(folder / COORDINATOR_NAME, self._room)
+        self._files = (RealFiles if writable else _FilesToRead)(folder / COORDINATOR_NAME, self._space)
         where = str(self._files.path(JOURNAL_NAME))
         identity: dict[str, object] = {"cluster": cluster, "coordinator": COORDINATOR_ID, "members": [COORDINATOR_ID]}
         try:
@@ -90,7 +90,7 @@ class LedgerJournal:
         self._add(entry)
         write = self._thread.submit(self._journal.sync)
         while not wait([write], _LOOK_SECONDS).done:
-            if self._room.lacking:
+            if self._space.lacking:
                 return write
         write.result()
         return None
@@ -102,7 +102,7 @@ class LedgerJournal:
 
     def close(self) -> None:
         """Let go of the file."""
-        self._room.may_wait = False
+        self._space.may_wait = False
         self._thread.shutdown()
         self._files.close()
 

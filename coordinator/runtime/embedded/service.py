@@ -23,12 +23,12 @@ from coordinator.runtime.http.errors import ApiError
 from coordinator.runtime.http.event_stream import EventLog
 from coordinator.runtime.http.leader_client import LeaderClient
 from coordinator.runtime.ledger_events import LedgerEvents
-from protocol.folder import COORDINATOR_NAME, read_description
 from protocol.ids import CoordinatorId
 from protocol.keys import ClusterKeys, read_secret
 from protocol.restore.forks import read_fork
-from protocol.room import Room
 from protocol.storage import ensure_format, open_store
+from protocol.system.disk_space import DiskSpace
+from protocol.system.folder import COORDINATOR_NAME, read_description
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -74,8 +74,10 @@ class FolderService:
         )
         if writable:
             (reserve.release if cleaning else reserve.make)(config.data_dir)
-        self.room = Room(self._use_reserve)
-        self._journal = LedgerJournal(folder, config.cluster, writable=writable, compacts=not cleaning, room=self.room)
+        self.space = DiskSpace(self._use_reserve)
+        self._journal = LedgerJournal(
+            folder, config.cluster, writable=writable, compacts=not cleaning, space=self.space
+        )
         self.ledger = self._journal.ledger
         self.events = EventLog(secrets.token_hex(8))
         ages = AgesFile(config.data_dir)
@@ -103,7 +105,7 @@ class FolderService:
         self._runner: web.AppRunner | None = None
 
     def _use_reserve(self) -> None:
-        if self.coordinator.cleaning_waits and self.room.lacking.startswith(("ENOSPC", "EDQUOT")):
+        if self.coordinator.cleaning_waits and self.space.lacking.startswith(("ENOSPC", "EDQUOT")):
             reserve.release_block(self.config.data_dir)
 
     async def api(self) -> web.Server:
@@ -149,7 +151,7 @@ class FolderService:
 
     def coordinators(self) -> list[Mapping[str, Any]]:
         """The only one."""
-        up, why = self.leads, self.room.lacking
+        up, why = self.leads, self.space.lacking
         full = {"disk_full": why} if why else {}
         return [{"id": COORDINATOR_ID, "address": str(self._folder), "up": up, "leader": up, "applied": None, **full}]
 

@@ -10,7 +10,6 @@ import asyncio
 import json
 from typing import TYPE_CHECKING, Any, Final
 
-from protocol import exact_json
 from protocol.errors import (
     ConfigError,
     LimitExceeded,
@@ -25,6 +24,7 @@ from protocol.errors import (
 )
 from protocol.lazy import LazyModule
 from protocol.settings import read_bool
+from protocol.values import exact_json
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

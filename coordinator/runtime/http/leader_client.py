@@ -11,8 +11,8 @@ import io
 from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.runtime.http.errors import ApiError, read_body
-from protocol import exact_json
 from protocol.lazy import LazyModule
+from protocol.values import exact_json
 
 if TYPE_CHECKING:
     import ssl

@@ -8,11 +8,11 @@ import socket
 from typing import TYPE_CHECKING, Final
 
 from coordinator.config import Address
-from protocol.descriptors import keep_from_children
 from protocol.errors import ConfigError
 from protocol.keys import demand_private
 from protocol.limits import PARTICIPANTS_MAX
-from protocol.open_files import Shortage, files_max, raise_limit
+from protocol.system.descriptors import keep_from_children
+from protocol.system.open_files import Shortage, files_max, raise_limit
 
 if TYPE_CHECKING:
     import ssl

@@ -24,7 +24,7 @@ from protocol.control.alerts import (
     one_line,
 )
 from protocol.limits import ALERTS_LISTED_MAX, PARTICIPANTS_MAX
-from protocol.room import WAY_OUT
+from protocol.system.disk_space import WAY_OUT
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

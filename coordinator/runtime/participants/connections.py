@@ -39,10 +39,10 @@ from protocol.control.messages import (
 )
 from protocol.control.operator_requests import FailureRequest, ReadReply
 from protocol.errors import MalformedFrame
-from protocol.failpoints import armed, fp
 from protocol.lazy import LazyModule
 from protocol.limits import CONTROL_BYTES_MAX, MIB, PARTICIPANTS_MAX
-from protocol.slow_links import Arrivals, seconds_for
+from protocol.system.failpoints import armed, fp
+from protocol.system.slow_links import Arrivals, seconds_for
 
 if TYPE_CHECKING:
     from collections.abc import Callable

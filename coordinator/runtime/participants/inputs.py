@@ -8,7 +8,7 @@ from coordinator.runtime.http.errors import ApiError
 from coordinator.runtime.participants.requests import Unanswered
 from protocol.control.messages import Ingest, Ingested
 from protocol.limits import MIB
-from protocol.slow_links import seconds_for
+from protocol.system.slow_links import seconds_for
 
 if TYPE_CHECKING:
     from collections.abc import Callable

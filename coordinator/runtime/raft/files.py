@@ -11,9 +11,9 @@ import os
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
-from protocol.failpoints import fp
-from protocol.fsync import sync_data, sync_file
-from protocol.room import Room
+from protocol.system.disk_space import DiskSpace
+from protocol.system.failpoints import fp
+from protocol.system.fsync import sync_data, sync_file
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 class Files(Protocol):
     """Files of one folder. Every method raises `OSError` as the system gives it."""
 
-    room: Room
+    space: DiskSpace
     """Lets a write wait until the disk works."""
 
     def read(self, name: str) -> bytes | None:
@@ -59,8 +59,8 @@ class Files(Protocol):
 class RealFiles:
     """`Files` in a real folder. With `room`, writes wait on a full disk."""
 
-    def __init__(self, folder: Path, room: Room | None = None) -> None:
-        self.room = room or Room()
+    def __init__(self, folder: Path, space: DiskSpace | None = None) -> None:
+        self.space = space or DiskSpace()
         self._folder = folder
         self._open: dict[str, int] = {}
 
@@ -77,7 +77,7 @@ class RealFiles:
 
     def append(self, name: str, data: bytes) -> None:
         """See `Files.append`."""
-        self.room.write(self._folder, self._handle(name), data)
+        self.space.write(self._folder, self._handle(name), data)
 
     def sync(self, name: str) -> None:
         """See `Files.sync`."""
@@ -91,7 +91,7 @@ class RealFiles:
 
     def replace(self, name: str, data: bytes) -> None:
         """See `Files.replace`."""
-        self.room.anew(self._folder, partial(self._replace, name, data))
+        self.space.anew(self._folder, partial(self._replace, name, data))
 
     def _replace(self, name: str, data: bytes) -> None:
         fresh = f"{name}.new"
@@ -103,7 +103,7 @@ class RealFiles:
         self._forget(name)
         self._sync_folder()
         fp("file.before_rename")
-        self.room.call(self._folder, partial(self.path(fresh).rename, self.path(name)))
+        self.space.call(self._folder, partial(self.path(fresh).rename, self.path(name)))
         fp("file.after_rename")
         self._sync_folder()
 
@@ -116,7 +116,7 @@ class RealFiles:
         handle = self._open.get(name)
         if handle is None:
             flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC
-            handle = self._open[name] = self.room.call(self._folder, partial(os.open, self.path(name), flags, 0o600))
+            handle = self._open[name] = self.space.call(self._folder, partial(os.open, self.path(name), flags, 0o600))
         return handle
 
     def _forget(self, name: str) -> None:

@@ -48,7 +48,7 @@ from coordinator.runtime.raft.transport import TlsTransport
 from protocol.errors import ConfigError, Refused, SnapshotError, StoreError, Unreachable
 from protocol.ids import CoordinatorId
 from protocol.limits import RAFT_SUBMITTED_MAX
-from protocol.room import Room
+from protocol.system.disk_space import DiskSpace
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -151,7 +151,7 @@ class RaftGroup:
         core, thread = self._core, self._thread
         if core is not None and thread is not None and thread.is_alive():
             core.call(core.stop)
-            core.room.may_wait = False
+            core.space.may_wait = False
             await asyncio.to_thread(thread.join, STOP_SECONDS)
             if thread.is_alive():
                 raise SnapshotError(f"the Raft thread did not end within {STOP_SECONDS} s")
@@ -296,7 +296,7 @@ class RaftGroup:
 
     async def _propose(self, command: str, timeout: float) -> str:
         core = self._running_core()
-        if why := core.room.lacking:
+        if why := core.space.lacking:
             raise Refused("disk-full", f"this coordinator's journal waits for room ({why})")
         if len(self._submitted) >= RAFT_SUBMITTED_MAX:
             raise Refused("queue-full", "too many commands wait already")
@@ -385,7 +385,7 @@ class _Core:
         self._led = self._raw_leads = False
         self._told_term = 0
         self._resigned = False
-        self.room = Room(self._resign)
+        self.space = DiskSpace(self._resign)
         self._replica: Replica | None = None
         self.transport = TlsTransport(self._config, loop, traffic=self.tick_soon, failed=self.fail)
 
@@ -398,12 +398,12 @@ class _Core:
         except OSError as error:
             raise ConfigError("data_dir", f"{folder} cannot be used: {error.strerror}") from error
         self.transport.bind()
-        self.room.may_wait = True
+        self.space.may_wait = True
         self._replica = Replica(
             coordinator=self._config.id,
             members=self._config.members,
             cluster=str(self._config.cluster),
-            files=RealFiles(folder, self.room),
+            files=RealFiles(folder, self.space),
             transport=self.transport,
             timing=self._config.timing,
             apply=self._group._apply,  # noqa: SLF001 - the two halves of one thing
@@ -574,7 +574,7 @@ class _Core:
             "log_entries": len(replica.journal),
             "journal_bytes": replica.journal.size,
             "journal_syncs": replica.journal.synced_count,
-            "disk_full": self.room.lacking,
+            "disk_full": self.space.lacking,
             "rejoining": replica.journal.rejoining,
             "snapshot_at": replica.store.last_index,
             "peers": {

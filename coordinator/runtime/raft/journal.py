@@ -33,8 +33,8 @@ import zlib
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias, overload
 
 from protocol.errors import StoreError
-from protocol.failpoints import fp
 from protocol.limits import RAFT_JOURNAL_REWRITE_BYTES_MIN
+from protocol.system.failpoints import fp
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -320,7 +320,7 @@ class DurableJournal:
         if not self.dirty:
             return False
         try:
-            self._files.room.anew(self._where, self._write)
+            self._files.space.anew(self._where, self._write)
         except OSError as error:
             self._poisoned = True
             raise JournalPoisoned(

@@ -9,7 +9,7 @@ A field's change has the form that it has in an epoch (`protocol.epochs.manifest
 shape      `Change`
 =========  ===================================================================================================
 value      payload: the encoded value
-value, in  payload: ``[nil, [edit, ...]]`` (`participant.state.edits`). Older builds wrote
+value, in  payload: ``[nil, [edit, ...]]`` (`participant.state.long.edits`). Older builds wrote
 blocks     ``[number of blocks, [[index, encoded block], ...]]``
 keyed      payload: ``[[key, value], ...]`` of keys that were set; removed: ``[key, ...]``
 whole      payload: what the agent's `capture` gave, encoded
@@ -26,8 +26,8 @@ import msgspec
 
 from participant.state.changes import Change
 from protocol.control.messages import Resume
+from protocol.epochs.dead_letters import Letter
 from protocol.epochs.journal import FinishedStep
-from protocol.epochs.letters import Letter
 from protocol.epochs.manifest import StopCause
 from protocol.shards import Shards
 
@@ -64,7 +64,7 @@ class TurnRecord(msgspec.Struct, array_like=True, tag=1, gc=False):
     at: int
     """Wall clock, nanoseconds. For people, and for timers after a restart of the computer."""
     uptime: int = 0
-    """Uptime of the computer in nanoseconds, if the turn set timers. They run from here (`protocol.uptime`)."""
+    """Uptime of the computer in nanoseconds, if the turn set timers. They run from here (`protocol.system.uptime`)."""
 
 
 class EndedRecord(msgspec.Struct, array_like=True, tag=2, gc=False):
@@ -132,7 +132,7 @@ class LifeRecord(msgspec.Struct, array_like=True, tag=7, gc=False):
     """Agent, or kind of agents on demand -> state version of its class."""
     build: str
     boot: str = ""
-    """Identifies the boot of the computer on which it runs (`protocol.uptime`)."""
+    """Identifies the boot of the computer on which it runs (`protocol.system.uptime`)."""
     journaled: tuple[bytes, ...] = ()
     """Messages whose turns go on with finished steps from an own checkpoint. These steps were not undone."""
 
@@ -201,7 +201,7 @@ class ArrivedRecord(msgspec.Struct, array_like=True, tag=15):
     """Agent -> state version of its class."""
     at: int
     uptime: int
-    """The clocks when the order came (`protocol.uptime`)."""
+    """The clocks when the order came (`protocol.system.uptime`)."""
     ledger: str
     """The effect ledger that the agents have here."""
 

@@ -19,8 +19,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
-from participant.agents import call_journal, letters
+from participant.agents.calls import journal as call_journal
 from participant.agents.context import encode_envelope
+from participant.agents.failures import dead_letters
 from participant.agents.forgetting import forgotten_host, left_to_next, pass_journals
 from participant.agents.host import decode_envelope
 from participant.agents.messages import RESERVED_PREFIX
@@ -57,7 +58,7 @@ from participant.state.changes import NOTHING
 from protocol.channels.items import KIND_MESSAGE, item_kind, message_payload
 from protocol.errors import RecoveryError, describe
 from protocol.shards import Shards
-from protocol.uptime import Clocks
+from protocol.system.uptime import Clocks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -66,7 +67,7 @@ if TYPE_CHECKING:
     from participant.logs.inputs import TokenPair
     from participant.logs.turns.records import EmittedOutput, Send
     from participant.logs.turns.shards import ReplayedShards
-    from participant.state.serializers import PickleAllowed
+    from participant.state.encoding.serializers import PickleAllowed
 
 
 Unacknowledged: TypeAlias = tuple[int, bytes, bool]
@@ -158,7 +159,7 @@ class Replay:
         lines: Peer -> its line at the epoch's cut.
         unrouted: Encoded envelopes to agents that nobody hosted at the epoch's cut.
         allowed: The right to unpickle, where an agent keeps its state with cloudpickle.
-        boot: Identifies the boot of the computer on which the first records were written (`protocol.uptime`).
+        boot: Identifies the boot of the computer on which the first records were written (`protocol.system.uptime`).
         load_resumed: Loads agents that came after the epoch.
         shards: The shards at the epoch's cut; None: the log has none.
     """
@@ -597,8 +598,8 @@ class Replay:
         agent = self._agent(record.agent)
         self._stepped.add((self._session, record.message))
         if record.stopped:
-            letters.stop(agent.host, record.stop_cause)
-            letters.set_journal(agent.host, record.message, record.steps)
+            dead_letters.stop(agent.host, record.stop_cause)
+            dead_letters.set_journal(agent.host, record.message, record.steps)
             self._count(record.agent, record.message, 0)
             return
         self._take_message(agent, record)
@@ -608,18 +609,18 @@ class Replay:
             self._inputs.setdefault(record.message, NO_DIGEST)
         agent.host.forget_journal(record.message)
         if record.letter is not None:
-            letters.put_aside(agent.host, record.letter)
+            dead_letters.put_aside(agent.host, record.letter)
 
     def _outside_turn(self, record: UndeliveredRecord | DecidedRecord | ResumedRecord) -> None:
         host = self._agent(record.agent, loaded=False).host
         if isinstance(record, ResumedRecord):
-            letters.resume(host)
+            dead_letters.resume(host)
         elif isinstance(record, UndeliveredRecord):
             self._leaves(record.letter.message.id)
-            letters.put_aside(host, record.letter)
+            dead_letters.put_aside(host, record.letter)
         elif not record.retried:
-            letters.drop(host, record.message)
-        elif (again := letters.retry(host, record.message)) is not None:
+            dead_letters.drop(host, record.message)
+        elif (again := dead_letters.retry(host, record.message)) is not None:
             self._deliver(again[1])
 
     def _begun(self, record: LifeRecord) -> None:

@@ -42,8 +42,8 @@ if TYPE_CHECKING:
     from participant.logs.turns.records import Record
     from participant.state.changes import Change
     from protocol.envelope import Envelope
+    from protocol.epochs.dead_letters import Letter
     from protocol.epochs.journal import FinishedStep
-    from protocol.epochs.letters import Letter
     from protocol.epochs.manifest import StopCause
 
 _LOGGED = -1
@@ -79,7 +79,7 @@ class TurnLogWriter:
         """Incoming channel -> highest number that a record names."""
 
     def life(self, incarnation: int, session: int, versions: Mapping[str, int], build: str, boot: str = "") -> None:
-        """Begin the records of this process. `boot` identifies the boot of the computer (`protocol.uptime`)."""
+        """Begin the records of this process. `boot` identifies the boot of the computer (`protocol.system.uptime`)."""
         self._waiting.append(encode_record(LifeRecord(incarnation, session, dict(versions), build, boot)))
 
     def arrived(self, record: ArrivedRecord) -> None:

@@ -1,4 +1,4 @@
-"""Sockets that forked children do not get (`protocol.descriptors`)."""
+"""Sockets that forked children do not get (`protocol.system.descriptors`)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from weakref import WeakValueDictionary
 
 from aiohappyeyeballs import start_connection
 
-from protocol.descriptors import FINDERS, keep_from_children
+from protocol.system.descriptors import FINDERS, keep_from_children
 
 _NEXT_ADDRESS_SECONDS: Final = 0.25
 """While one address of a host is silent, the next is tried after this long (RFC 8305)."""

@@ -13,7 +13,7 @@
 
 Rules:
     * A record is acknowledged only after the fsync of its batch has succeeded, and the folder was found to be still ours.
-    * A write to a full disk waits (`protocol.room`).
+    * A write to a full disk waits (`protocol.system.disk_space`).
     * If a write or fsync fails, the batch goes into a new segment, whose header cuts the failed bytes off. The old file is not
       synced again: the kernel may have marked the lost pages as clean, so that the next fsync "succeeds" (Rebello et al. 2020; I18).
     * If the write may not wait for the disk, the log is *poisoned*. Nothing is acknowledged any more, and the process ends.
@@ -43,8 +43,8 @@ from participant.logs.segment import (
 )
 from participant.runtime.disk.folder import Life, store_error
 from protocol.errors import FencedError, LimitExceeded, StoreError
-from protocol.failpoints import fp
 from protocol.limits import LOG_BATCH_TARGET_BYTES, LOG_RECORD_BYTES_MAX, LOG_SEGMENT_BYTES
+from protocol.system.failpoints import fp
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -304,9 +304,9 @@ class DurableLog:
         if self._failure is not None:
             raise self._failure
         try:
-            self._files.room.anew(self.where, lambda: self._attempt(job))
+            self._files.space.anew(self.where, lambda: self._attempt(job))
             if self._owner is not None:
-                self._files.room.anew(self.where, self._owner.check)
+                self._files.space.anew(self.where, self._owner.check)
         except FencedError as error:
             self._failure = error
             raise

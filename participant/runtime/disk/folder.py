@@ -22,10 +22,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from participant.logs.segment import CorruptLog
-from protocol.drafts import remove_old
 from protocol.errors import FencedError, StoreError
-from protocol.fsync import sync_data, sync_file
-from protocol.room import Room
+from protocol.system.disk_space import DiskSpace
+from protocol.system.fsync import sync_data, sync_file
+from protocol.system.temp_files import remove_old
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -49,7 +49,7 @@ class LogFiles(Protocol):
 
     where: str
     """The folder's path, for messages."""
-    room: Room
+    space: DiskSpace
     """Lets a write wait until the disk works."""
 
     def names(self) -> list[str]:
@@ -98,15 +98,15 @@ class FolderFiles:
 
     Args:
         folder: If it is missing, it is made durably, with its parents.
-        room: Lets writes wait on a full disk; None: they fail.
+        space: Lets writes wait on a full disk; None: they fail.
     """
 
-    def __init__(self, folder: Path, room: Room | None = None) -> None:
+    def __init__(self, folder: Path, space: DiskSpace | None = None) -> None:
         self._folder = folder
-        self.room = room or Room()
+        self.space = space or DiskSpace()
         self._open: dict[str, int] = {}
         self.where = str(folder)
-        _make_folder(folder, self.room)
+        _make_folder(folder, self.space)
 
     def names(self) -> list[str]:
         """See `LogFiles.names`."""
@@ -123,11 +123,11 @@ class FolderFiles:
 
     def create(self, name: str, data: bytes) -> None:
         """See `LogFiles.create`."""
-        _create(self._folder, name, data, self.room, replace=False)
+        _create(self._folder, name, data, self.space, replace=False)
 
     def append(self, name: str, data: bytes) -> None:
         """See `LogFiles.append`."""
-        self.room.write(self._folder, self._handle(name), data)
+        self.space.write(self._folder, self._handle(name), data)
 
     def sync(self, name: str) -> None:
         """See `LogFiles.sync`."""
@@ -144,7 +144,7 @@ class FolderFiles:
 
     def remove(self, names: Iterable[str]) -> None:
         """See `LogFiles.remove`."""
-        self.room.anew(self._folder, partial(self._remove, list(names)))
+        self.space.anew(self._folder, partial(self._remove, list(names)))
 
     def _remove(self, names: list[str]) -> None:
         for name in names:
@@ -188,13 +188,13 @@ class LocalFolder:
 
     def __init__(self, root: Path, participant: str) -> None:
         self.path = root / participant
-        self.room = Room()
+        self.space = DiskSpace()
         self._owner: int | None = None
         self._life: Life | None = None
         self._taking = threading.Lock()
         """Needed because several logs take the folder over, each in a thread of its own."""
         try:
-            _make_folder(self.path, self.room)
+            _make_folder(self.path, self.space)
             remove_old([*self.path.glob(".tmp-*"), *self.path.glob("*/.tmp-*")])
         except OSError as error:
             raise store_error("open", str(self.path), error) from error
@@ -206,7 +206,7 @@ class LocalFolder:
             StoreError: The folder cannot be made.
         """
         try:
-            return FolderFiles(self.path / log, self.room if wait else None)
+            return FolderFiles(self.path / log, self.space if wait else None)
         except OSError as error:
             raise store_error("open", str(self.path / log), error) from error
 
@@ -234,7 +234,7 @@ class LocalFolder:
             StoreError: The system's error.
         """
         try:
-            _create(self.path, name, data, self.room, replace=True)
+            _create(self.path, name, data, self.space, replace=True)
         except OSError as error:
             raise store_error("put", str(self.path / name), error) from error
 
@@ -257,7 +257,7 @@ class LocalFolder:
             # Do this before the log is renamed. Otherwise the file could come back after a power cut, beside another log.
             _sync_folder(self.path)
             with contextlib.suppress(FileNotFoundError):
-                self.room.call(self.path, partial(os.rename, folder, aside))
+                self.space.call(self.path, partial(os.rename, folder, aside))
             _sync_folder(self.path)
         except OSError as error:
             raise store_error("put", str(aside), error) from error
@@ -289,7 +289,7 @@ class LocalFolder:
         """
         with self._taking:
             # Each attempt looks for a newer owner first.
-            self.room.anew(self.path, partial(self._take_over, life))
+            self.space.anew(self.path, partial(self._take_over, life))
 
     def _take_over(self, life: Life) -> None:
         if self._life == life:
@@ -300,7 +300,7 @@ class LocalFolder:
             raise self._fenced(life, highest)
         data = json.dumps({"incarnation": life.incarnation, "session": life.session}).encode()
         try:
-            _create(self.path, OWNER_NAME, data, Room(), replace=True)
+            _create(self.path, OWNER_NAME, data, DiskSpace(), replace=True)
             self._close_owner()
             # Keep this file open. As long as it is, no other file gets its inode number.
             self._owner = os.open(self.path / OWNER_NAME, os.O_RDONLY | os.O_CLOEXEC)
@@ -351,13 +351,13 @@ def store_error(operation: str, path: str, error: OSError, *, definite: bool = T
     return StoreError(operation, path, error.strerror or str(error), errno_name=name, definite=definite)
 
 
-def _make_folder(folder: Path, room: Room) -> None:
+def _make_folder(folder: Path, space: DiskSpace) -> None:
     missing = []
     while not folder.is_dir():
         missing.append(folder)
         folder = folder.parent
     for path in reversed(missing):
-        room.anew(path.parent, partial(_make_one, path))
+        space.anew(path.parent, partial(_make_one, path))
 
 
 def _make_one(folder: Path) -> None:
@@ -370,43 +370,43 @@ def _make_one(folder: Path) -> None:
         raise
 
 
-def _create(folder: Path, name: str, data: bytes, room: Room, *, replace: bool) -> None:
+def _create(folder: Path, name: str, data: bytes, space: DiskSpace, *, replace: bool) -> None:
     """Create a file durably, as a whole or not at all."""
     ours = False
 
     def attempt() -> None:
         nonlocal ours
         # If the folder's fsync has failed, the name is written again, for a new file.
-        _place(folder, name, data, room, replace=replace or ours)
+        _place(folder, name, data, space, replace=replace or ours)
         ours = True
         _sync_folder(folder)
 
-    room.anew(folder, attempt)
+    space.anew(folder, attempt)
 
 
-def _place(folder: Path, name: str, data: bytes, room: Room, *, replace: bool) -> None:
+def _place(folder: Path, name: str, data: bytes, space: DiskSpace, *, replace: bool) -> None:
     """Give durable content a name, which is not durable yet."""
     temporary = f".tmp-{os.getpid()}-{secrets.token_hex(8)}"
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-    handle = room.call(folder, partial(os.open, folder / temporary, flags, 0o600))
+    handle = space.call(folder, partial(os.open, folder / temporary, flags, 0o600))
     try:
         try:
-            room.write(folder, handle, data)
+            space.write(folder, handle, data)
             sync_file(handle)
         finally:
             os.close(handle)
         if replace:
-            room.call(folder, partial(os.rename, folder / temporary, folder / name))
+            space.call(folder, partial(os.rename, folder / temporary, folder / name))
         else:
             try:
-                room.call(folder, partial(os.link, folder / temporary, folder / name))
+                space.call(folder, partial(os.link, folder / temporary, folder / name))
             except OSError as error:
                 if error.errno not in _NO_LINKS:
                     raise
                 # This file system has no hard links. Only a fenced process could create the same name meanwhile.
                 if (folder / name).exists():
                     raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), name) from None
-                room.call(folder, partial(os.rename, folder / temporary, folder / name))
+                space.call(folder, partial(os.rename, folder / temporary, folder / name))
             else:
                 with contextlib.suppress(OSError):  # the file has its name; a later start removes the other one
                     os.unlink(folder / temporary)

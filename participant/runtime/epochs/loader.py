@@ -21,7 +21,7 @@ from participant.agents.unmade import NO_STATE
 from participant.effects.reach import NONE, unnamed
 from participant.logs.inputs import NO_DIGEST, HadInputs, came_with_token, digests_as_sent, message_digest
 from participant.runtime.base.backoff import Backoff
-from participant.runtime.base.collector import collector_off
+from participant.runtime.base.python_gc import collector_off
 from participant.snapshots.capture import Capturer
 from participant.snapshots.loading import load_agent, read_agent, split_envelopes
 from participant.snapshots.sleepers import is_forgotten, load_stored, samples, waking, was_quiet, with_ledgers
@@ -35,8 +35,8 @@ from participant.snapshots.takeover import (
     renamed_bytes,
     renamed_delivery,
 )
+from participant.state.encoding.serializers import allow_own_pickle, allow_pickle
 from participant.state.fields import CutClock
-from participant.state.serializers import allow_own_pickle, allow_pickle
 from protocol.calls import renamed_calls
 from protocol.control.messages import Restore
 from protocol.epochs.contents import decode_envelope, decode_tokens
@@ -46,7 +46,6 @@ from protocol.epochs.packs import ChunkReader
 from protocol.epochs.stored import StoredEpoch, read_snapshot, with_members
 from protocol.epochs.suspension import kept_with
 from protocol.errors import ObjectCorrupt, ObjectMissing, RecoveryError, StoreError
-from protocol.failpoints import fp_store
 from protocol.ids import ClusterName, Epoch
 from protocol.limits import CONTENT_BYTES_MAX, KIB, MANIFEST_BYTES_MAX, RESTORE_RETRY_NS, SLEEPERS_CHECK_NS
 from protocol.restore.ancestry import identity_of
@@ -54,6 +53,7 @@ from protocol.restore.damage import epoch_without, find_damage
 from protocol.restore.renames import renamed_envelope
 from protocol.shards import NO_SHARDS, Shards
 from protocol.storage.memory import MemoryStore
+from protocol.system.failpoints import fp_store
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
@@ -63,7 +63,7 @@ if TYPE_CHECKING:
     from participant.machine.events import Delivery
     from participant.runtime.base.clock import Clock
     from participant.snapshots.loading import SavedAgent
-    from participant.state.serializers import PickleAllowed
+    from participant.state.encoding.serializers import PickleAllowed
     from protocol.control.messages import Resume
     from protocol.epochs.journal import OpenQuestion
     from protocol.epochs.manifest import AgentSnapshot, ChunkRef, LocalSnapshot, Manifest, ManifestMember

@@ -27,10 +27,10 @@ from participant.snapshots.capture import Capturer
 from participant.snapshots.packing import EncodingLimits, join
 from protocol.epochs.digests import snapshot_key
 from protocol.errors import ObjectConflict, SnapshotError, StoreError
-from protocol.failpoints import fp, fp_store
 from protocol.limits import CAPTURE_SLICE_NS, UPLOAD_RETRY_NS, UPLOADS_MAX
 from protocol.shards import NO_SHARDS, Shards
 from protocol.storage.repair import put_content
+from protocol.system.failpoints import fp, fp_store
 from protocol.version import __version__
 
 if TYPE_CHECKING:

@@ -6,7 +6,8 @@ import asyncio
 from typing import TYPE_CHECKING, Final
 
 from protocol.errors import ConfigError
-from protocol.folder import (
+from protocol.restore.last_program import LastProgram, write_last_program
+from protocol.system.folder import (
     COORDINATOR_NAME,
     STORE_NAME,
     FolderLock,
@@ -14,7 +15,6 @@ from protocol.folder import (
     how_to_grow,
     sync,
 )
-from protocol.restore.last_program import LastProgram, write_last_program
 
 if TYPE_CHECKING:
     from participant.config import ParticipantConfig

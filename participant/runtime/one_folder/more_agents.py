@@ -18,14 +18,14 @@ from participant.runtime.disk.processes import NOTED
 from participant.runtime.driver import Driver
 from participant.runtime.event_stream import EventStream
 from participant.runtime.lifetime import Lifetime
-from participant.runtime.turns.log_base import BASE_NAME, decode_base
-from protocol.folder import local_root
+from participant.runtime.turn_log.base import BASE_NAME, decode_base
+from protocol.system.folder import local_root
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection
 
     from participant.config import ParticipantConfig
-    from participant.runtime.control import Control
+    from participant.runtime.control.connection import Control
     from participant.runtime.program import Program
     from participant.sinks.base import Sink
     from protocol.ports import Transport

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Final
 
 from participant.hidden import demand_package
 from participant.machine.events import EpochWanted
-from participant.runtime.local_control import LocalControl
+from participant.runtime.control.local import LocalControl
 from participant.runtime.one_folder.claim import FolderInUse, lock, set_up
 from participant.runtime.one_folder.more_agents import hand_over_logged_agents
 from participant.runtime.transports.memory import MemoryHub, MemoryTransport
 from protocol.errors import ConfigError, SnapshotError
 from protocol.lazy import import_quickly
-from protocol.room import start_with_room
+from protocol.system.disk_space import start_with_room
 
 if TYPE_CHECKING:
     from collections.abc import Callable

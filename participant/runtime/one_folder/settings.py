@@ -7,7 +7,9 @@ import re
 from typing import Any, Final
 
 from protocol.errors import ConfigError, IllegalName
-from protocol.folder import (
+from protocol.ids import cluster_name
+from protocol.settings import read_path
+from protocol.system.folder import (
     DEFAULT_ID,
     DESCRIPTION_NAME,
     LOCAL_NAME,
@@ -16,8 +18,6 @@ from protocol.folder import (
     how_to_grow,
     read_description,
 )
-from protocol.ids import cluster_name
-from protocol.settings import read_path
 
 _FOR_CLUSTERS: Final = ("coordinators", "ca_file", "advertise", "targets", "store", "local", "secret", "secret_file")
 

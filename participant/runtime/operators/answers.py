@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any, Final, assert_never
 
 import msgspec
 
-from participant.agents.steps import DidNotHappen, encode_given
+from participant.agents.steps.rules import DidNotHappen, encode_given
 from participant.effects.entries import Kind, State
 from participant.effects.shown import cursor, shown_effect, shown_question, standing
 from participant.runtime.operators.failure_answers import answer_failures
 from participant.runtime.steps.settlement import Happened, TakeRecorded, settle
-from participant.state.schema import type_name
+from participant.state.encoding.schema import type_name
 from protocol.control.messages import Consulted, WaitingAgent
 from protocol.control.operator_requests import (
     CLAIMED,
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from participant.runtime.operators.failures import Failures
     from participant.runtime.steps.runner import StepRunner
     from participant.runtime.steps.settlement import Settlement
-    from participant.state.schema import Schema
+    from participant.state.encoding.schema import Schema
     from protocol.control.messages import Consult
     from protocol.control.operator_requests import ConsultRequest
     from protocol.ids import AgentId
@@ -114,7 +114,7 @@ class OperatorAnswers:
         """Answer a request. Errors become a part of the answer; only the end of the participant raises."""
         try:
             async with asyncio.timeout(ANSWER_SECONDS_MAX):
-                assert not isinstance(asked.what, ReadReply), "`ReplyDesk` answers that"
+                assert not isinstance(asked.what, ReadReply), "`Replies` answers that"
                 document = await self._answer(asked.what)
         except TimeoutError:
             return self._refusal(asked, "ledger-unreachable", f"{self._participant} could not do it in time")

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from participant.runtime.operators.failures import Failures
     from protocol.control.operator_requests import FailureRequest
-    from protocol.epochs.letters import Letter
+    from protocol.epochs.dead_letters import Letter
 
 
 async def answer_failures(failures: Failures, what: FailureRequest) -> dict[str, Any]:

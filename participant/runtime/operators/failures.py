@@ -11,21 +11,21 @@ import logging
 import shlex
 from typing import TYPE_CHECKING, Final
 
-from participant.agents import letters
 from participant.agents.code_digest import code_digest
 from participant.agents.context import encode_envelope
-from participant.agents.failure import DeadLettered, Stopped
+from participant.agents.failures import dead_letters
+from participant.agents.failures.policies import DeadLettered, Stopped
 from participant.events import AgentResumed, DeadLettersDropped, DeadLettersRetried
 from participant.logs.turns.records import DecidedRecord, ResumedRecord, UndeliveredRecord
 from participant.machine.events import EpochWanted, MessageIngested
 from participant.runtime.base.part import Part
 from protocol.control.alerts import DEAD_LETTERS, STOPPED, Alert, one_line
-from protocol.epochs.letters import Letter
+from protocol.epochs.dead_letters import Letter
 from protocol.epochs.manifest import StopCause
 from protocol.errors import Refused, describe
 from protocol.limits import REASON_CHARS_MAX
 from protocol.plain import Plain
-from protocol.uptime import read_clocks
+from protocol.system.uptime import read_clocks
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -98,7 +98,7 @@ class Failures(Part):
             self._keep(host, letter)
             return
         cause = StopCause(reason=reason, code=_code_of(host))
-        letters.stop(host, cause)
+        dead_letters.stop(host, cause)
         if turn_log is not None:
             turn_log.stopped(outcome, cause, tuple(host.journals.get(outcome.message.id, {}).values()))
         self._tell_stopped(host, outcome)
@@ -116,14 +116,14 @@ class Failures(Part):
                 return
         else:
             # Another input with this token has the id, and with it the steps and outputs that are derived from it.
-            message = letters.with_own_id(message)
+            message = dead_letters.with_own_id(message)
         letter = Letter(message, effect.reason, 0, read_clocks().wall, self._driver.clock.now())
         self._log(UndeliveredRecord(host.id, letter))
         self._keep(host, letter)
 
     def _keep(self, host: AgentHost, letter: Letter) -> None:
         was_stopped = host.dead
-        letters.put_aside(host, letter)
+        dead_letters.put_aside(host, letter)
         self._driver.scheduler.note(host)
         self.count += 1
         event = dead_lettered(host, letter)
@@ -214,13 +214,13 @@ class Failures(Part):
                 if retry:
                     self._retry(host, identity)
                 else:
-                    letters.drop(host, identity)
+                    dead_letters.drop(host, identity)
             if was_stopped and not host.dead:
                 self._goes_on(host, "it has room for dead letters again")
         return Decided(count=len(found), durable=not found or await self._durable(seconds))
 
     def _retry(self, host: AgentHost, identity: bytes) -> None:
-        delivery = letters.retry(host, identity)
+        delivery = dead_letters.retry(host, identity)
         assert delivery is not None, "it was found just now"
         if delivery[0].target == host.id:
             # The router would take input with a token for a repetition.
@@ -241,7 +241,7 @@ class Failures(Part):
         if not host.dead:
             return Decided(count=0, durable=True)
         if host.letters.full:
-            raise Refused("cannot-resume", f"{agent} stays stopped: {letters.FULL.reason}")
+            raise Refused("cannot-resume", f"{agent} stays stopped: {dead_letters.FULL.reason}")
         if host.whole is not None:
             # It may have stopped because its restore() failed. Then it still has the changes of the failed turn.
             try:
@@ -264,7 +264,7 @@ class Failures(Part):
 
     def _resume(self, host: AgentHost, reason: str) -> None:
         self._log(ResumedRecord(host.id))
-        letters.resume(host)
+        dead_letters.resume(host)
         self._goes_on(host, reason)
 
     def _goes_on(self, host: AgentHost, reason: str) -> None:

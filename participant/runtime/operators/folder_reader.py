@@ -20,7 +20,7 @@ from participant.runtime.disk.folder import OWNER_NAME, store_error
 from participant.runtime.steps.archiver import ARCHIVE_FILE
 from participant.runtime.steps.local_ledger import LOG_NAME as EFFECTS
 from participant.runtime.steps.view import LedgerView
-from participant.runtime.turns.log_file import LOG_NAME as TURNS
+from participant.runtime.turn_log.file import LOG_NAME as TURNS
 from protocol.control.operator_requests import Page, cursor_of, page_of
 from protocol.errors import ObjectCorrupt, StoreError
 from protocol.limits import LOG_HEADER_BYTES_MAX

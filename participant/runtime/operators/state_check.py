@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from participant.agents.loading import check_fields
 from participant.snapshots.loading import read_fields
-from participant.state.serializers import allow_pickle
+from participant.state.encoding.serializers import allow_pickle
 from protocol.epochs.digests import manifest_key
 from protocol.errors import RecoveryError, SnapshotError, StoreError, UndecodableMessage
 from protocol.ids import Epoch

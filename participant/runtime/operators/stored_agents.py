@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from participant.logs.turns.records import BegunRecord, ForgottenRecord
 from participant.runtime.operators.agent_list import quiet_row
-from participant.runtime.operators.stored_letters import logged_since_base
+from participant.runtime.operators.stored_dead_letters import logged_since_base
 from participant.snapshots.sleepers import is_forgotten
 from protocol.control.operator_requests import Page
 from protocol.offline.reader import EpochReader

@@ -10,12 +10,12 @@ import base64
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, urlsplit
 
-from participant.agents.answer_types import schema_of
-from participant.agents.answers import value_of
-from participant.agents.call_errors import CallFailed, CallTimeout
-from participant.agents.steps import nanoseconds
+from participant.agents.calls.answer_types import schema_of
+from participant.agents.calls.answers import value_of
+from participant.agents.calls.errors import CallFailed, CallTimeout
+from participant.agents.steps.rules import nanoseconds
 from participant.runtime.base.part import Part
-from participant.runtime.control import ControlClient
+from participant.runtime.control.connection import ControlClient
 from participant.runtime.outside.replies import Outcome
 from participant.state.fields import TURN_CONTEXT
 from protocol.calls import ANSWERED, ELSEWHERE, FAILED, NO_REPLY, PENDING, decode_answer

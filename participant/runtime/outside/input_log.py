@@ -58,8 +58,8 @@ from protocol.errors import (
     Unsavable,
     WireError,
 )
-from protocol.failpoints import fp
 from protocol.limits import INPUT_LOG_BYTES_MAX, KIB, LOG_SEGMENT_BYTES, MESSAGE_BYTES_MAX, MIB
+from protocol.system.failpoints import fp
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

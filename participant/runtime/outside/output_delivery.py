@@ -34,9 +34,9 @@ from participant.runtime.outside.token_expiry import TokenExpiry
 from participant.sinks.base import IN_DOUBT, SinkError, SinkOutput
 from protocol.control.alerts import OUTPUT_IN_DOUBT, Alert
 from protocol.errors import ConfigError, FencedError, RecoveryError
-from protocol.failpoints import fp
 from protocol.ids import Epoch
 from protocol.outputs.output import FencingToken, OlderIncarnation, output_token
+from protocol.system.failpoints import fp
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence

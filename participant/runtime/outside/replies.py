@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from participant.agents.answer_types import returned_by, schema_of, type_named
-from participant.agents.answers import FORGOTTEN, failure_sentence
+from participant.agents.calls.answer_types import returned_by, schema_of, type_named
+from participant.agents.calls.answers import FORGOTTEN, failure_sentence
 from participant.logs.inputs import token_hash, token_message_id
 from participant.machine.events import EpochWanted
 from participant.runtime.base.part import Part
 from participant.runtime.outside.stored_replies import StoredReplies
-from participant.state.protobuf import is_protobuf, protobuf_to_json
+from participant.state.encoding.protobuf import is_protobuf, protobuf_to_json
 from protocol.calls import ANSWERED, ELSEWHERE, FAILED, NO_REPLY, NO_REPLY_REASON, PENDING, encode
 from protocol.control.messages import Consulted
 from protocol.epochs.contents import decode_value
@@ -64,7 +64,7 @@ class _Left(NamedTuple):
     until: int
 
 
-class ReplyDesk(Part):
+class Replies(Part):
     """See the module."""
 
     def __init__(self, driver: Driver) -> None:

@@ -8,7 +8,7 @@ import secrets
 from time import time_ns
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
-from participant.agents.failure import Backoff
+from participant.agents.failures.policies import Backoff
 from participant.effects.entries import Entry, Place, State
 from participant.runtime.steps.view import LedgerView
 from protocol.errors import ConfigError, FencedError, Refused, SnapshotError, StoreError, Unreachable
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
     from participant.agents.context import Context
-    from participant.agents.steps import Call
+    from participant.agents.steps.rules import Call
     from participant.effects.backend import EffectBackend
     from participant.runtime.base.clock import Clock
     from protocol.outputs.output import FencingToken

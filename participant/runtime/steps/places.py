@@ -6,8 +6,8 @@ import asyncio
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from participant.agents.failed_steps import round_of
-from participant.agents.steps import AskCall
+from participant.agents.failures.failed_steps import round_of
+from participant.agents.steps.rules import AskCall
 from participant.effects.entries import State
 from participant.effects.undone import UndoneEffects, Wanted
 from participant.runtime.steps.undone_reader import UndoneReader
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
     from participant.agents.host import AgentHost
-    from participant.agents.steps import Call
+    from participant.agents.steps.rules import Call
     from participant.effects.entries import Entry, Place
     from participant.effects.undone import History
     from participant.runtime.steps.ledger_client import LedgerClient

@@ -8,8 +8,8 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qsl, urlencode, urlsplit, urlunsplit
 
-from protocol.descriptors import keep_from_children
 from protocol.errors import ConfigError, StoreError, Unreachable, printable
+from protocol.system.descriptors import keep_from_children
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Sequence

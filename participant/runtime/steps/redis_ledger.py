@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
-from participant.agents.failed_steps import DONE_BUT
+from participant.agents.failures.failed_steps import DONE_BUT
 from participant.effects.backend import by_time
 from participant.effects.entries import Entry, Kind, Place, State
 from participant.effects.ledger import Claimed, Known

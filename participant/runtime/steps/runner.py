@@ -18,14 +18,14 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 import msgspec
 
-from participant.agents.failed_steps import in_the_way, next_round, round_of
+from participant.agents.failures.failed_steps import in_the_way, next_round, round_of
 from participant.agents.host import WaitingQuestion
-from participant.agents.steps import (
+from participant.agents.steps.rules import (
     PLAIN,
     AskCall,
-    Calls,
     DoubtfulStep,
     Parking,
+    TurnSteps,
     ask_call,
     encode_given,
     finished_of,
@@ -35,7 +35,7 @@ from participant.effects.entries import Kind, State, effect_token, round_token
 from participant.effects.ledger import Claimed
 from participant.effects.undone import History
 from participant.runtime.base.part import Part
-from participant.runtime.steps.calls import StepCaller, name_of
+from participant.runtime.steps.attempts import StepCaller, name_of
 from participant.runtime.steps.ledger_client import LedgerClient, LedgerListener
 from participant.runtime.steps.places import Places
 from protocol.errors import ConfigError, FencedError, LimitExceeded, Refused, StoreError
@@ -47,13 +47,13 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
     from participant.agents.host import AgentHost
-    from participant.agents.steps import Call, StepCall
+    from participant.agents.steps.rules import Call, StepCall
     from participant.effects.backend import EffectBackend
     from participant.effects.entries import Entry
     from participant.effects.ledger import Known
     from participant.runtime.base.clock import Clock
     from participant.runtime.steps.places import Expected
-    from participant.state.schema import Schema
+    from participant.state.encoding.schema import Schema
     from protocol.epochs.journal import FinishedStep
     from protocol.ids import ClusterIdentity
     from protocol.outputs.output import FencingToken
@@ -79,7 +79,7 @@ class StepListener(LedgerListener, Protocol):
 
 
 class StepRunner(Part):
-    """All steps and questions of one participant. Its hosts use this as `participant.agents.steps.Steps`.
+    """All steps and questions of one participant. Its hosts use this as `participant.agents.steps.rules.Steps`.
 
     Args:
         backend: The effect ledger.
@@ -123,7 +123,7 @@ class StepRunner(Part):
         self._doing: dict[str, str] = {}
         """Agents of the steps that run, by token."""
         self._looking: asyncio.Task[None] | None = None
-        self._waiters: dict[str, list[tuple[Context, Calls]]] = {}
+        self._waiters: dict[str, list[tuple[Context, TurnSteps]]] = {}
         """Turns that await a step, by the step's token."""
         self._pausing: set[str] = set()
         """Tokens of steps that pause between two attempts."""
@@ -145,15 +145,15 @@ class StepRunner(Part):
 
     # --- from contexts ------------------------------------------------------------------------------------------------
 
-    def step(self, context: Context, calls: Calls, call: StepCall) -> Awaitable[Any]:
+    def step(self, context: Context, calls: TurnSteps, call: StepCall) -> Awaitable[Any]:
         """See `Steps.step`."""
         return self._step(context, calls, call)
 
-    def ask(self, context: Context, calls: Calls, call: AskCall) -> Awaitable[Any]:
+    def ask(self, context: Context, calls: TurnSteps, call: AskCall) -> Awaitable[Any]:
         """See `Steps.ask`."""
         return self._ask(context, calls, call)
 
-    def turn_over(self, context: Context, calls: Calls, *, done: bool) -> None:
+    def turn_over(self, context: Context, calls: TurnSteps, *, done: bool) -> None:
         """See `Steps.turn_over`."""
         self._waiting.pop(context, None)
         for future in calls.futures:
@@ -429,7 +429,7 @@ class StepRunner(Part):
 
     # --- steps --------------------------------------------------------------------------------------------------------
 
-    async def _step(self, context: Context, calls: Calls, call: StepCall) -> Any:  # noqa: ANN401 - the step's own type
+    async def _step(self, context: Context, calls: TurnSteps, call: StepCall) -> Any:  # noqa: ANN401 - the step's own type
         host = self._begin(context, calls, call)
         token = call.place
         try:
@@ -464,7 +464,7 @@ class StepRunner(Part):
             self._leave(context, calls)
 
     async def _keyed_otherwise(
-        self, host: AgentHost, context: Context, calls: Calls, call: Call, token: str
+        self, host: AgentHost, context: Context, calls: TurnSteps, call: Call, token: str
     ) -> FinishedStep | None:
         """Find a finished call in the turn's journal whose key newer code has added or removed.
 
@@ -484,7 +484,7 @@ class StepRunner(Part):
         return found
 
     async def _finished(
-        self, host: AgentHost, context: Context, calls: Calls, call: StepCall, token: str, unclear: str
+        self, host: AgentHost, context: Context, calls: TurnSteps, call: StepCall, token: str, unclear: str
     ) -> FinishedStep:
         """Return the step's recorded end, or do the step."""
         task = self._running.get(token)
@@ -578,7 +578,7 @@ class StepRunner(Part):
     # --- what diverges ------------------------------------------------------------------------------------------------
 
     async def _accept_divergence(
-        self, context: Context, calls: Calls, call: StepCall | AskCall, token: str, shown: str
+        self, context: Context, calls: TurnSteps, call: StepCall | AskCall, token: str, shown: str
     ) -> None:
         """Return if a step that has diverged may take its recorded end.
 
@@ -597,7 +597,7 @@ class StepRunner(Part):
         raise self._caller.diverged(agent, call, token, shown)
 
     async def _ask_divergence(
-        self, context: Context, calls: Calls, call: StepCall | AskCall, token: str, shown: str
+        self, context: Context, calls: TurnSteps, call: StepCall | AskCall, token: str, shown: str
     ) -> object:
         """Ask a person about a step that has diverged. With the answer ``replay``, its recorded end is taken."""
         step = name_of(call)
@@ -626,7 +626,7 @@ class StepRunner(Part):
 
     # --- questions ----------------------------------------------------------------------------------------------------
 
-    async def _ask(self, context: Context, calls: Calls, call: AskCall) -> Any:  # noqa: ANN401 - the answer's own type
+    async def _ask(self, context: Context, calls: TurnSteps, call: AskCall) -> Any:  # noqa: ANN401 - the answer's own type
         host = self._begin(context, calls, call)
         token = call.place
         try:
@@ -650,7 +650,7 @@ class StepRunner(Part):
             self._leave(context, calls)
 
     async def _answer_of(
-        self, host: AgentHost, context: Context, calls: Calls, call: AskCall, token: str
+        self, host: AgentHost, context: Context, calls: TurnSteps, call: AskCall, token: str
     ) -> FinishedStep:
         entry = self._ledger.new_entry(host.id, context, call, token)
         entry.payload = call.question
@@ -782,7 +782,7 @@ class StepRunner(Part):
 
     # --- turns --------------------------------------------------------------------------------------------------------
 
-    def _begin(self, context: Context, calls: Calls, call: Call) -> AgentHost:
+    def _begin(self, context: Context, calls: TurnSteps, call: Call) -> AgentHost:
         context.check_open()
         host = cast("AgentHost", context.host)
         if not calls.asked:
@@ -802,7 +802,9 @@ class StepRunner(Part):
         )
         return round_token(first, round_of(host.journals.get(context.message_id, {}), call.position) + ahead)
 
-    async def _begun_anew(self, host: AgentHost, context: Context, calls: Calls, call: Call, end: FinishedStep) -> bool:
+    async def _begun_anew(
+        self, host: AgentHost, context: Context, calls: TurnSteps, call: Call, end: FinishedStep
+    ) -> bool:
         """Move a failed call to its next round, if another message with its key, or an earlier process, has begun that round."""
         if not (call.key or host.beginning) or end.state == State.DONE.value:
             return False
@@ -812,7 +814,7 @@ class StepRunner(Part):
         self._next_round(host, context, calls, call, end)
         return True
 
-    async def _past_failures(self, host: AgentHost, context: Context, calls: Calls, call: StepCall) -> str:
+    async def _past_failures(self, host: AgentHost, context: Context, calls: TurnSteps, call: StepCall) -> str:
         """Move a step of an agent's beginning to the first round in which it can succeed. Returns that round's token."""
         while True:
             known = host.journals.get(context.message_id, {}).get(call.position)
@@ -824,18 +826,18 @@ class StepRunner(Part):
                 return call.place
             self._next_round(host, context, calls, call, known)
 
-    def _next_round(self, host: AgentHost, context: Context, calls: Calls, call: Call, end: FinishedStep) -> None:
+    def _next_round(self, host: AgentHost, context: Context, calls: TurnSteps, call: Call, end: FinishedStep) -> None:
         self._keep(host, context, call, end)
         journal = host.journals[context.message_id]
         next_round(journal, journal[call.position])
         call.place = self._place(host, context, call)
         calls.tokens[call.place] = None
 
-    def _leave(self, context: Context, calls: Calls) -> None:
+    def _leave(self, context: Context, calls: TurnSteps) -> None:
         calls.running -= 1
         self._note(context, calls)
 
-    def _note(self, context: Context, calls: Calls) -> None:
+    def _note(self, context: Context, calls: TurnSteps) -> None:
         """Update which turns only wait."""
         if calls.waiting and calls.waiting == calls.running and not context.closed:
             self._waiting[context] = None

@@ -8,7 +8,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, Any, TypeAlias, assert_never
 
 from participant.agents.host import WaitingQuestion
-from participant.agents.steps import PLAIN, DidNotHappen
+from participant.agents.steps.rules import PLAIN, DidNotHappen
 from participant.effects.entries import State
 from participant.effects.ledger import Claimed, EffectLedger
 from protocol.errors import Refused, SnapshotError

@@ -34,12 +34,12 @@ from participant.runtime.base.pings import Pings
 from participant.runtime.base.tasks import TaskSet
 from participant.runtime.transports.large_frames import LARGE_BYTES, PIECE, Joiner, Repeats, keep_buffer_short, pieces
 from participant.runtime.transports.packet_size import SMALL_BYTES, PacketSize
-from protocol.descriptors import keep_from_children
 from protocol.errors import ConfigError
 from protocol.ids import NAME_PATTERN, ClusterName, ParticipantId
 from protocol.keys import trust
 from protocol.limits import CHANNEL_WINDOW_BYTES, FRAME_BYTES_MAX, MIB, SEND_BUFFER_BYTES
-from protocol.slow_links import seconds_for
+from protocol.system.descriptors import keep_from_children
+from protocol.system.slow_links import seconds_for
 
 if TYPE_CHECKING:
     from protocol.ports import FrameSink

@@ -15,7 +15,7 @@ from typing import Final
 from participant.runtime.transports.large_frames import WHOLE_BYTES_MAX
 from protocol.channels.frames import items_of
 from protocol.limits import KIB
-from protocol.slow_links import seconds_for
+from protocol.system.slow_links import seconds_for
 
 log = logging.getLogger("cleancut.participant.mqtt")
 

@@ -1,1 +1,1 @@
-"""Runs agents' turns, and writes the log of turns if `durability="turn"`."""
+"""Runs agents' turns and their calls."""

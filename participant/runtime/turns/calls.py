@@ -16,12 +16,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from participant.agents import call_journal
-from participant.agents.answer_types import schema_of
-from participant.agents.answers import failure_sentence, signal, value_of
-from participant.agents.call_errors import CallDeadlock, CallFailed, CallTimeout
-from participant.agents.call_journal import Places, Request
-from participant.agents.circles import Probe, Prober, Wait, decode_probe, oldest_by_target, shown_circle
+from participant.agents.calls import journal as call_journal
+from participant.agents.calls.answer_types import schema_of
+from participant.agents.calls.answers import failure_sentence, signal, value_of
+from participant.agents.calls.circles import Probe, Prober, Wait, decode_probe, oldest_by_target, shown_circle
+from participant.agents.calls.errors import CallDeadlock, CallFailed, CallTimeout
+from participant.agents.calls.journal import Places, Request
 from participant.agents.context import too_long
 from participant.effects.entries import intent_digest
 from protocol.calls import ANSWER_TYPE, CALL, PROBE_TYPE, Answer, CallNote, decode_note, encode, noted
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
 
     from participant.agents.context import CallSettings, Context
-    from participant.agents.failure import DeadLettered
+    from participant.agents.failures.policies import DeadLettered
     from participant.agents.host import AgentHost
     from participant.machine.events import Delivery
     from participant.runtime.base.clock import Cancellable, Clock

@@ -28,8 +28,8 @@ from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from weakref import WeakSet
 
-from participant.agents.failure import DeadLettered, RetryAfter, Stopped
-from participant.agents.retries import Retries
+from participant.agents.failures.policies import DeadLettered, RetryAfter, Stopped
+from participant.agents.failures.retries import Retries
 from participant.effects.parked import Parked
 from participant.logs.turns.writer import Committed
 from participant.runtime.base.part import Part

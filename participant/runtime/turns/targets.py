@@ -1,7 +1,7 @@
 """Checks the targets of messages while the turn that sends them still runs.
 
 A kind that the cluster does not know is refused, since it is most likely misspelt. Its participant may also just be
-late. So the refused turn is tried patiently (`participant.agents.failure.decide`), and at once when the kind is there.
+late. So the refused turn is tried patiently (`participant.agents.failures.policies.decide`), and at once when the kind is there.
 """
 
 from __future__ import annotations

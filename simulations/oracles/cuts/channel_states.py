@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from simulations.oracles.delivery.letters import Failed
+from simulations.oracles.delivery.dead_letters import Failed
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:

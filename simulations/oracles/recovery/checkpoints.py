@@ -12,14 +12,14 @@ from participant.logs.recovery import LogIdentity
 from participant.logs.segment import CorruptLog
 from participant.logs.turns.records import EndedRecord, TurnRecord, decode_records
 from participant.runtime.disk.durable_log import DurableLog
-from participant.runtime.turns.checkpoint_files import FOLDER_NAME
-from participant.runtime.turns.log_file import LOG_NAME
+from participant.runtime.turn_log.checkpoint_files import FOLDER_NAME
+from participant.runtime.turn_log.file import LOG_NAME
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
     from participant.logs.turns.records import Record
-    from participant.runtime.turns.log import Recovered
-    from participant.runtime.turns.log_base import TurnBase
+    from participant.runtime.turn_log.base import TurnBase
+    from participant.runtime.turn_log.log import Recovered
     from simulations.nodes.cluster import SimulatedCluster
     from simulations.storage.local_disk import LocalDisk
 

@@ -15,7 +15,7 @@ from participant.logs.inputs import came_with_token
 from participant.machine.events import SendControl
 from protocol.envelope import Envelope
 from protocol.epochs.digests import fence_key
-from simulations.oracles.delivery.letters import Failed
+from simulations.oracles.delivery.dead_letters import Failed
 from simulations.oracles.recovery.placement import renamed
 from simulations.oracles.recovery.timers import check_due, timers_of
 from simulations.world.violations import Violation

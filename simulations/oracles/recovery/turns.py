@@ -29,9 +29,9 @@ from protocol.channels.resumption import line_of
 from protocol.envelope import Envelope
 from protocol.epochs.digests import manifest_key
 from protocol.ids import Epoch
-from simulations.operators.operator import REASON
+from simulations.faults.operators.operator import REASON
 from simulations.options import PATIENT_NS
-from simulations.oracles.delivery.letters import Failed
+from simulations.oracles.delivery.dead_letters import Failed
 from simulations.oracles.recovery.checkpoints import hides_damage
 from simulations.oracles.recovery.timers import check_due, timers_of
 from simulations.world.violations import Violation
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from participant.agents.host import AgentHost
     from participant.machine.events import Delivery
     from participant.machine.peers import ResumedStreams
-    from participant.runtime.turns.log_base import TurnBase
+    from participant.runtime.turn_log.base import TurnBase
     from simulations.nodes.cluster import SimulatedCluster
     from simulations.nodes.coordinator import CoordinatorLife
     from simulations.oracles.ghost import GhostLife, GhostLog

@@ -11,8 +11,8 @@ from protocol.epochs.packs import PackReader
 from protocol.epochs.tombstones import tombstone
 from protocol.errors import ConfigError
 from protocol.limits import KEPT_EPOCHS_MAX
-from simulations.retention.judge import HOUR
-from simulations.retention.world import StorageWorld
+from simulations.small.retention.judge import HOUR
+from simulations.small.retention.world import StorageWorld
 
 NONE = Retention(keep_last=0, keep_hourly=0, keep_daily=0)
 TIMES = [

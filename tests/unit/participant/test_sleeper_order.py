@@ -2,7 +2,7 @@
 
 import random
 
-from participant.runtime.sleep.order import SleeperOrder
+from participant.runtime.hosting.sleep_order import SleeperOrder
 
 
 class Counted(set):

@@ -2,7 +2,7 @@
 
 from itertools import islice
 
-from simulations.chaos.faults import FREEZE_MS, PAUSE_MS, WEIGHTS, faults
+from simulations.real.chaos.faults import FREEZE_MS, PAUSE_MS, WEIGHTS, faults
 
 
 def test_same_seed_draws_the_same_failures():

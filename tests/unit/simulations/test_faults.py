@@ -2,7 +2,7 @@
 
 import pytest
 
-from protocol.failpoints import POINTS as REAL_POINTS
+from protocol.system.failpoints import POINTS as REAL_POINTS
 from simulations.faults.checkpoints import CHECKPOINT_POINTS
 from simulations.faults.injection import (
     DRIVERS_ONLY,

@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import pytest
 
-from coordinator.leader import series
+from coordinator.leader import crash_loops as series
 from coordinator.leader.events import ForgetRequested
 from coordinator.leader.members import Members
 from coordinator.ledger.participants import Participants

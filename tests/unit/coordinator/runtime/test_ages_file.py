@@ -3,7 +3,7 @@
 import pytest
 
 from coordinator.runtime.ages_file import AgesFile
-from protocol.uptime import boot_id
+from protocol.system.uptime import boot_id
 
 
 @pytest.mark.skipif(not boot_id(), reason="this system does not name its starts")

@@ -8,7 +8,7 @@ import pytest
 from participant.agents import context as context_module
 from participant.agents.agent import Agent, handler
 from participant.agents.context import Context, child_id
-from participant.agents.failure import DeadLetter, DeadLettered
+from participant.agents.failures.policies import DeadLetter, DeadLettered
 from participant.agents.host import decode_envelope
 from protocol.errors import IllegalName, LimitExceeded, LocalProtocolError, Unsavable
 from protocol.limits import MESSAGE_BYTES_MAX

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from participant.agents.agent import Agent, handler
-from participant.agents.failure import Backoff, DeadLetter, DeadLettered, Retry, RetryAfter, Stop, Stopped
+from participant.agents.failures.policies import Backoff, DeadLetter, DeadLettered, Retry, RetryAfter, Stop, Stopped
 from participant.agents.host import START_TYPE, AgentHost, decode_envelope
 from participant.agents.migrations import SavedField
 from participant.state.fields import keyed, value

@@ -9,7 +9,7 @@ import pytest
 
 from participant.agents.agent import Agent, handler
 from participant.agents.context import Context
-from participant.agents.failure import DeadLetter, Stop
+from participant.agents.failures.policies import DeadLetter, Stop
 from participant.agents.loading import check_fields
 from participant.agents.migrations import migration
 from participant.snapshots.loading import read_fields

@@ -13,7 +13,7 @@ import pydantic
 import pytest
 
 from participant.agents.messages import MessageRegistry, message
-from participant.state.schema import Kind, Schema
+from participant.state.encoding.schema import Kind, Schema
 from protocol.errors import ConfigError, LimitExceeded, UndecodableMessage, Unsavable
 from protocol.limits import MESSAGE_BYTES_MAX, NESTING_MAX
 
@@ -169,7 +169,7 @@ def test_pydantic_models_are_messages():
         registry.decode("Model", 1, b"\x81\xa4name\x01")
 
 
-# --- what can be saved (participant.state.schema) ---------------------------------------------------------------------------
+# --- what can be saved (participant.state.encoding.schema) ---------------------------------------------------------------------------
 
 
 def test_kinds_of_types():

@@ -10,7 +10,7 @@ import pytest
 
 from participant import Agent, Context, Participant, handler, keyed, message, migration, value
 from participant.agents.loading import check_fields
-from participant.state.serializers import allow_own_pickle
+from participant.state.encoding.serializers import allow_own_pickle
 from protocol.errors import ConfigError, IllegalName, RecoveryError
 from tests.agents_world import AgentWorld
 

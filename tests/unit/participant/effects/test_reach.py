@@ -15,7 +15,7 @@ from participant.effects.reach import (
 )
 from participant.runtime.disk.folder import Life, LocalFolder
 from participant.runtime.steps.local_ledger import LATE_FILE, LOG_NAME, NAME_FILE, LocalEffects
-from participant.runtime.turns.log_base import TurnBase, read_base, write_base
+from participant.runtime.turn_log.base import TurnBase, read_base, write_base
 from protocol.errors import StoreError
 from protocol.limits import LEDGERS_CARRIED_MAX
 from protocol.outputs.output import FencingToken

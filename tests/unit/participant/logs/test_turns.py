@@ -22,10 +22,10 @@ from participant.logs.turns.records import (
 from participant.logs.turns.replay import Replay
 from participant.runtime.disk.durable_log import LogPoisoned
 from participant.runtime.disk.folder import FolderFiles, Life
-from participant.runtime.turns.log_file import TurnLogFile
+from participant.runtime.turn_log.file import TurnLogFile
 from participant.state.changes import NOTHING
 from protocol.errors import RecoveryError
-from protocol.uptime import Clocks
+from protocol.system.uptime import Clocks
 from tests.logs_world import disk
 from tests.turnlog_world import ALLOWED, World, body_of, content, replayed
 

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from participant.agents.agent import Agent, handler
-from participant.agents.failure import DeadLetter, Stop
+from participant.agents.failures.policies import DeadLetter, Stop
 from participant.machine.events import RecordedChannel
 from participant.snapshots.loading import split_envelopes, split_timers
 from participant.snapshots.segments import OVERLAYS_MAX

@@ -12,12 +12,12 @@ import pytest
 import safetensors.numpy
 from numpy.typing import NDArray
 
+from participant.state.encoding.schema import Schema
 from participant.state.forms import whole_form
-from participant.state.schema import Schema
-from protocol import arrays
 from protocol.epochs.contents import decode_value
 from protocol.errors import Unsavable
 from protocol.offline.reader import shown
+from protocol.values import arrays
 
 GRID = np.arange(12, dtype="float32").reshape(3, 4)
 ARRAYS = [GRID, GRID.T, GRID[::-1, 1], GRID[:1, 1], GRID[:0], GRID > 3, GRID * 1j, GRID.astype(">i2")]

@@ -9,8 +9,9 @@ import msgspec
 import pytest
 
 from participant.agents.agent import Agent, handler
-from participant.agents.failure import DeadLetter, DeadLettered
-from participant.state import cells, schema
+from participant.agents.failures.policies import DeadLetter, DeadLettered
+from participant.state import cells
+from participant.state.encoding import schema
 from participant.state.fields import keyed, value
 from participant.state.history import MISSING
 from protocol.errors import LocalProtocolError, Unsavable

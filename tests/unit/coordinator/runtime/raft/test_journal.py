@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 from coordinator.runtime.raft.files import RealFiles
 from coordinator.runtime.raft.journal import JOURNAL_NAME, CorruptJournal, DurableJournal, JournalPoisoned
 from protocol.errors import StoreError
-from simulations.raft.disk import ProcessDied, SimulatedFiles
-from simulations.raft.prng import Prng
+from simulations.small.raft.disk import ProcessDied, SimulatedFiles
+from simulations.small.raft.prng import Prng
 
 IDENTITY = {"cluster": "demo", "coordinator": "c1", "format": 1, "members": ["c1", "c2", "c3"]}
 

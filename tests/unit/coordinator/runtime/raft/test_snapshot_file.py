@@ -16,9 +16,9 @@ from coordinator.runtime.raft.snapshot_file import (
     read_snapshot,
 )
 from protocol.errors import StoreError
-from simulations.raft.disk import SimulatedFiles
-from simulations.raft.members import GuardedMember
-from simulations.raft.prng import Prng
+from simulations.small.raft.disk import SimulatedFiles
+from simulations.small.raft.members import GuardedMember
+from simulations.small.raft.prng import Prng
 
 IDENTITY = {"cluster": "simulated", "coordinator": "c1", "format": 1, "members": ["c1", "c2", "c3"]}
 NAMES = ["c1", "c2", "c3"]

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from participant.runtime import control
 from participant.runtime.base.backoff import LONG_SECONDS, Backoff
+from participant.runtime.control import connection as control
 from protocol.control.messages import RegisterRefused, encode_control
 from protocol.limits import LEASE_NS, RECONNECT_NS
 

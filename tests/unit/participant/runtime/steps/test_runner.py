@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, cast
 
 import pytest
 
-from participant.agents.steps import Calls
+from participant.agents.steps.rules import TurnSteps
 from participant.effects.backend import MemoryEffects
 from participant.effects.entries import Entry, Kind, State
 from participant.runtime.base.clock import LoopClock
@@ -105,7 +105,7 @@ class World:
         await self.effects.end(TOKEN, self.fence, b"c", State.DONE, result=b"paid")
 
     def end_turn(self) -> None:
-        calls = Calls()
+        calls = TurnSteps()
         calls.tokens[TOKEN] = None
         self.steps.turn_over(cast("Context", object()), calls, done=True)
 

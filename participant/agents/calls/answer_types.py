@@ -1,0 +1,126 @@
+"""Encodes what a handler returns, and gives it back to the caller with its type. Pure.
+
+An answer names its type: ``["list", ["Receipt"]]``. The caller looks these names up among classes that it has already.
+Nothing is imported by a path.
+"""
+
+from __future__ import annotations
+
+import collections.abc
+import datetime
+import decimal
+import inspect
+import json
+import sys
+import types
+import typing
+import uuid  # noqa: TID251 - only the type
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Final, get_args, get_origin
+
+from participant.agents.message_types import class_of, is_message_type, named
+from participant.agents.type_arguments import with_arguments
+from participant.state.encoding.schema import Schema
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+_CLASSES: Final = (
+    *(types.NoneType, bool, int, float, str, bytes, bytearray, object, list, tuple, dict, set, frozenset),
+    *(datetime.datetime, datetime.date, datetime.time, datetime.timedelta, decimal.Decimal, uuid.UUID),
+    *(collections.abc.Sequence, collections.abc.Mapping, collections.abc.Set),
+)
+_STANDARD: Final[dict[str, Any]] = {"Any": Any, "Union": typing.Union, "...": ...} | {
+    cls.__name__: cls for cls in _CLASSES
+}
+
+
+@lru_cache(1024)
+def returned_by(function: Callable[..., Any]) -> Any:  # noqa: ANN401 - a type form
+    """The return annotation of a handler; `Any` if it has none, or its names are not known at run time."""
+    function = inspect.unwrap(function)
+    holder = types.SimpleNamespace(__annotations__={"return": function.__annotations__.get("return", Any)})
+    try:
+        return typing.get_type_hints(holder, getattr(function, "__globals__", {}))["return"]
+    except (NameError, AttributeError):
+        return Any
+
+
+def encode_answer(value: object, declared: Any, agent: str) -> tuple[str, bytes]:  # noqa: ANN401 - a type form
+    """The name of a value's type, and its encoding.
+
+    Raises:
+        Unsavable: It would not come back as it is.
+    """
+    if is_message_type(type(value)):
+        if class_of(declared) is not type(value):
+            declared = with_arguments(value)  # a subclass, or one of a union
+    elif declared is Any or not _has_schema(declared):
+        declared = type(value) if _has_schema(type(value)) else Any
+    return _name_of(declared), schema_of(declared).encode(value, agent, "answer")
+
+
+@lru_cache(1024)
+def schema_of(declared: Any) -> Schema:  # noqa: ANN401 - a type form
+    """Raises `TypeError` if values of this type cannot be saved."""
+    return Schema(declared)
+
+
+def _has_schema(declared: Any) -> bool:  # noqa: ANN401 - a type form
+    try:
+        schema_of(declared)
+    except TypeError:
+        return False
+    return True
+
+
+@lru_cache(1024)
+def _name_of(declared: Any) -> str:  # noqa: ANN401 - a type form
+    return json.dumps(_tree(declared), separators=(",", ":"))
+
+
+def _tree(declared: Any) -> list[Any]:  # noqa: ANN401 - a type form
+    origin, arguments = get_origin(declared), get_args(declared)
+    if declared is ... or declared is None:
+        return ["NoneType" if declared is None else "..."]
+    if isinstance(declared, typing.NewType):
+        return _tree(declared.__supertype__)
+    if origin is typing.Literal:
+        return ["Union", *(_tree(type(each)) for each in arguments)]
+    if origin in {typing.Union, types.UnionType}:
+        return ["Union", *map(_tree, arguments)]
+    cls = origin or declared
+    return [named(cls)[0] if isinstance(cls, type) else cls.__name__, *map(_tree, arguments)]
+
+
+def type_named(name: str, returned: Iterable[Any], modules: Iterable[str]) -> Any:  # noqa: ANN401 - a type form
+    """The type that an answer names.
+
+    Args:
+        name: From `encode_answer`.
+        returned: Return annotations of the handlers that may have answered. Their classes come first.
+        modules: Loaded modules whose classes come next.
+
+    Raises:
+        KeyError: With the name of a class that is not known.
+    """
+    candidates = [part for each in returned for part in _parts(each)]
+    candidates += (each for module in modules for each in getattr(sys.modules.get(module), "__dict__", {}).values())
+    known = dict(_STANDARD)
+    for cls in candidates:
+        if isinstance(cls, type):
+            for each in (named(cls)[0], *named(cls)[2]):
+                known.setdefault(each, cls)
+
+    def made(tree: list[Any]) -> Any:  # noqa: ANN401 - a type form
+        head, *arguments = tree
+        return known[head][tuple(map(made, arguments))] if arguments else known[head]
+
+    return made(json.loads(name))
+
+
+def _parts(declared: Any) -> Iterator[Any]:  # noqa: ANN401 - a type form
+    cls = class_of(declared)
+    yield cls
+    for each in (*get_args(declared), *(type.__subclasses__(cls) if is_message_type(cls) else ())):
+        yield from _parts(each)

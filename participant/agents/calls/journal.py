@@ -1,0 +1,121 @@
+"""The caller's side: which entry of the journal a call is, and what an answer changes. Pure.
+
+A running participant and a replay of its log call the same functions, so both come to the same state.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from typing import TYPE_CHECKING, NamedTuple
+
+import msgspec
+from blake3 import blake3
+
+from participant.agents.calls.replies import KeptReplies
+from protocol.calls import ANSWER_TYPE, CALL, SIGNAL, decode_answer, decode_note, noted
+from protocol.ids import MESSAGE_ID_BYTES
+
+if TYPE_CHECKING:
+    from participant.agents.host import AgentHost
+    from protocol.calls import Answer
+    from protocol.envelope import Envelope
+    from protocol.epochs.journal import FinishedStep
+
+
+class Request(NamedTuple):
+    """What makes two calls the same."""
+
+    target: str
+    name: str
+    intent: bytes
+    """Digest of the message."""
+
+
+class Places:
+    """Gives the calls of one attempt the ids of their requests.
+
+    A call that an earlier attempt has made gets the same id, even if the calls now come in another order.
+    """
+
+    def __init__(self, host: AgentHost, message: bytes) -> None:
+        self._prefix = b"cleancut call\0" + message + host.id_bytes
+        self._counts: Counter[str] = Counter()
+        self.unclaimed: dict[bytes, Request] = {}
+        """Calls of earlier attempts to which this one has not come."""
+        self._equal: dict[Request, deque[bytes]] = {}
+        self._placed: dict[str, deque[bytes]] = {}
+        for entry in host.journals.get(message, {}).values():
+            if entry.kind == CALL:
+                note = decode_note(entry.result)
+                request = self.unclaimed[entry.key] = Request(note.target, entry.name, entry.intent)
+                self._equal.setdefault(request, deque()).append(entry.key)
+                if note.placed:
+                    self._placed.setdefault(entry.name, deque()).append(entry.key)
+        self._used = frozenset(self.unclaimed)
+
+    def same(self, request: Request) -> bytes | None:
+        """An unclaimed call that equals this one."""
+        return self._first(self._equal.get(request))
+
+    def in_place(self, name: str) -> bytes | None:
+        """The unclaimed call that the handler had made next with this type of message."""
+        return self._first(self._placed.get(name))
+
+    def _first(self, identities: deque[bytes] | None) -> bytes | None:
+        while identities and identities[0] not in self.unclaimed:
+            identities.popleft()
+        return identities[0] if identities else None
+
+    def new(self, request: Request, *, placed: bool) -> bytes:
+        """The id of a new request. It is the same after a rollback, so the other agent's steps keep their tokens."""
+        # Tasks come to their calls in any order. So these are counted among equal calls only.
+        series = request.name if placed else f"{request.name}\0{request.target}\0{request.intent.hex()}"
+        while True:
+            self._counts[series] += 1
+            identity = blake3(self._prefix + f"\0{series}\0{self._counts[series]}".encode()).digest(MESSAGE_ID_BYTES)
+            if identity not in self._used:
+                return identity
+
+
+def keep(host: AgentHost, entry: FinishedStep) -> None:
+    """Write the entry of a call into the journal of its turn."""
+    host.journals.setdefault(entry.message_id, {})[entry.position] = entry
+
+
+def pop_signals(host: AgentHost, count: int) -> list[tuple[Envelope, bytes]]:
+    """Take so many of the newest answers and probes out of a mailbox. They are returned in their order."""
+    signals: list[tuple[Envelope, bytes]] = []
+    others: list[tuple[Envelope, bytes]] = []
+    while len(signals) < count and host.mailbox:
+        message = host.mailbox.pop()
+        (signals if message[0].version == SIGNAL else others).append(message)
+    host.mailbox.extend(reversed(others))
+    return signals[::-1]
+
+
+def _answered(entry: FinishedStep, answer: Answer) -> FinishedStep:
+    """A request that is retried as a dead letter is answered again. A value is its last answer."""
+    earlier = decode_note(entry.result).answer
+    return entry if earlier is not None and earlier.value else noted(entry, answer=answer)
+
+
+def take_signal(host: AgentHost, message: Envelope) -> Answer | None:
+    """Put an answer where it belongs, and return it. It is dropped if its turn is over. A probe changes nothing."""
+    if message.type != ANSWER_TYPE:
+        return None
+    answer = decode_answer(message.body)
+    if not answer.to:
+        host.replies = host.replies or KeptReplies()
+        host.replies.add(answer.request, message.body)
+        return answer
+    position = CALL, answer.to, 0, answer.request
+    for journal in host.journals.values():
+        if position in journal:
+            journal[position] = _answered(journal[position], answer)
+            return answer
+    # The calling turn may have become a dead letter. Its retry needs the answer.
+    letter = host.letters.that_called(answer.request)
+    if letter is not None:
+        steps = tuple(_answered(step, answer) if step.position == position else step for step in letter.steps)
+        host.letters.replace(msgspec.structs.replace(letter, steps=steps))
+    return answer

@@ -1,0 +1,86 @@
+"""The newest answers of one agent to calls from outside, so that the same token gets the same reply. Pure.
+
+They are kept in blocks. Each is one chunk of an epoch, and only the newest changes. The oldest block makes room.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Final
+
+from participant.state.forms import container_header
+from protocol.calls import decode_answer, encode
+from protocol.limits import KIB, REPLIES_BYTES_MAX, REPLIES_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from protocol.calls import Answer
+
+_BLOCK_REPLIES: Final = 256
+_BLOCK_BYTES: Final = 64 * KIB
+_BLOCKS_MIN: Final = 16
+"""So many replies are kept whatever their size: their callers may still wait for an epoch."""
+
+
+class Block:
+    """Encoded replies by the id of their request."""
+
+    __slots__ = ("replies", "size")
+
+    def __init__(self, replies: dict[bytes, bytes], size: int) -> None:
+        self.replies = replies
+        self.size = size
+
+    def encoded(self) -> bytes:
+        """A msgpack array."""
+        return container_header(len(self.replies), is_map=False) + b"".join(self.replies.values())
+
+
+class KeptReplies:
+    """See the module."""
+
+    __slots__ = ("_blocks", "_bytes", "_count", "_frozen")
+
+    def __init__(self, answers: Iterable[Answer] = ()) -> None:
+        self._blocks: deque[Block] = deque()
+        self._bytes = self._count = 0
+        self._frozen = False
+        for answer in answers:
+            self.add(answer.request, encode(answer))
+
+    def get(self, request: bytes) -> Answer | None:
+        """The reply to the message with this id."""
+        for block in reversed(self._blocks):
+            if request in block.replies:
+                return decode_answer(block.replies[request])
+        return None
+
+    def newest(self) -> list[Answer]:
+        """At least a block of the newest replies, the oldest first."""
+        return [decode_answer(data) for block in list(self._blocks)[-2:] for data in block.replies.values()]
+
+    def add(self, request: bytes, data: bytes) -> None:
+        """Keep an encoded `Answer`."""
+        blocks = self._blocks
+        last = blocks[-1] if blocks else None
+        if last is None or len(last.replies) >= _BLOCK_REPLIES or last.size >= _BLOCK_BYTES or request in last.replies:
+            blocks.append(Block({}, 0))
+        elif self._frozen:
+            blocks[-1] = Block(dict(last.replies), last.size)
+        self._frozen = False
+        blocks[-1].replies[request] = data
+        blocks[-1].size += len(data)
+        self._count += 1
+        self._bytes += len(data)
+        while self._count - len(blocks[0].replies) >= REPLIES_MAX or (
+            self._bytes - blocks[0].size >= REPLIES_BYTES_MAX and len(blocks) > _BLOCKS_MIN
+        ):
+            oldest = blocks.popleft()
+            self._count -= len(oldest.replies)
+            self._bytes -= oldest.size
+
+    def freeze(self) -> tuple[Block, ...]:
+        """The blocks, for a cut. They never change afterwards, so the same object has the same chunk."""
+        self._frozen = True
+        return tuple(self._blocks)

@@ -1,0 +1,155 @@
+"""The dead letters of one agent, and how a stopped agent starts again. Pure.
+
+A running participant and a replay of its log call the same functions, so both come to the same state.
+
+No dead letter is ever dropped to make room. An agent that has too many stops, until some are retried or dropped.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from blake3 import blake3
+
+from participant.agents.context import encode_envelope
+from protocol.calls import CALL
+from protocol.epochs.manifest import StopCause
+from protocol.ids import MESSAGE_ID_BYTES
+from protocol.limits import DEAD_LETTERS_BYTES_MAX, DEAD_LETTERS_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from participant.agents.host import AgentHost
+    from protocol.envelope import Envelope
+    from protocol.epochs.dead_letters import Letter
+    from protocol.epochs.journal import FinishedStep
+
+FULL: Final = StopCause(
+    reason="it has no room for more dead letters; it goes on after `cleancut dead-letters retry` or `drop`", full=True
+)
+
+
+class Letters:
+    """Dead letters by the id of their message, oldest first."""
+
+    __slots__ = ("_bytes", "_calls", "_frozen", "_kept")
+
+    def __init__(self, letters: Iterable[Letter] = ()) -> None:
+        self._kept: dict[bytes, Letter] = {}
+        self._calls: dict[bytes, bytes] = {}
+        """Request -> the message whose turn has sent it."""
+        self._bytes = 0
+        self._frozen: tuple[Letter, ...] | None = None
+        for letter in letters:
+            self.add(letter)
+
+    def __len__(self) -> int:
+        return len(self._kept)
+
+    @property
+    def full(self) -> bool:
+        """Whether a limit is reached."""
+        return len(self._kept) >= DEAD_LETTERS_MAX or self._bytes >= DEAD_LETTERS_BYTES_MAX
+
+    @property
+    def newest(self) -> Letter:
+        """The last one that was added. There must be one."""
+        return next(reversed(self._kept.values()))
+
+    def all(self) -> tuple[Letter, ...]:
+        """All of them. It is the same object until they change, so an epoch sees that it need not encode them again."""
+        if self._frozen is None:
+            self._frozen = tuple(self._kept.values())
+        return self._frozen
+
+    def get(self, identity: bytes) -> Letter | None:
+        """The one with this id."""
+        return self._kept.get(identity)
+
+    def that_called(self, request: bytes) -> Letter | None:
+        """The one whose turn has sent this request."""
+        return self._kept.get(self._calls.get(request, b""))
+
+    def replace(self, letter: Letter) -> None:
+        """Change one, in its place."""
+        self._bytes += _size(letter) - _size(self._kept[letter.message.id])
+        self._kept[letter.message.id] = letter
+        self._frozen = None
+
+    def add(self, letter: Letter) -> None:
+        """Keep one, in place of an earlier one of the same message."""
+        self.pop(letter.message.id)
+        self._kept[letter.message.id] = letter
+        self._bytes += _size(letter)
+        self._calls.update((step.key, letter.message.id) for step in letter.steps if step.kind == CALL)
+        self._frozen = None
+
+    def pop(self, identity: bytes) -> Letter | None:
+        """Take one out."""
+        letter = self._kept.pop(identity, None)
+        if letter is not None:
+            self._bytes -= _size(letter)
+            for step in letter.steps:
+                self._calls.pop(step.key, None)
+            self._frozen = None
+        return letter
+
+
+def _size(letter: Letter) -> int:
+    return len(letter.message.body) + len(letter.reason) + sum(len(step.result) for step in letter.steps)
+
+
+def with_own_id(message: Envelope) -> Envelope:
+    """An input whose token another input has, with an id of its own. Its first byte says that it has no token."""
+    digest = blake3(message.id + message.type.encode() + message.body).digest(length=MESSAGE_ID_BYTES - 1)
+    return msgspec.structs.replace(message, id=b"\0" + digest)
+
+
+def put_aside(host: AgentHost, letter: Letter) -> None:
+    """Let an agent keep a dead letter."""
+    earlier = host.letters.get(letter.message.id)
+    if earlier is not None and earlier.message.body != letter.message.body:
+        # Its token was forgotten, and then used for another input.
+        message = with_own_id(earlier.message)
+        steps = tuple(msgspec.structs.replace(step, message_id=message.id) for step in earlier.steps)
+        host.letters.add(msgspec.structs.replace(earlier, message=message, steps=steps))
+    host.letters.add(letter)
+    host.touch()
+    if host.letters.full and not host.dead:
+        stop(host, FULL)
+
+
+def drop(host: AgentHost, identity: bytes) -> Letter | None:
+    """Take a dead letter from an agent. None: it has no such letter."""
+    letter = host.letters.pop(identity)
+    if host.stop_cause is not None and host.stop_cause.full and not host.letters.full:
+        resume(host)
+    return letter
+
+
+def retry(host: AgentHost, identity: bytes) -> tuple[Envelope, bytes] | None:
+    """Make a dead letter a message again, with all its attempts. The caller delivers it. None: there is no such letter."""
+    letter = drop(host, identity)
+    if letter is None:
+        return None
+    set_journal(host, identity, letter.steps)
+    message = msgspec.structs.replace(letter.message, attempts=0)
+    return message, encode_envelope(message)
+
+
+def set_journal(host: AgentHost, identity: bytes, steps: tuple[FinishedStep, ...]) -> None:
+    """Set the finished steps with which the next turn over a message begins."""
+    if steps:
+        host.journals[identity] = {step.position: step for step in steps}
+
+
+def stop(host: AgentHost, cause: StopCause | None) -> None:
+    """Let an agent begin no more turns."""
+    host.dead, host.stop_cause = True, cause
+
+
+def resume(host: AgentHost) -> None:
+    """Let a stopped agent begin turns again."""
+    host.dead, host.stop_cause = False, None

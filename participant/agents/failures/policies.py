@@ -1,0 +1,178 @@
+"""Failure policies: what happens to a message whose handler raised.
+
+The message is tried again, becomes a dead letter, or stops its agent. `decide` depends only on the policy, the error
+and the number of the attempt, not on a clock or on chance. The number of attempts is part of the message
+(`Envelope.attempts`), so it survives restarts and restores.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal, TypeAlias, assert_never
+
+import msgspec
+
+from protocol.envelope import Envelope
+from protocol.epochs.journal import FinishedStep
+from protocol.errors import NoHost, describe
+from protocol.plain import Plain
+
+NS_PER_SECOND: Final = 1_000_000_000
+ATTEMPTS_MAX: Final = 1_000_000
+
+
+class Backoff(Plain, frozen=True, kw_only=True):
+    """Waiting times between attempts: ``first``, then ``factor`` times as long each, at most ``maximum``."""
+
+    first: float = 0.1
+    """Seconds before the second attempt."""
+    factor: float = 2.0
+    maximum: float = 30.0
+    """Seconds."""
+
+    def __post_init__(self) -> None:
+        if not (0 <= self.first <= self.maximum and self.factor >= 1 and self.maximum < 1e9):
+            raise ValueError("Backoff: 0 <= first <= maximum and factor >= 1 are needed")
+
+    def wait_ns(self, attempt: int) -> int:
+        """Nanoseconds to wait after this attempt (from 1) has failed."""
+        seconds = self.first
+        for _ in range(attempt - 1):
+            seconds *= self.factor
+            if seconds >= self.maximum:
+                break
+        return int(min(seconds, self.maximum) * NS_PER_SECOND)
+
+
+class DeadLetter(Plain, frozen=True):
+    """Put the message aside, with the reason, and go on with the next one."""
+
+
+class Stop(Plain, frozen=True):
+    """Stop the agent: the message stays at the head of its mailbox, and later ones wait behind it."""
+
+
+class Retry(Plain, frozen=True, kw_only=True):
+    """Handle the message again after a wait; later messages wait too, as far as `order` says."""
+
+    attempts: int = 3
+    """How often a message is handled at most, the first time included."""
+    backoff: Backoff = msgspec.field(default_factory=Backoff)
+    then: DeadLetter | Stop = msgspec.field(default_factory=DeadLetter)
+    """What happens when all attempts have failed."""
+    order: Literal["agent", "sender"] = "agent"
+    """Which later messages wait meanwhile. ``agent``: all that are for this agent. ``sender``: only those of the same
+    sender."""
+
+    def __post_init__(self) -> None:
+        if not 1 <= self.attempts <= ATTEMPTS_MAX:
+            raise ValueError(f"Retry: attempts is {self.attempts}; it must be 1 to {ATTEMPTS_MAX}")
+        if self.order not in {"agent", "sender"}:
+            raise ValueError(f"Retry: order is {self.order!r}; it must be agent or sender")
+
+
+PATIENT: Final = Retry(attempts=20, backoff=Backoff(maximum=60.0), order="sender")
+"""The default policy. It tries for some eleven minutes: time for a service to restart, or for a wrong deploy to be
+mended."""
+
+
+FailurePolicy: TypeAlias = Retry | DeadLetter | Stop
+
+
+ASK_AGAIN: Final = Backoff(maximum=60.0)
+"""Pauses before a turn runs again whose resolver raised."""
+
+
+def until_it_succeeds(policy: FailurePolicy, attempt: int) -> Retry:
+    """The policy for ``on_start``, ``on_restored`` and migrations. An agent that went on without them would be empty."""
+    return policy if isinstance(policy, Retry) and attempt < policy.attempts else _ENDLESS
+
+
+_ENDLESS: Final = Retry(attempts=ATTEMPTS_MAX, backoff=PATIENT.backoff, then=Stop())
+
+
+class RetryAfter(Plain, frozen=True, kw_only=True):
+    """The message stays at the head of the mailbox. It is handled again from `at` on."""
+
+    at: int
+    """Instant."""
+    attempt: int
+    """The attempt that failed, from 1."""
+    reason: str
+
+
+class Retrying(Plain, frozen=True, kw_only=True):
+    """A message that has failed and waits for its next attempt."""
+
+    agent: str
+    message: Envelope
+    """Its `attempts` say how often it has failed."""
+    reason: str
+    at: int
+    """Instant of the next attempt."""
+
+
+class DeadLettered(Plain, frozen=True, kw_only=True):
+    """The message was put aside."""
+
+    agent: str
+    """The agent that keeps it: its target, or its sender if it could not be sent."""
+    message: Envelope
+    data: bytes
+    """The encoded envelope."""
+    reason: str
+    """The error with its type, or why no handler could take the message."""
+    attempts: int
+    at: int
+    """Instant, on the clock of the process that put it aside."""
+    steps: tuple[FinishedStep, ...] = ()
+    """Finished steps of its turn. A retry does not do them again."""
+
+    @property
+    def id(self) -> str:
+        """Names it for a retry or a drop: the id of its message, in hex."""
+        return self.message.id.hex()
+
+
+class Stopped(Plain, frozen=True, kw_only=True):
+    """The agent was stopped by its failure policy. It handles no messages until it is resumed."""
+
+    agent: str
+    message: Envelope
+    reason: str
+    attempts: int
+    at: int
+    """Instant."""
+
+
+FailureOutcome: TypeAlias = RetryAfter | DeadLettered | Stopped
+
+
+def decide(
+    policy: FailurePolicy, *, agent: str, message: Envelope, data: bytes, error: BaseException, attempt: int, now: int
+) -> FailureOutcome:
+    """Apply a policy to a failed attempt.
+
+    Args:
+        policy: The agent's policy.
+        agent: The agent's id.
+        message: The envelope of the message.
+        data: The same, encoded.
+        error: What the handler raised.
+        attempt: From 1.
+        now: Driver time, nanoseconds.
+    """
+    reason = describe(error)
+    if isinstance(error, NoHost) and attempt < PATIENT.attempts:
+        # Participants start in any order. That must cost no message, however impatient the policy is.
+        return RetryAfter(at=now + PATIENT.backoff.wait_ns(attempt), attempt=attempt, reason=reason)
+    if isinstance(policy, Retry):
+        if attempt < policy.attempts:
+            return RetryAfter(at=now + policy.backoff.wait_ns(attempt), attempt=attempt, reason=reason)
+        policy = policy.then
+    match policy:
+        case DeadLetter():
+            return DeadLettered(agent=agent, message=message, data=data, reason=reason, attempts=attempt, at=now)
+        case Stop():
+            return Stopped(agent=agent, message=message, reason=reason, attempts=attempt, at=now)
+        case _:
+            assert_never(policy)

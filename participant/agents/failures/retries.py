@@ -1,0 +1,90 @@
+"""Messages of one agent that have failed and wait for their next attempt, while others go on. Pure.
+
+Each sender's messages keep their order: later ones wait behind the one that failed. Input from outside has many
+callers, but one sender's name. It keeps its order through a short outage, but does not wait behind a message that keeps
+failing.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from heapq import heappop, heappush
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+
+from protocol.envelope import OUTSIDE, Envelope
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from participant.agents.failures.policies import RetryAfter
+
+OUTSIDE_ORDER_ATTEMPTS: Final = 9
+"""After so many failures of a message from outside, later ones go on. With the default pauses, that takes 26 s. Most
+services restart in less, and a message that always fails does not hold up other callers for longer."""
+
+Message: TypeAlias = tuple[Envelope, bytes]
+"""Decoded and encoded."""
+
+
+class _Held(NamedTuple):
+    """Messages of one sender: the first has failed, and the others wait behind it."""
+
+    messages: deque[Message]
+    failure: RetryAfter
+
+
+class Retries:
+    """See the module."""
+
+    __slots__ = ("_due", "_held")
+
+    def __init__(self) -> None:
+        self._held: dict[str, _Held] = {}
+        """Waiting messages by sender."""
+        self._due: list[tuple[int, str]] = []
+        """Heap of (instant of the next attempt, sender)."""
+
+    def __bool__(self) -> bool:
+        return bool(self._held)
+
+    def __iter__(self) -> Iterator[Message]:
+        """All messages that wait here, each sender's in their order."""
+        for held in self._held.values():
+            yield from held.messages
+
+    @property
+    def next_at(self) -> int | None:
+        """Instant of the earliest attempt."""
+        return self._due[0][0] if self._due else None
+
+    def failed(self) -> Iterator[tuple[Envelope, RetryAfter]]:
+        """The messages that have failed, without those that wait behind them."""
+        for held in self._held.values():
+            yield held.messages[0][0], held.failure
+
+    def hold(self, message: Message, failure: RetryAfter) -> None:
+        """Keep a message that has failed until its next attempt."""
+        envelope = message[0]
+        sender: str = envelope.source
+        if sender == OUTSIDE and envelope.attempts >= OUTSIDE_ORDER_ATTEMPTS:
+            sender = f"{sender} {envelope.id.hex()}"
+        self._held[sender] = _Held(deque([message]), failure)
+        heappush(self._due, (failure.at, sender))
+
+    def end_pauses(self, reason: str) -> None:
+        """Make the attempts due whose reason begins with this text."""
+        held = self._held
+        self._due = sorted((0 if held[who].failure.reason.startswith(reason) else at, who) for at, who in self._due)
+
+    def keep_order(self, mailbox: deque[Message], now: int) -> None:
+        """Put the next message to handle at the head of the mailbox, if there is one.
+
+        Messages whose next attempt is due come first, with those that waited behind them. A message at the head whose
+        sender still has one waiting here joins the queue behind it.
+        """
+        due, held = self._due, self._held
+        while due and due[0][0] <= now:
+            _, sender = heappop(due)
+            mailbox.extendleft(reversed(held.pop(sender).messages))
+        while mailbox and (ahead := held.get(mailbox[0][0].source)) is not None:
+            ahead.messages.append(mailbox.popleft())

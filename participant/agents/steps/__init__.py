@@ -1,0 +1,22 @@
+"""The rules of `Context.step` and `Context.ask`. Pure. Pickled state may name the public classes here."""
+
+from typing import TYPE_CHECKING
+
+from protocol.lazy import lazy_exports
+
+if not TYPE_CHECKING:
+    __getattr__, __dir__ = lazy_exports(
+        __name__,
+        {
+            "rules": (
+                "DidNotHappen",
+                "DoubtfulStep",
+                "InDoubt",
+                "NotDone",
+                "QuestionExpired",
+                "StepDiverged",
+                "StepFailed",
+                "StepUndecided",
+            )
+        },
+    )

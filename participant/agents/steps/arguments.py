@@ -1,0 +1,149 @@
+"""Encodes what a step was called with, so that it can be compared later: intent, key and all arguments. Pure."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+from types import FunctionType
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from participant.effects.entries import UNKNOWN_ARGUMENTS, intent_digest
+from participant.state.encoding.models import is_pydantic
+from participant.state.encoding.protobuf import is_protobuf, protobuf_out
+from participant.state.encoding.schema import type_name
+from protocol.errors import LimitExceeded, Unsavable
+from protocol.limits import EFFECT_KEY_BYTES_MAX
+from protocol.values import arrays
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+_ENCODE_ERRORS: Final = (msgspec.MsgspecError, TypeError, ValueError, OverflowError, RecursionError)
+
+
+def _hook_out(value: Any) -> Any:  # noqa: ANN401 - msgspec's hook takes and gives anything
+    if is_pydantic(type(value)):
+        return value.model_dump(mode="json")
+    raise TypeError(type_name(value))
+
+
+def _hook_of_intents(value: Any) -> Any:  # noqa: ANN401 - as above
+    if is_protobuf(type(value)):
+        return protobuf_out(value)
+    return arrays.written(value) if arrays.library_of(type(value)) else _hook_out(value)
+
+
+_encode_intent: Final = msgspec.msgpack.Encoder(enc_hook=_hook_of_intents, order="deterministic").encode
+"""Outside of an intent an array or a protobuf message counts by its type, as it does in the entries of released versions."""
+_encode: Final = msgspec.msgpack.Encoder(enc_hook=_hook_out, order="deterministic").encode
+"""Equal values have equal encodings: the order of a dict's keys or a set's items does not count."""
+_NOTHING: Final = frozenset(map(_encode, (None, "", b"", (), {})))
+"""Empty values, which tell nothing apart. As a key they are mostly a mistake, such as orders that have no number yet:
+all of these would be one."""
+
+
+def encoded_intent(agent: str, step: str, counts: object) -> bytes:
+    """Encode what must be the same when the turn runs again.
+
+    Raises:
+        Unsavable: It cannot be compared.
+    """
+    try:
+        return _encode_intent(counts)
+    except _ENCODE_ERRORS as error:
+        raise Unsavable(
+            agent,
+            f"arguments of step {step}",
+            type_name(counts),
+            f"they could not be compared when the turn runs again ({error}); say what counts with intent=(...)",
+        ) from None
+
+
+def encoded_key(agent: str, what: str, key: object) -> bytes:
+    """Encode a key that the agent's author gave.
+
+    Raises:
+        Unsavable: It cannot be encoded.
+        ValueError: It is empty.
+        LimitExceeded: It is too long.
+    """
+    try:
+        encoded = _encode(key)
+    except _ENCODE_ERRORS as error:
+        raise Unsavable(agent, f"key of {what}", type_name(key), str(error)) from None
+    if encoded in _NOTHING:
+        raise ValueError(f"agent {agent}: the key of {what} is {key!r}, which does not say which one it is")
+    if len(encoded) > EFFECT_KEY_BYTES_MAX:
+        raise LimitExceeded(
+            f"agent {agent}: the key of {what} has {len(encoded)} bytes; at most {EFFECT_KEY_BYTES_MAX}"
+        )
+    return encoded
+
+
+def tells(encoded: bytes) -> bool:
+    """Whether an encoded intent tells one step from another."""
+    return encoded not in _NOTHING
+
+
+def all_arguments(
+    function: Callable[..., Any], arguments: tuple[Any, ...], keywords: dict[str, Any], *, declared: bool
+) -> bytes:
+    """The bytes for `Entry.arguments`.
+
+    Values that are bound to the function count, too: those that `functools.partial` binds, and those that a lambda
+    takes from its surroundings. A value that cannot be encoded, such as a bank's client, counts by its type, if another
+    value can be.
+
+    Args:
+        function: The step's function.
+        arguments: Arguments of the call.
+        keywords: Keyword arguments of the call.
+        declared: The author said what counts (``intent=``).
+    """
+    if not declared and type(function) is FunctionType and not function.__closure__ and not function.__dict__:
+        return b""  # nothing is bound to it
+    given = [*arguments, *keywords.items()]
+    brought = [_piece(each) for each in _brought(function, alone=not given)]
+    if not declared and (given or not brought) and not any(known for known, _ in brought):
+        return b""  # the intent contains all of them already
+    pieces = [*brought, *map(_piece, given)]
+    if pieces and not any(known for known, _ in pieces):
+        return UNKNOWN_ARGUMENTS
+    return intent_digest(_encode([piece for _, piece in pieces]))
+
+
+def _piece(value: object) -> tuple[bool, bytes]:
+    try:
+        return True, _encode(value)
+    except _ENCODE_ERRORS:
+        return False, type_name(value).encode()
+
+
+def _brought(function: Any, *, alone: bool) -> Iterator[Any]:  # noqa: ANN401 - any callable
+    """Values that are bound to a function. `alone`: it gets no arguments, so the object whose method it is counts, too."""
+    found, seen = [function], set[int]()
+    while found:
+        each = found.pop()
+        if id(each) in seen:
+            continue  # a function that refers to itself
+        seen.add(id(each))
+        while isinstance(each, functools.partial):
+            yield from each.args
+            yield from sorted(each.keywords.items())
+            each = each.func
+        owner = getattr(each, "__self__", None if inspect.isroutine(each) else each)
+        if alone and not _is_code(owner):
+            yield owner
+        for cell in getattr(each, "__closure__", None) or ():
+            with contextlib.suppress(ValueError):  # not filled yet
+                if _is_code(cell.cell_contents):
+                    found.append(cell.cell_contents)  # a decorator's
+                else:
+                    yield cell.cell_contents
+
+
+def _is_code(value: object) -> bool:
+    return value is None or inspect.isroutine(value) or inspect.isclass(value) or inspect.ismodule(value)

@@ -1,0 +1,706 @@
+"""The rules of `Context.step` and `Context.ask`: how calls are checked and compared, and how they can end. Pure.
+
+::
+
+    receipt = await ctx.step(charge, order.id, order.cents, retry=Retry(attempts=5), resolve=find_charge)
+
+    async def charge(order_id: str, cents: int, *, token: str) -> str: ...
+    async def find_charge(token: str) -> str | InDoubt | DidNotHappen: ...
+
+Rules:
+    * A step's place is its name and its ordinal among the steps of that name in the turn. The ordinal is taken when the
+      call is made, so steps that run side by side (``asyncio.gather``) keep theirs when the turn runs again.
+    * A step with a *key* is known by the key instead, whichever turn makes it. With a key the author says what the step
+      is about.
+    * A step returns its first result whenever it is made again at the same place. Calls are compared by *intent*: all
+      arguments, or what `intent` names. Leave out there what may differ, such as a random reference or the wording of a
+      model.
+    * A call that was begun and has no recorded end is *in doubt*: the process died, or the function raised an error
+      that does not rule out that something happened. An `idempotent` call is then repeated, since the other side acts
+      on a token only once. For any other call `resolve` is asked. If that cannot tell, or there is none, the turn is
+      parked, and an operator settles the step.
+
+What the function may raise:
+    * `NotDone`: certainly nothing happened.
+    * `StepFailed`: the step has ended, without a result. This is recorded, and raised again whenever the turn runs again.
+    * Anything else: the step is in doubt.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import sys
+import typing
+from collections.abc import Callable
+from contextvars import ContextVar
+from dataclasses import dataclass
+from inspect import Parameter
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, NamedTuple, Protocol
+
+import msgspec
+
+from participant.agents.failures.policies import Retry
+from participant.agents.messages import is_message_type
+from participant.agents.steps.arguments import all_arguments, encoded_intent, encoded_key, tells
+from participant.agents.steps.codec import Codec
+from participant.effects.entries import Kind, State, intent_digest, shown_arguments
+from participant.state.encoding.lenient import encode_equal, encode_plain
+from participant.state.encoding.schema import Schema, type_name
+from protocol.epochs.journal import FinishedStep
+from protocol.errors import LimitExceeded, LocalProtocolError, SnapshotError, Unsavable, describe
+from protocol.limits import (
+    EFFECT_RESULT_BYTES_MAX,
+    QUESTION_BYTES_MAX,
+    STEP_RESULT_BYTES_MAX,
+    STEP_SECONDS,
+    STEPS_PER_TURN_MAX,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Collection, Container, Mapping
+
+    from participant.agents.context import Context
+    from participant.effects.entries import Entry
+    from protocol.epochs.journal import Position
+
+OnDiverged = Literal["refuse", "replay", "ask"]
+STEP_NAME_CHARS_MAX: Final = 128
+
+IN_STEP: Final[ContextVar[str]] = ContextVar("cleancut step", default="")
+"""Name of the step in which the running code was started; "": in none."""
+
+
+class _Everything:
+    """Default of ``intent``: all arguments count."""
+
+    def __repr__(self) -> str:
+        return "EVERYTHING"
+
+
+EVERYTHING: Final = _Everything()
+
+
+class _ByPlace:
+    """Default of ``key``: the call is known by its place."""
+
+    def __repr__(self) -> str:
+        return "BY_PLACE"
+
+
+BY_PLACE: Final = _ByPlace()
+
+
+class _DefaultLimit:
+    """Default of ``timeout``: `STEP_SECONDS`."""
+
+    def __repr__(self) -> str:
+        return "DEFAULT_LIMIT"
+
+
+DEFAULT_LIMIT: Final = _DefaultLimit()
+
+
+class _NotGiven:
+    """Default of a setting that may be an argument of the step's function, for which None and False mean something."""
+
+    def __repr__(self) -> str:
+        return "NOT_GIVEN"
+
+
+NOT_GIVEN: Final = _NotGiven()
+
+
+@dataclass(frozen=True, slots=True)
+class InDoubt:
+    """Returned by a resolver that cannot tell whether the step happened."""
+
+    reason: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class DidNotHappen:
+    """Returned by a resolver: the step certainly did not happen and will not, so it may be done now."""
+
+
+class NotDone(Exception):
+    """Raised by a step's function: certainly nothing happened, and nothing will. The step may be tried again."""
+
+    def __init__(self, *arguments: object) -> None:  # else `inspect.signature` finds none
+        super().__init__(*arguments)
+
+
+class StepFailed(Exception):
+    """Raised by a step's function: the step has ended without a result. This is recorded, and raised again each time."""
+
+    def __init__(self, *arguments: object) -> None:  # else `inspect.signature` finds none
+        super().__init__(*arguments)
+
+
+class QuestionExpired(TimeoutError):
+    """Nobody answered in time."""
+
+    def __init__(self, *arguments: object) -> None:  # else `inspect.signature` finds none
+        super().__init__(*arguments)
+
+
+class Parking(SnapshotError):
+    """Abstract: the turn cannot go on until somebody outside has made a decision. Its message stays the next to handle.
+
+    The turn is parked even if its handler catches this error.
+
+    Attributes:
+        agent: The agent whose turn it is.
+        step: Name of the step.
+        token: The step's token in the effect ledger.
+        intent: The intent of this call.
+        result: The type that a result must have when the step is settled.
+    """
+
+    cause: Literal["in-doubt", "diverged"]
+    passing = False
+    """The resolver raised. The turn runs again by itself after a pause, and asks it once more."""
+
+    def __init__(self, agent: str, step: str, token: str, intent: bytes, result: Schema, sentence: str) -> None:
+        self.agent = agent
+        self.step = step
+        self.token = token
+        self.intent = intent
+        self.result = result
+        super().__init__(sentence)
+
+
+class StepUndecided(Parking):
+    """A step was begun and has no recorded end, and nobody here can tell whether it happened."""
+
+    cause: Literal["in-doubt", "diverged"] = "in-doubt"
+    definite = False
+
+
+class StepDiverged(Parking):
+    """The turn ran again, and a step that was done now has another intent.
+
+    Attributes:
+        recorded: The recorded arguments, for people.
+        wanted: The arguments now, for people.
+    """
+
+    cause: Literal["in-doubt", "diverged"] = "diverged"
+
+    def __init__(
+        self, agent: str, step: str, token: str, intent: bytes, result: Schema, *, recorded: str, wanted: str
+    ) -> None:
+        self.recorded = recorded
+        self.wanted = wanted
+        super().__init__(
+            agent,
+            step,
+            token,
+            intent,
+            result,
+            f"agent {agent}: step {step} was done with {recorded}, and the same place now wants {wanted}. Take the recorded "
+            f"result (`cleancut effects settle {token} --take-recorded`), or leave out of intent=... what may differ",
+        )
+
+
+class Cancellable(Protocol):
+    """The part of a future that is needed here."""
+
+    def cancel(self) -> object:
+        """End the wait for it. A future that is done stays as it is."""
+        ...
+
+
+class TurnSteps:
+    """The steps and questions of one running turn; most turns have none."""
+
+    __slots__ = (
+        "asked",
+        "failed",
+        "futures",
+        "parking",
+        "positions",
+        "recorded",
+        "result_bytes",
+        "running",
+        "timed_out",
+        "tokens",
+        "total",
+        "waiting",
+    )
+
+    def __init__(self) -> None:
+        self.positions: dict[tuple[Kind, str], int] = {}
+        """The next ordinal for each kind and name."""
+        self.asked: set[Position] = set()
+        """Positions that the turn came to."""
+        self.recorded: dict[tuple[str, str, bytes, bool], list[Position]] = {}
+        """Positions in the journal of earlier attempts: by kind, name, intent, and whether the call had a key."""
+        self.total = 0
+        self.result_bytes = 0
+        self.running = 0
+        """How many calls have begun and are not over."""
+        self.waiting = 0
+        """How many of these wait for an answer, or for time to pass."""
+        self.futures: list[Cancellable] = []
+        """What calls wait for. These waits are cancelled when the turn is over."""
+        self.tokens: dict[str, None] = {}
+        """Tokens of the places that the turn came to, in order."""
+        self.failed = False
+        """The turn has ended with an error."""
+        self.timed_out = False
+        """The turn failed because something took too long."""
+        self.parking: Parking | None = None
+        """Why the turn is to be parked, even if its handler catches the error; None: it is not."""
+
+    def place(self, kind: Kind, name: str, key: bytes = b"") -> int:
+        """Give a call its ordinal. A call with a key needs none and gets 0.
+
+        Raises:
+            LimitExceeded: Too many in one turn.
+        """
+        if self.total >= STEPS_PER_TURN_MAX:
+            raise LimitExceeded(f"more than {STEPS_PER_TURN_MAX} steps and questions in one turn")
+        self.total += 1
+        if key:
+            return 0
+        ordinal = self.positions.get((kind, name), 0)
+        self.positions[kind, name] = ordinal + 1
+        return ordinal
+
+    def come_to(self, place: str, token: str) -> None:
+        """A call has this token. If that is not its place's own, another turn may have the latter, and says itself when it is over."""
+        if token != place:
+            self.tokens.pop(place, None)
+        self.tokens[token] = None
+
+    def check_over(self, agent: str) -> None:
+        """Raise if the turn cannot commit, because it is to be parked or one of its calls still runs."""
+        if self.parking is not None:
+            raise self.parking
+        if self.running:
+            raise LocalProtocolError(
+                f"agent {agent}: the turn ended while {self.running} of its steps were running; await them: what a turn "
+                "started must not outlive it"
+            )
+
+
+class Call(msgspec.Struct, kw_only=True):
+    """What a step and a question have in common."""
+
+    kind: ClassVar[Kind]
+    name: str
+    ordinal: int
+    key: bytes
+    """Encoded; empty: the author gave none."""
+    intent: bytes
+    compared: bytes
+    """See `Entry.arguments`."""
+    tells: bool
+    """The intent is not empty, so it can tell this call from others of the same name."""
+    shown: str
+    diverged: OnDiverged
+    place: str = ""
+    """Its token, once the call has begun."""
+
+    @property
+    def position(self) -> Position:
+        """The call's position in its turn."""
+        return str(self.kind), self.name, self.ordinal, self.key
+
+
+class StepCall(Call, kw_only=True):
+    """One step as it was called."""
+
+    kind = Kind.STEP
+    function: Callable[..., Any]
+    arguments: tuple[Any, ...]
+    keywords: dict[str, Any]
+    wants_token: bool
+    is_async: bool
+    result: Schema
+    """Of what is recorded: with a codec, of what that makes of the result."""
+    codec: Codec | None
+    retry: Retry
+    resolve: Callable[[str], Any] | None
+    idempotent: bool
+    timeout_ns: int | None
+    """Time limit of one call of the function."""
+    default_seconds: float | None
+    """The time limit if the author has set none for the step."""
+
+
+class AskCall(Call, kw_only=True):
+    """One question as it was asked. Only questions that a participant asks by itself have a name."""
+
+    kind = Kind.QUESTION
+    question: bytes
+    answer: Schema
+    timeout_ns: int | None
+
+
+class DoubtfulStep(msgspec.Struct, frozen=True, kw_only=True):
+    """A step that was begun and has no recorded end."""
+
+    step: str
+    """Its name."""
+    ordinal: int
+    """Its number among the steps of this name in its turn, from 0."""
+    token: str
+    """The token that the step's function got."""
+    shown: str
+    """Its arguments on one line, which may be cut short."""
+
+
+class Steps(Protocol):
+    """What a context needs of its participant to make steps and questions."""
+
+    async def in_doubt(self, agents: Collection[str]) -> tuple[DoubtfulStep, ...]:
+        """Steps of these agents that have no recorded end and do not run here now; oldest first."""
+        ...
+
+    def step(self, context: Context, calls: TurnSteps, call: StepCall) -> Awaitable[Any]:
+        """Do a step, or return its recorded result."""
+        ...
+
+    def ask(self, context: Context, calls: TurnSteps, call: AskCall) -> Awaitable[Any]:
+        """Ask a question, or return its recorded answer."""
+        ...
+
+    def turn_over(self, context: Context, calls: TurnSteps, *, done: bool) -> None:
+        """A turn that made calls has ended; `done`: its message will never be handled again."""
+        ...
+
+
+# --- making calls -----------------------------------------------------------------------------------------------------
+
+
+def step_call(
+    agent: str,
+    calls: TurnSteps,
+    function: Callable[..., Any],
+    arguments: tuple[Any, ...],
+    keywords: dict[str, Any],
+    *,
+    name: str | None,
+    retry: Retry | None,
+    resolve: Callable[[str], Any] | None,
+    idempotent: bool,
+    intent: object,
+    diverged: OnDiverged,
+    key: object = BY_PLACE,
+    timeout: object = DEFAULT_LIMIT,
+    repeatable: object = NOT_GIVEN,
+    codec: object = NOT_GIVEN,
+) -> StepCall:
+    """Check a step before anything of it takes effect, and give it its place.
+
+    Raises:
+        LocalProtocolError: It is made inside another step.
+        TypeError: `function` is no function, or its declared result cannot be saved.
+        ValueError: A setting that makes no sense, or a retry that could do a thing twice.
+        Unsavable: The intent or the key cannot be encoded.
+        LimitExceeded: Too many in one turn.
+    """
+    inside = IN_STEP.get()
+    if inside:
+        raise LocalProtocolError(
+            f"agent {agent}: a step inside of step {inside}: what it did would be repeated or lost with it; make two steps"
+        )
+    if not callable(function):
+        raise TypeError(f"step({function!r}): give a function and its arguments, not what it returned")
+    shown_name = name if name is not None else _name_of(function)
+    if not shown_name or len(shown_name) > STEP_NAME_CHARS_MAX or not shown_name.isprintable():
+        raise ValueError(f"step: {ascii(shown_name)[:80]} is no name for a step; give one with name=...")
+    if diverged not in {"refuse", "replay", "ask"}:
+        raise ValueError(f"step {shown_name}: diverged is {diverged!r}; it must be refuse, replay or ask")
+    signature = _signature(function)
+    if repeatable is not NOT_GIVEN:
+        if len(arguments) <= signature.repeatable_after:
+            keywords = {**keywords, "repeatable": repeatable}
+        elif repeatable:
+            idempotent = True
+    if not isinstance(codec, Codec):
+        if codec is not NOT_GIVEN and len(arguments) <= signature.codec_after:
+            keywords = {**keywords, "codec": codec}
+        elif codec is not NOT_GIVEN and codec is not None:
+            raise TypeError(f"step {shown_name}: its codec is a {type_name(codec)}; write codec=Codec(encode, decode)")
+        codec = None
+    result = signature.result if codec is None else _signature(codec.encode).result
+    if isinstance(result, str):
+        raise TypeError(
+            f"step {shown_name}: what it returns cannot be recorded: {result}; or give codec=Codec(encode, decode)"
+        )
+    if retry is not None and retry.attempts > 1 and resolve is None and not idempotent:
+        raise ValueError(
+            f"step {shown_name}: a call that raised may have been done. To have it tried again, say idempotent=True (the other "
+            "side does a token's thing only once), repeatable=True (a second call does no harm), or give resolve=... to ask whether it was"
+        )
+    if key is not BY_PLACE and len(arguments) <= signature.key_after:
+        keywords, key = {**keywords, "key": key}, BY_PLACE
+    default_seconds: float | None = STEP_SECONDS if timeout is DEFAULT_LIMIT else None
+    if timeout is not DEFAULT_LIMIT and len(arguments) <= signature.timeout_after:
+        # The function's own limit comes first. The default ends a call that does not keep it.
+        default_seconds = (
+            STEP_SECONDS + timeout if isinstance(timeout, int | float) and 0 < timeout < _TIMEOUT_SECONDS_MAX else None
+        )
+        keywords, timeout = {**keywords, "timeout": timeout}, DEFAULT_LIMIT
+    limit = None if timeout is DEFAULT_LIMIT or timeout is None else nanoseconds(timeout, f"step {shown_name}")
+    known_by = b"" if key is BY_PLACE else encoded_key(agent, f"step {shown_name}", key)
+    counts: Any = (arguments, keywords) if intent is EVERYTHING else intent
+    declared = encoded_intent(agent, shown_name, counts)
+    return StepCall(
+        name=shown_name,
+        ordinal=calls.place(Kind.STEP, shown_name, known_by),
+        key=known_by,
+        function=function,
+        arguments=arguments,
+        keywords=keywords,
+        wants_token=signature.wants_token and "token" not in keywords,
+        is_async=signature.is_async,
+        result=result,
+        codec=codec,
+        retry=retry or _ONCE,
+        resolve=resolve,
+        idempotent=idempotent,
+        timeout_ns=limit,
+        default_seconds=default_seconds,
+        intent=intent_digest(declared),
+        compared=all_arguments(function, arguments, keywords, declared=intent is not EVERYTHING),
+        tells=bool(arguments or keywords) if intent is EVERYTHING else tells(declared),
+        shown=shown_arguments((*arguments, *keywords.values()) if intent is EVERYTHING else intent),
+        diverged=diverged,
+    )
+
+
+def ask_call(
+    agent: str,
+    calls: TurnSteps,
+    question: object,
+    *,
+    answer: Any,  # noqa: ANN401 - a type form
+    timeout: float | None,
+    intent: object,
+    diverged: OnDiverged,
+    key: object = BY_PLACE,
+    name: str = "",
+) -> AskCall:
+    """Check a question, and give it its place.
+
+    Raises:
+        LocalProtocolError: It is asked inside a step.
+        TypeError: Answers of this type cannot be saved.
+        ValueError: A setting that makes no sense.
+        Unsavable: The question or the key cannot be encoded.
+        LimitExceeded: Too long, or too many in one turn.
+    """
+    if IN_STEP.get():
+        raise LocalProtocolError(f"agent {agent}: a question inside of step {IN_STEP.get()}; ask beside it")
+    limit = None if timeout is None else nanoseconds(timeout, "ask")
+    if diverged not in {"refuse", "replay", "ask"}:
+        raise ValueError(f"ask: diverged is {diverged!r}; it must be refuse, replay or ask")
+    schema = Schema(answer)
+    data = encode_equal(PLAIN, question, agent, "question")
+    if len(data) > QUESTION_BYTES_MAX:
+        raise LimitExceeded(f"agent {agent}: a question of {len(data)} bytes; at most {QUESTION_BYTES_MAX}")
+    known_by = b"" if key is BY_PLACE else encoded_key(agent, "question", key)
+    declared = data if intent is EVERYTHING else encoded_intent(agent, "question", intent)
+    return AskCall(
+        name=name,
+        ordinal=calls.place(Kind.QUESTION, name, known_by),
+        key=known_by,
+        question=data,
+        shown=shown_arguments(question),
+        answer=schema,
+        timeout_ns=limit,
+        intent=intent_digest(declared),
+        compared=b"" if intent is EVERYTHING else intent_digest(data),
+        tells=True,
+        diverged=diverged,
+    )
+
+
+def encode_given(schema: Schema | None, value: object, what: str) -> bytes:
+    """Encode a result or an answer that comes from somebody outside.
+
+    Args:
+        schema: The type that it must have; None: the type is not known here.
+        value: A value of this type, or plain data of the same form.
+        what: For the error.
+
+    Raises:
+        Unsavable: The value does not fit the type.
+    """
+    if schema is not None:
+        with contextlib.suppress(Unsavable):
+            return _bounded(encode_result(schema, value, "", what), value, "", what)
+    own = Schema(type(value)) if is_message_type(type(value)) else PLAIN
+    data = encode_plain(own, value, "", what)
+    if schema is not None:
+        try:
+            made = schema.construct(data)
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError) as error:
+            raise Unsavable("", what, type_name(value), f"{schema.shown} is wanted: {error}") from None
+        if not schema.is_encoding_of(data, made):
+            data = schema.encode(made, "", what)
+    return _bounded(data, value, "", what)
+
+
+def encode_result(schema: Schema, value: object, agent: str, step: str, codec: Codec | None = None) -> bytes:
+    """Encode a step's result for the record.
+
+    Raises:
+        Unsavable: It cannot be saved, or is too long.
+    """
+    what = f"result of {step}"
+    if codec is not None:
+        try:
+            value = codec.encode(value)
+        except Exception as error:
+            raise Unsavable(agent, what, type_name(value), f"its codec raised {describe(error)}") from error
+    return _bounded(encode_equal(schema, value, agent, what), value, agent, step, STEP_RESULT_BYTES_MAX)
+
+
+def _bounded(data: bytes, value: object, agent: str, step: str, size_max: int = EFFECT_RESULT_BYTES_MAX) -> bytes:
+    if len(data) > size_max:
+        raise Unsavable(
+            agent,
+            f"result of {step}",
+            type_name(value),
+            f"{len(data)} bytes; at most {size_max} are kept",
+        )
+    return data
+
+
+def finished_of(entry: Entry) -> FinishedStep:
+    """What a turn's journal keeps of an entry of the effect ledger that has an end."""
+    assert entry.ended, "only an end is kept"
+    return FinishedStep(
+        message_id=entry.message_id,
+        kind=str(entry.kind),
+        name=entry.name,
+        ordinal=entry.ordinal,
+        state=str(entry.state),
+        result=entry.result,
+        reason=entry.reason,
+        intent=entry.intent,
+        shown=entry.shown,
+        key=entry.key,
+    )
+
+
+def outcome_of(finished: FinishedStep, schema: Schema, agent: str) -> Any:  # noqa: ANN401 - of the declared type
+    """What a call with a recorded end returns.
+
+    Raises:
+        StepFailed: The step ended without a result.
+        QuestionExpired: Nobody answered the question in time.
+        Unsavable: The recorded result does not fit the type that the code declares now.
+    """
+    if finished.state == State.FAILED:
+        raise StepFailed(finished.reason)
+    if finished.state == State.EXPIRED:
+        raise QuestionExpired(f"agent {agent}: nobody answered in time: {finished.shown}")
+    what = f"result of {finished.name}" if finished.kind == Kind.STEP else "answer"
+    try:
+        return schema.decode(finished.result)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError) as error:
+        raise Unsavable(agent, what, "what is recorded", f"it does not fit the declared type: {error}") from None
+
+
+PLAIN: Final = Schema(Any)
+_ONCE: Final = Retry(attempts=1)
+_TIMEOUT_SECONDS_MAX: Final = 100 * 366 * 24 * 3600
+
+
+def _name_of(function: Callable[..., Any]) -> str:
+    while isinstance(function, functools.partial):
+        function = function.func
+    name = getattr(function, "__qualname__", type(function).__qualname__)
+    # The place of the definition does not count: a function may move into another function, or out of a class.
+    return str(name).rpartition(".")[2]
+
+
+def is_async(function: Callable[..., Any]) -> bool:
+    """Whether calling the function gives a coroutine. If not, it may block, and runs in a thread."""
+    while isinstance(function, functools.partial):
+        function = function.func
+    call = type(function).__call__ if not inspect.isroutine(function) else function
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(call)
+
+
+class _Signature(NamedTuple):
+    """What a step's function takes and returns."""
+
+    wants_token: bool
+    is_async: bool
+    result: Schema | str
+    """Text: why the declared result cannot be recorded."""
+    key_after: int
+    """``key=...`` belongs to the function if at most so many arguments come without a name. -1: it never does."""
+    timeout_after: int
+    """The same for ``timeout=...``, and so on."""
+    repeatable_after: int
+    codec_after: int
+
+
+def _signature(function: Callable[..., Any]) -> _Signature:
+    try:
+        return _signature_cached(function)
+    except TypeError as error:
+        if "unhashable" not in str(error):
+            raise
+        return _signature_cached.__wrapped__(function)
+
+
+@functools.lru_cache(maxsize=256)
+def _signature_cached(function: Callable[..., Any]) -> _Signature:
+    try:
+        parameters = inspect.signature(function).parameters
+    except (TypeError, ValueError):
+        parameters = MappingProxyType({})
+    by_name = {Parameter.KEYWORD_ONLY, Parameter.POSITIONAL_OR_KEYWORD}
+    wants_token = "token" in parameters and parameters["token"].kind in by_name
+    inner: Any = function
+    bound: set[str] = set()
+    while isinstance(inner, functools.partial):
+        bound.update(inner.keywords)
+        inner = inner.func
+    if not inspect.isroutine(inner):
+        inner = type(inner).__call__
+    try:
+        declared = typing.get_type_hints(inner).get("return", Any)
+    except Exception:  # noqa: BLE001 - annotations are the user's code, and may name what is not there at run time
+        declared = Any
+    try:
+        result: Schema | str = Schema(declared)
+    except TypeError as error:
+        result = str(error)
+    shared = ("key", "timeout", "repeatable", "codec")
+    return _Signature(wants_token, is_async(function), result, *(_after(name, parameters, bound) for name in shared))
+
+
+def nanoseconds(timeout: object, what: str) -> int:
+    """A timeout in seconds, checked."""
+    if not isinstance(timeout, int | float) or not 0 < timeout <= _TIMEOUT_SECONDS_MAX:
+        raise ValueError(
+            f"{what}: the timeout is {timeout!r} seconds; it must be above 0 and at most {_TIMEOUT_SECONDS_MAX}"
+        )
+    return round(timeout * 1_000_000_000)
+
+
+def _after(name: str, parameters: Mapping[str, Parameter], bound: Container[str]) -> int:
+    """See `_Signature`. A function with ``**keywords`` gets this one, too: released programs rely on it."""
+    if name in bound:
+        return -1
+    for index, parameter in enumerate(parameters.values()):
+        if parameter.name == name and parameter.kind is Parameter.POSITIONAL_OR_KEYWORD:
+            return index
+        if (parameter.name, parameter.kind) == (
+            name,
+            Parameter.KEYWORD_ONLY,
+        ) or parameter.kind is Parameter.VAR_KEYWORD:
+            return sys.maxsize
+    return -1

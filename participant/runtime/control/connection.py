@@ -1,0 +1,454 @@
+"""The control connection of a participant to the leader of the coordinators.
+
+It tries the coordinators in turn, and follows their hints to the leader (``not-leader``). After a lost connection it
+tries again, with random delays that double. The delays grow longer when all coordinators have been gone for long, and
+are short again as soon as one of them answers.
+
+A message is sent on the current connection, or it is lost. The machine decides what must be sent again: after each
+`Registered`, it repeats what has no answer.
+
+Some answers end the participant for good: another process has its id, its session is fenced, its secret is wrong, or
+the cluster or version is another one. The listener gets such an error once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import ssl
+from collections import deque
+from typing import TYPE_CHECKING, Final, Protocol
+from urllib.parse import urlsplit
+
+from participant.runtime.base.backoff import Backoff
+from participant.runtime.base.tasks import TaskSet
+from participant.runtime.transports.websocket.framing import Closed
+from participant.runtime.transports.websocket.opening import NotUpgraded, connect
+from protocol.control.messages import (
+    Consulted,
+    Fenced,
+    Ingested,
+    Inspected,
+    Registered,
+    RegisterRefused,
+    decode_from_coordinator,
+    encode_control,
+)
+from protocol.errors import ConfigError, FencedError, MalformedFrame, Refused, SnapshotError
+from protocol.limits import CONTROL_BYTES_MAX, CONTROL_WAITING_MAX, HEARTBEAT_NS, LEASE_NS, RECONNECT_NS
+from protocol.system.failpoints import armed, fp
+from protocol.system.slow_links import seconds_for
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from participant.runtime.transports.websocket.connection import WebSocket
+    from protocol.control.messages import FromCoordinator, FromParticipant, Heartbeat, Register
+
+log = logging.getLogger("cleancut.participant.control")
+
+CONNECT_SECONDS: Final = 3.0
+REGISTER_SECONDS: Final = 10.0
+"""Time limit for the answer to `Register`. An election may come in between."""
+LATER_SECONDS: Final = 3.0
+"""The longest pause between two rounds when all coordinators have been gone for long. A coordinator that hangs takes
+another `CONNECT_SECONDS`. Together that is less than the time for which a new leader waits for participants: a lease
+and `RECONNECT_NS`."""
+PING_SECONDS: Final = 1.0
+"""Time between two pings. A frozen coordinator is noticed after about 1.5 times this."""
+ALERTS_SECONDS: Final = 1.0
+"""A heartbeat is sent about this often, whatever else is sent."""
+ID_TAKEN_SECONDS: Final = (1.5 * LEASE_NS + RECONNECT_NS) / 1e9
+"""So long is ``id-taken`` tried again: the id may belong to a process that was killed, until its lease ends. After
+that, another process really uses the id."""
+_NANOSECONDS: Final = 1_000_000_000
+
+
+class ControlListener(Protocol):
+    """Gets the messages and news of the control connection. Called on the driver's event loop; must not block."""
+
+    def register_message(self) -> Register:
+        """The message with which this participant registers now, with its session, if it has one.
+
+        Raises:
+            SnapshotError: The participant has ended instead.
+        """
+        ...
+
+    def heartbeat_message(self) -> Heartbeat | None:
+        """The message that renews the lease; None: there is no session yet."""
+        ...
+
+    def control_received(self, message: FromCoordinator) -> None:
+        """An answer or order of the leader."""
+        ...
+
+    def control_disconnected(self, reason: str) -> None:
+        """The connection is lost; it comes back by itself."""
+        ...
+
+    def control_ended(self, error: SnapshotError) -> None:
+        """The connection has ended for good."""
+        ...
+
+
+class Control(Protocol):
+    """What the driver needs of a control connection; `ControlClient` is the real one."""
+
+    async def start(self, listener: ControlListener) -> None:
+        """Begin to connect; returns at once."""
+        ...
+
+    def send(self, message: FromParticipant) -> bool:
+        """Send a message on the current connection. Returns False if there is none: the message is lost."""
+        ...
+
+    async def close(self) -> None:
+        """Send waiting messages, for a second at most, then end."""
+        ...
+
+
+class ControlSocket(Protocol):
+    """One open connection for messages in both directions."""
+
+    async def receive_bytes(self) -> bytes:
+        """Wait for the next message.
+
+        Raises:
+            Closed: The connection has ended.
+        """
+        ...
+
+    async def send_bytes(self, data: bytes) -> None:
+        """Send one message. Waits while the other side takes none."""
+        ...
+
+    async def close(self) -> object:
+        """Close the connection in order."""
+        ...
+
+
+class Dialer(Protocol):
+    """Connects to coordinators. An async context manager that is entered once."""
+
+    async def __aenter__(self) -> object:
+        """Get ready."""
+        ...
+
+    async def __aexit__(self, *error: object) -> object:
+        """Let go of all that is open."""
+        ...
+
+    async def dial(self, url: str) -> ControlSocket:
+        """Connect to one coordinator.
+
+        Raises:
+            Refused: The coordinator does not accept our token.
+            OSError: The coordinator cannot be reached now. Other errors of the network mean the same.
+        """
+        ...
+
+
+class WebSocketDialer:
+    """A `Dialer` over the network.
+
+    Args:
+        token: Bearer token of role ``participant``.
+        tls: How HTTPS coordinators' certificates are checked; None: with the authorities that this machine trusts.
+    """
+
+    def __init__(self, token: str, tls: ssl.SSLContext | None) -> None:
+        self._token = token
+        self._tls = tls
+        self._tasks = TaskSet(lambda error: log.error("pings to a coordinator have failed", exc_info=error))
+
+    async def __aenter__(self) -> None:
+        """Get ready."""
+
+    async def __aexit__(self, *error: object) -> None:
+        """Let go of all that is open."""
+        await self._tasks.close()
+
+    async def dial(self, url: str) -> WebSocket:
+        """As `Dialer.dial`."""
+        try:
+            socket = await connect(
+                f"{url}/v1/participant", bytes_max=CONTROL_BYTES_MAX, token=self._token, tls=self._tls
+            )
+        except NotUpgraded as error:
+            if error.status in {401, 403}:
+                raise Refused(
+                    "wrong-token", f"{url} refuses our token: is secret_file the one of this cluster? ({error.status})"
+                ) from None
+            raise
+        self._tasks.spawn(self._cut_when_silent(socket), name="control pings")
+        return socket
+
+    async def _cut_when_silent(self, socket: WebSocket) -> None:
+        await socket.pings(PING_SECONDS).silence()
+        socket.abort()
+
+
+class ControlClient:
+    """A `Control` over WebSocket."""
+
+    def __init__(
+        self,
+        *,
+        coordinators: Sequence[str],
+        token: str,
+        tls: ssl.SSLContext | None = None,
+        dialer: Dialer | None = None,
+    ) -> None:
+        """Set up.
+
+        Args:
+            coordinators: ``host:port`` or ``http[s]://host:port``, at least one.
+            token: Bearer token of role ``participant``.
+            tls: How HTTPS coordinators' certificates are checked; None: with the authorities that this machine trusts.
+            dialer: Replaces the `WebSocketDialer` with this token; for tests.
+
+        Raises:
+            ConfigError: An address is wrong, or there is none.
+        """
+        if not coordinators:
+            raise ConfigError("coordinators", "name at least one, as host:port")
+        self.urls = [_url(text) for text in coordinators]
+        self.tls = tls
+        self._dialer: Dialer = dialer or WebSocketDialer(token, tls)
+        self._listener: ControlListener | None = None
+        self._tasks = TaskSet(self._task_failed)
+        self._outbox: deque[tuple[bytes, bool]] = deque()
+        """Encoded messages, each with whether it renews the lease."""
+        self._wake = asyncio.Event()
+        self._drained = asyncio.Event()
+        self._drained.set()
+        self._bound = False
+        self._sent_at = 0.0
+        self._id_taken_since: float | None = None
+        self._counts = dict.fromkeys(("connections", "disconnections", "sent", "received", "lost", "malformed"), 0)
+        self.leader = ""
+        """URL of the coordinator to which this is connected; "": none."""
+
+    async def start(self, listener: ControlListener) -> None:
+        """Begin to connect; returns at once."""
+        self._listener = listener
+        self._tasks.spawn(self._stay_connected(), name="control")
+
+    def send(self, message: FromParticipant) -> bool:
+        """See `Control.send`."""
+        if not self._bound or len(self._outbox) >= CONTROL_WAITING_MAX:
+            self._counts["lost"] += 1
+            return False
+        self._put(message)
+        return True
+
+    async def close(self) -> None:
+        """Send waiting messages, for a second at most, then end."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(1):
+                await self._drained.wait()
+        self._listener = None
+        await self._tasks.close()
+
+    def statistics(self) -> dict[str, int]:
+        """Counters since the start."""
+        return dict(self._counts)
+
+    def _put(self, message: FromParticipant) -> None:
+        # Answers go to whoever asked. The leader's machine does not get them, so they do not renew the lease.
+        self._outbox.append((encode_control(message), not isinstance(message, Ingested | Inspected | Consulted)))
+        self._counts["sent"] += 1
+        self._drained.clear()
+        self._wake.set()
+
+    async def _stay_connected(self) -> None:
+        backoff = Backoff(first=0.05, most=1.0, later=LATER_SECONDS)
+        turn, count = 0, len(self.urls)
+        unanswered = 0
+        pointed = ""
+        said: dict[int, tuple[str, str]] = {}
+        async with self._dialer:
+            while self._listener is not None:
+                url = pointed or self.urls[turn % count]
+                connections = self._counts["connections"]
+                try:
+                    pointed = await self._talk(url)
+                    if unanswered >= count:
+                        backoff.reset()  # a coordinator answers again, so there will soon be a leader
+                    unanswered = 0
+                    problem = f"not the leader; it says {pointed or 'nobody'} is"
+                except (OSError, TimeoutError, MalformedFrame) as error:
+                    pointed = ""
+                    unanswered += 1
+                    problem = _problem(error)
+                except SnapshotError as error:
+                    self._end(error)
+                    return
+                if self._counts["connections"] > connections:
+                    backoff.reset()
+                    self._lost(problem)
+                if pointed and pointed != url:
+                    # Go there at once. The hint is usually right, and after an election every moment counts.
+                    await asyncio.sleep(0.01)
+                    continue
+                if said.get(turn % count) != (url, problem):
+                    # Log a problem once for each coordinator. Otherwise each round would repeat the same lines while
+                    # all are gone.
+                    said[turn % count] = url, problem
+                    log.warning("coordinator %s: %s; trying on", url, problem)
+                rounds = turn // count
+                turn += 1
+                if self.urls[turn % count] == url:
+                    turn += 1  # Not the same one again: a stopped process takes connections and never answers.
+                if turn // count > rounds:
+                    await asyncio.sleep(backoff.next())
+
+    async def _talk(self, url: str) -> str:
+        """Connect to a coordinator, and exchange messages until the connection ends.
+
+        Returns:
+            URL of the leader, if `url` is not the leader; "": not known.
+
+        Raises:
+            SnapshotError: The connection has ended for good.
+            OSError: The connection failed and can be tried again. Other errors of the network mean the same.
+        """
+        listener = self._listener
+        assert listener is not None, "talks before start"
+        async with asyncio.timeout(CONNECT_SECONDS):
+            socket = await self._dialer.dial(url)
+        try:
+            register = encode_control(listener.register_message())
+            await socket.send_bytes(register)
+            async with asyncio.timeout(REGISTER_SECONDS + seconds_for(len(register))):
+                answer = await self._receive(socket)
+            if isinstance(answer, RegisterRefused):
+                return self._refused(answer)
+            if not isinstance(answer, Registered):
+                raise MalformedFrame(f"{type(answer).__name__} where an answer to Register was due")
+            await self._converse(socket, url, listener, answer)
+        finally:
+            with contextlib.suppress(TimeoutError, OSError):
+                async with asyncio.timeout(1):
+                    await socket.close()
+        return ""
+
+    async def _converse(self, socket: ControlSocket, url: str, listener: ControlListener, answer: Registered) -> None:
+        self._id_taken_since = None
+        self._counts["connections"] += 1
+        self._outbox.clear()
+        self._bound = True
+        self.leader = url
+        writer = self._tasks.spawn(self._write(socket), name="control write")
+        beats = self._tasks.spawn(self._beat(listener, answer.lease_ns), name="control heartbeat")
+        try:
+            message: FromCoordinator = answer
+            while True:
+                listener.control_received(message)
+                if isinstance(message, Fenced):
+                    raise FencedError(f"session {message.session} has ended: {message.reason}")
+                message = await self._receive(socket)
+        finally:
+            self._bound = False
+            self.leader = ""
+            writer.cancel()
+            beats.cancel()
+            self._drained.set()
+
+    async def _receive(self, socket: ControlSocket) -> FromCoordinator:
+        try:
+            received = await socket.receive_bytes()
+        except Closed as end:
+            raise ConnectionResetError(f"the coordinator closed the connection ({end})") from None
+        self._counts["received"] += 1
+        try:
+            return decode_from_coordinator(received)
+        except MalformedFrame:
+            self._counts["malformed"] += 1
+            raise
+
+    async def _write(self, socket: ControlSocket) -> None:
+        with contextlib.suppress(OSError):
+            while True:
+                await self._wake.wait()
+                self._wake.clear()
+                while self._outbox:
+                    data, keeps_lease = self._outbox.popleft()
+                    if keeps_lease:
+                        self._sent_at = asyncio.get_running_loop().time()
+                    await socket.send_bytes(data)
+                    if armed() and b"local-report" in data[:32]:
+                        fp("report.after_send")
+                    elif armed() and b"\xa8restored" in data[:32]:
+                        fp("restored.after_send")
+                self._drained.set()
+
+    async def _beat(self, listener: ControlListener, lease_ns: int) -> None:
+        interval = min(HEARTBEAT_NS, max(lease_ns, _NANOSECONDS // 100) // 4) / _NANOSECONDS
+        loop = asyncio.get_running_loop()
+        due = loop.time()
+        while True:
+            quiet = loop.time() - self._sent_at
+            # Other messages renew the lease, too, but only heartbeats carry alerts.
+            if quiet < interval and loop.time() < due:
+                await asyncio.sleep(interval - quiet)
+                continue
+            due = loop.time() + ALERTS_SECONDS
+            beat = listener.heartbeat_message()
+            if beat is not None:
+                self._put(beat)
+            await asyncio.sleep(interval)
+
+    def _refused(self, answer: RegisterRefused) -> str:
+        match answer.code:
+            case "not-leader":
+                return answer.leader.rstrip("/")
+            case "full":
+                raise ConnectionRefusedError(answer.sentence)
+            case "fenced":
+                raise FencedError(answer.sentence)
+            case "id-taken":
+                now = asyncio.get_running_loop().time()
+                if self._id_taken_since is None:
+                    self._id_taken_since = now
+                if now - self._id_taken_since < ID_TAKEN_SECONDS:
+                    raise ConnectionRefusedError(answer.sentence)
+            case _:
+                pass
+        raise Refused(answer.code, answer.sentence)
+
+    def _lost(self, reason: str) -> None:
+        self._counts["disconnections"] += 1
+        if self._listener is not None:
+            self._listener.control_disconnected(reason)
+
+    def _end(self, error: SnapshotError) -> None:
+        if self._listener is not None:
+            self._listener.control_ended(error)
+
+    def _task_failed(self, error: BaseException) -> None:
+        log.error("a control task failed", exc_info=error)
+        if isinstance(error, Exception):
+            self._end(Refused("internal", f"the control connection failed: {error!r}"))
+
+
+def _problem(error: Exception) -> str:
+    """Why a coordinator was not reached, in plain words instead of the library's."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"its certificate is not trusted ({error}); is ca_file the cluster's?"
+    if isinstance(error, OSError) and error.strerror:
+        return error.strerror
+    return str(error) or type(error).__name__
+
+
+def _url(text: str) -> str:
+    try:
+        parts = urlsplit(text if "://" in text else f"http://{text}")
+        port = parts.port
+    except ValueError as error:
+        raise ConfigError("coordinators", f"{text!r}: {error}; write host:port") from None
+    if parts.scheme not in {"http", "https"} or not parts.hostname or port is None or parts.path not in {"", "/"}:
+        raise ConfigError("coordinators", f"{text!r} is not host:port")
+    return f"{parts.scheme}://{parts.netloc}"

@@ -1,0 +1,1 @@
+"""Agents begin, sleep, wake, leave, arrive and are restored."""

@@ -1,0 +1,198 @@
+"""Puts idle agents to sleep, and knows who sleeps and until when.
+
+An agent falls asleep only when a committed epoch has it as it is. So that writes nothing, and no crash can come in between.
+"""
+
+from __future__ import annotations
+
+from heapq import heappop, heappush
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from participant.machine.events import EpochWanted
+from participant.runtime.base.part import Part
+from participant.runtime.base.python_gc import collector_off
+from participant.runtime.hosting.sleep_order import SleeperOrder
+from participant.snapshots.sleepers import first_timer, is_quiet, waking
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from participant.agents.host import AgentHost
+    from participant.runtime.base.clock import Cancellable
+    from participant.runtime.driver import Driver
+    from protocol.epochs.manifest import AgentSnapshot
+
+_LOOKS: Final = 4
+"""Agents are looked at so often within `idle_after`. A turn notes no time, so that it costs nothing."""
+_LOOK_NS_MIN: Final = 5_000_000
+_ASK_NS: Final = 1_000_000_000
+"""Between two wishes for an epoch, at least."""
+_LOOKED_AT_ONCE: Final = 2_000
+_WOKEN_AT_ONCE: Final = 128
+_DAMAGED_SHOWN: Final = 10
+
+
+class Sleepers(Part):
+    """The sleeping agents of one participant. Their records are with its `Capturer`."""
+
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
+        self._idle_ns = round((driver.config.idle_after or 0) * 1e9)
+        self.asleep: dict[str, int | None] = {}
+        """Agent -> when its first timer is due."""
+        self.order = SleeperOrder()
+        self._due: list[tuple[int, str]] = []
+        """A heap of these. An entry counts only while `asleep` says the same."""
+        self._alarm: Cancellable | None = None
+        self._look: Cancellable | None = None
+        self._seen: dict[AgentHost, tuple[int, int]] = {}
+        """Agent -> its number of turns, and since when it has been quiet with that number."""
+        self._ask_at = 0
+        self._turns = 0
+        """Of all agents, at the last look."""
+
+    def adopt(self, records: Iterable[AgentSnapshot]) -> None:
+        """These agents of an epoch sleep here from now on."""
+        capturer = self._driver.epoch_writer.capturer
+        with collector_off():
+            for record in records:
+                # The id stays and the decoded record goes. Without a copy, ids would pin all memory between them.
+                agent = record.id.encode().decode()
+                capturer.adopt(replace(record, id=agent))
+                self._add(agent, first_timer(record), replies=bool(record.replies))
+
+    def record(self, agent: str) -> AgentSnapshot:
+        """The record of a sleeping agent."""
+        record = self._driver.epoch_writer.capturer.record(agent)
+        assert record is not None, f"{agent} sleeps without a record"
+        return record
+
+    def wake(self, agent: str) -> AgentHost | None:
+        """Begin to wake an agent, and return its host. None: it does not sleep."""
+        if agent not in self.asleep:
+            return None
+        driver = self._driver
+        host = waking(driver.program.make(agent, new=True), self.record(agent))
+        del self.asleep[agent]
+        driver.on_demand.attach(host)
+        driver.waker.add(host)
+        return host
+
+    def remove(self, agent: str) -> None:
+        """Leave an agent out of all later epochs, whether it sleeps or not."""
+        self.asleep.pop(agent, None)
+        self.order.changed(agent)
+        self._driver.replies.stored.remove(agent)
+        self._driver.epoch_writer.capturer.remove(agent)
+
+    def enter(self) -> None:
+        """A topology begins. The agents run, and some may have come."""
+        loader = self._driver.restorer.loader
+        damaged, loader.damaged = loader.damaged, []
+        self.show_damaged(damaged)
+        self._set_alarm()
+        self.watch()
+
+    def show_damaged(self, agents: list[str]) -> None:
+        """Try to wake some agents whose state is damaged. An agent that cannot wake is shown to operators."""
+        for agent in agents[:_DAMAGED_SHOWN]:
+            self.wake(agent)
+
+    def watch(self) -> None:
+        """There may be agents in memory that become idle."""
+        driver = self._driver
+        if self._look is None and self._idle_ns and driver.program.hosted:
+            at = driver.clock.now() + max(_LOOK_NS_MIN, self._idle_ns // _LOOKS)
+            self._look = driver.clock.call_at(at, driver.guarded(self._look_at_all))
+
+    def committed(self, epoch: int) -> None:
+        """See `Part`."""
+        del epoch
+        self.watch()
+
+    def halt(self) -> None:
+        """See `Part`."""
+        self.stop()
+        self.asleep, self._due, self._seen, self.order = {}, [], {}, SleeperOrder()
+
+    def stop(self) -> None:
+        """See `Part`."""
+        for timer in (self._alarm, self._look):
+            if timer is not None:
+                timer.cancel()
+        self._alarm = self._look = None
+
+    # --- falling asleep -----------------------------------------------------------------------------------------------
+
+    def _look_at_all(self) -> None:
+        before, self._seen, self._look = self._seen, {}, None
+        self._look_at([host for host in self._driver.hosts if host.on_demand], before)
+
+    def _look_at(self, hosts: list[AgentHost], before: dict[AgentHost, tuple[int, int]]) -> None:
+        driver, now, self._look = self._driver, self._driver.clock.now(), None
+        if not hosts or not driver.scheduler.running:
+            return
+        idle = []
+        for host in hosts[-_LOOKED_AT_ONCE:]:
+            if driver.scheduler.host_of(host.id) is host and is_quiet(host):
+                turns, since = before.get(host, (-1, now))
+                self._seen[host] = host.turns, (since := since if turns == host.turns else now)
+                if now - since >= self._idle_ns and not driver.release.holds(host.id):
+                    idle.append(host)
+        del hosts[-_LOOKED_AT_ONCE:]
+        if hosts:
+            self._look = driver.clock.call_at(now, driver.guarded(lambda: self._look_at(hosts, before)))
+        # If all agents wait, for people perhaps, the looks go on with the next epoch or the next agent.
+        if self._seen or self._turns != driver.scheduler.turns or driver.busy:
+            self._turns = driver.scheduler.turns
+            self.watch()
+        if idle:
+            self._put_to_sleep(idle, now)
+
+    def _put_to_sleep(self, idle: list[AgentHost], now: int) -> None:
+        driver = self._driver
+        saved = [host for host in idle if driver.epoch_writer.capturer.rest(host)]
+        driver.on_demand.detach(saved)
+        for host in saved:
+            if driver.observer is not None:
+                driver.observer.fell_asleep(host)
+            del self._seen[host]
+            self._add(host.id, host.timers[0][0] if host.timers else None, replies=host.replies is not None)
+            # Its fields point back to it, and an idle process would not collect such a circle for a long time.
+            host.state.cells = {}
+        self._set_alarm()
+        if len(saved) < len(idle) and now >= self._ask_at and not driver.machine.open_epochs:
+            self._ask_at = now + max(_ASK_NS, self._idle_ns)
+            driver.feed(EpochWanted(reason="idle agents are to leave memory"))
+
+    # --- timers -------------------------------------------------------------------------------------------------------
+
+    def _add(self, agent: str, due: int | None, *, replies: bool) -> None:
+        self.asleep[agent] = due
+        self.order.changed(agent)
+        if replies:
+            self._driver.replies.stored.add(agent)
+        if due is not None:
+            heappush(self._due, (due, agent))
+            if len(self._due) > 2 * len(self.asleep):
+                self._due = sorted((at, each) for each, at in self.asleep.items() if at is not None)
+
+    def _set_alarm(self) -> None:
+        if self._alarm is not None:
+            self._alarm.cancel()
+        driver = self._driver
+        self._alarm = driver.clock.call_at(self._due[0][0], driver.guarded(self._ring)) if self._due else None
+
+    def _ring(self) -> None:
+        if not self._driver.scheduler.running:
+            return
+        now = self._driver.clock.now()
+        for _ in range(_WOKEN_AT_ONCE):
+            if not self._due or self._due[0][0] > now:
+                break
+            due, agent = heappop(self._due)
+            if self.asleep.get(agent) == due:
+                self.wake(agent)
+        self._set_alarm()

@@ -1,1 +1,0 @@
-"""Keeps the session of a participant whose event loop is held by user code, and says which code that is."""

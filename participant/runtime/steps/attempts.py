@@ -1,0 +1,404 @@
+"""Does a step: claims it, calls its function, and records the end. Also decides what to do about a claim without an end."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import logging
+import os
+import secrets
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from participant.agents.failures.failed_steps import DONE_BUT
+from participant.agents.steps.rules import (
+    IN_STEP,
+    AskCall,
+    DidNotHappen,
+    InDoubt,
+    NotDone,
+    StepDiverged,
+    StepFailed,
+    StepUndecided,
+    encode_result,
+    finished_of,
+    is_async,
+)
+from participant.effects.entries import State
+from participant.effects.ledger import Claimed
+from participant.effects.reach import shown
+from participant.runtime.base.threads import DaemonThreads
+from protocol.errors import FencedError, Unsavable, describe
+from protocol.limits import STEP_THREADS_MAX
+from protocol.system.failpoints import fp
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Collection
+
+    from participant.agents.context import Context
+    from participant.agents.steps.rules import StepCall
+    from participant.effects.entries import Entry
+    from participant.effects.ledger import Known
+    from participant.runtime.steps.ledger_client import LedgerClient
+    from protocol.epochs.journal import FinishedStep
+
+log = logging.getLogger("cleancut.participant.steps")
+
+_CLAIM_ID_BYTES: Final = 8
+CLAIM_FRESH_NS: Final = 500_000_000
+"""An older claim is confirmed before the call. This process may have been frozen since and declared dead, and another
+one may be about to make the same call. The value is less than the time after which a process is declared dead."""
+_LONG_AGO: Final = -(1 << 62)
+_CONFIRMS_MAX: Final = 3
+"""A claim is confirmed at most so often, even if the ledger is so slow that it is old again each time."""
+_threads: Final = DaemonThreads(STEP_THREADS_MAX, "participant-step")
+os.register_at_fork(after_in_child=_threads.reset)
+"""The loop's own few threads write the logs, so calls that hang must not use them up."""
+
+
+class StepCaller:
+    """Does steps.
+
+    Args:
+        ledger: The effect ledger that records them.
+        pause: Waits between two attempts. Called with the step's token and nanoseconds.
+    """
+
+    def __init__(self, ledger: LedgerClient, pause: Callable[[str, int], Awaitable[None]]) -> None:
+        self._ledger = ledger
+        self._pause = pause
+        self.counts = dict.fromkeys(("steps_done", "steps_replayed", "steps_in_doubt", "steps_diverged"), 0)
+        self.calling: set[str] = set()
+        """Tokens of steps whose function is being called."""
+        self.elsewhere: set[str] = set()
+        """Those among them whose agent has moved to another participant. They are not called here again."""
+        self._claiming: dict[asyncio.Event, None] = {}
+
+    async def wait_claimed(self) -> None:
+        """Wait until the ledger has the claims that are under way now."""
+        for answered in list(self._claiming):
+            await answered.wait()
+
+    async def perform(
+        self,
+        agent: str,
+        context: Context,
+        call: StepCall,
+        token: str,
+        *,
+        unheard: Collection[str] = (),
+        unclear: str = "",
+    ) -> FinishedStep:
+        """Return the step's recorded end, or do the step.
+
+        Args:
+            agent: The agent that makes the step.
+            context: Context of its turn.
+            call: The step.
+            token: The step's token.
+            unheard: Other effect ledgers that may know of this step, and that cannot be asked here.
+            unclear: Why a person has to decide whether the step was done at another place; "": it is clear.
+
+        Raises:
+            Parking: Somebody outside has to decide.
+            Exception: The error that the function raised at its last attempt.
+        """
+        entry = self._ledger.new_entry(agent, context, call, token)
+        entry.reason = unclear
+        answered = asyncio.Event()
+        self._claiming[answered] = None
+        try:
+            doubtful = bool(unheard) and not call.idempotent and await self._is_new(token)
+            fp("effect.before_claim")
+            asked_at = self._ledger.now()
+            answer = await self._ledger.ask(lambda: self._ledger.backend.claim(entry, self._ledger.fence()))
+        finally:
+            del self._claiming[answered]
+            answered.set()
+        fp("effect.claimed")
+        claim_id = entry.claim_id
+        if not isinstance(answer, Claimed):
+            known = answer.entry
+            if known.ended:
+                self.counts["steps_replayed"] += 1
+                return finished_of(known)
+            if known.reason:
+                raise self._unclear(agent, call, token, known.reason)
+            resolvable = call.diverged == "replay" and call.resolve is not None and not call.idempotent
+            if call.intent not in {known.intent, known.accepted} and not resolvable:
+                # The step may have happened with the other arguments. So it must not be tried with these.
+                raise self.diverged(agent, call, token, known.shown)
+            found = await self._reconcile(
+                agent, context, call, token, known.claim_id, answer.doubt or "was begun, and no end of it is known"
+            )
+            if not isinstance(found, bytes):
+                return found
+            claim_id, asked_at = found, _LONG_AGO
+        elif unclear:
+            raise self._unclear(agent, call, token, unclear)
+        elif doubtful:
+            what = f"may have been done before: its agent was at {shown(unheard)}"
+            found = await self._reconcile(agent, context, call, token, claim_id, what)
+            if not isinstance(found, bytes):
+                return found
+            claim_id, asked_at = found, _LONG_AGO
+        return await self._attempts(agent, context, call, token, claim_id, asked_at)
+
+    async def make_again(self, agent: str, context: Context, call: StepCall, token: str) -> FinishedStep:
+        """Make an idempotent call once more, while the first one may hang. Both have the same claim, and the first end counts.
+
+        Raises:
+            Exception: The error that the function raised at its last attempt.
+        """
+        entry = await self._ledger.ask(lambda: self._ledger.backend.entry(token))
+        if entry is None or entry.state is State.RELEASED:
+            return await self.perform(agent, context, call, token)
+        if entry.ended:
+            return finished_of(entry)
+        return await self._attempts(agent, context, call, token, entry.claim_id, _LONG_AGO)
+
+    async def _is_new(self, token: str) -> bool:
+        return await self._ledger.ask(lambda: self._ledger.backend.entry(token)) is None
+
+    async def _attempts(
+        self, agent: str, context: Context, call: StepCall, token: str, claim_id: bytes, asked_at: int
+    ) -> FinishedStep:
+        attempt = 1
+        while True:
+            if not call.idempotent:
+                found = await self._confirm(agent, context, call, token, claim_id, asked_at)
+                if not isinstance(found, bytes):
+                    return found
+                claim_id = found
+            doubtful = True
+            self.calling.add(token)
+            try:
+                value = await self._limited(call, call.function, call.arguments, self._keywords(call, token))
+                fp("effect.called")
+            except StepFailed as error:
+                return await self._end(token, claim_id, State.FAILED, reason=str(error))
+            except NotDone as error:
+                doubtful = False
+                failure: Exception = error
+            except Exception as error:  # noqa: BLE001 - the user's code, or what it calls
+                failure = error
+            else:
+                return await self._record(agent, call, token, claim_id, value)
+            finally:
+                self.calling.discard(token)
+            if attempt >= call.retry.attempts or token in self.elsewhere:
+                if not doubtful:
+                    await self._end_anyhow(token, claim_id, State.RELEASED)
+                raise failure
+            log.info("agent %s: step %s failed, attempt %d: %s", agent, call.name, attempt, describe(failure))
+            await self._pause(token, call.retry.backoff.wait_ns(attempt))
+            attempt, asked_at = attempt + 1, _LONG_AGO
+            if doubtful:
+                found = await self._reconcile(agent, context, call, token, claim_id, f"raised {describe(failure)}")
+                if not isinstance(found, bytes):
+                    return found
+                claim_id = found
+
+    async def _confirm(
+        self, agent: str, context: Context, call: StepCall, token: str, claim_id: bytes, asked_at: int
+    ) -> FinishedStep | bytes:
+        """Check before a call that the claim is still ours. Returns its id, or the end that somebody else has given the step.
+
+        Raises:
+            FencedError: Another process has taken the step over.
+        """
+        for _ in range(_CONFIRMS_MAX):
+            now = self._ledger.now()
+            if now - asked_at < CLAIM_FRESH_NS:
+                break
+            asked_at = now
+            held = await self._ledger.ask(partial(self._hold, token, claim_id))
+            if isinstance(held, Claimed):
+                continue
+            if held.entry.ended:
+                return finished_of(held.entry)
+            again = await self._claim_again(agent, context, call, token)
+            if again is None:
+                raise _taken_over(held.entry)
+            claim_id = again
+        return claim_id
+
+    async def _hold(self, token: str, claim_id: bytes) -> Claimed | Known:
+        return await self._ledger.backend.take(token, self._ledger.fence(), claim_id, before=claim_id)
+
+    async def _claim_again(self, agent: str, context: Context, call: StepCall, token: str) -> bytes | None:
+        """Claim a step again after an operator has said that it did not happen. None: somebody else has claimed it."""
+        entry = self._ledger.new_entry(agent, context, call, token)
+        again = await self._ledger.ask(lambda: self._ledger.backend.claim(entry, self._ledger.fence()))
+        return entry.claim_id if isinstance(again, Claimed) else None
+
+    async def _record(self, agent: str, call: StepCall, token: str, claim_id: bytes, value: object) -> FinishedStep:
+        try:
+            data = encode_result(call.result, value, agent, call.name, call.codec)
+        except Unsavable as error:
+            # The step has happened, so it must not be done again. This error is its end.
+            return await self._end(token, claim_id, State.FAILED, reason=f"{DONE_BUT}{error}")
+        self.counts["steps_done"] += 1
+        return await self._end(token, claim_id, State.DONE, result=data)
+
+    async def _reconcile(
+        self, agent: str, context: Context, call: StepCall, token: str, before: bytes, what: str
+    ) -> FinishedStep | bytes:
+        """Find out what became of a claim without an end. Returns the step's end, or a claim id with which to make the call.
+
+        Raises:
+            StepUndecided: Nobody here can tell.
+        """
+        claim_id = secrets.token_bytes(_CLAIM_ID_BYTES)
+        value: object = None
+        resolved = False
+        if not call.idempotent:
+            value = await self._resolve(agent, call, token, what)
+            resolved = not isinstance(value, DidNotHappen)
+        taken = await self._ledger.ask(
+            lambda: self._ledger.backend.take(token, self._ledger.fence(), claim_id, before=before)
+        )
+        if not isinstance(taken, Claimed):
+            if taken.entry.ended:
+                return finished_of(taken.entry)
+            if taken.entry.state is State.CLAIMED:
+                raise self._undecided(agent, call, token, what, "somebody else goes on with it")
+            again = await self._claim_again(agent, context, call, token)
+            if again is None:
+                raise self._undecided(agent, call, token, what, "somebody else took it over")
+            return again
+        if resolved:
+            return await self._record(agent, call, token, claim_id, value)
+        return claim_id
+
+    async def _resolve(self, agent: str, call: StepCall, token: str, what: str) -> object:
+        if call.resolve is None:
+            raise self._undecided(agent, call, token, what, "it has no resolve=... that could be asked")
+        try:
+            value = await self._limited(call, call.resolve, (token,), {})
+        except Exception as error:
+            why = f"its resolver raised {describe(error)}; it is asked again, with pauses, until it answers"
+            undecided = self._undecided(agent, call, token, what, why)
+            undecided.passing = True
+            raise undecided from error
+        if isinstance(value, InDoubt) or value is InDoubt:
+            reason = value.reason if isinstance(value, InDoubt) and value.reason else "its resolver cannot tell"
+            raise self._undecided(agent, call, token, what, reason)
+        return DidNotHappen() if value is DidNotHappen else value
+
+    async def _limited(
+        self, call: StepCall, function: Callable[..., Any], arguments: tuple[Any, ...], keywords: dict[str, Any]
+    ) -> Any:  # noqa: ANN401 - the user's own
+        """Call a function within the step's time limit.
+
+        A call that takes longer is cancelled. This does not wait for its end, since it may ignore the cancellation.
+
+        Raises:
+            TimeoutError: The call took longer. A plain function runs on in its thread.
+        """
+        made = self._call(call, function, arguments, keywords)
+        if call.timeout_ns is None:
+            return await _within_default(call, made)
+        called = asyncio.get_running_loop().create_task(made)
+        called.add_done_callback(_look_at)
+        try:
+            # Use real time, since the other side does not follow a test's clock.
+            await asyncio.wait({called}, timeout=call.timeout_ns / 1e9)
+            if called.done():
+                return called.result()
+        finally:
+            called.cancel()
+        raise TimeoutError(f"step {call.name} took longer than {call.timeout_ns / 1e9:g} s")
+
+    async def _call(
+        self, call: StepCall, function: Callable[..., Any], arguments: tuple[Any, ...], keywords: dict[str, Any]
+    ) -> Any:  # noqa: ANN401 - the user's own
+        inside = IN_STEP.set(call.name)
+        try:
+            if call.is_async if function is call.function else is_async(function):
+                return await function(*arguments, **keywords)
+            work = partial(contextvars.copy_context().run, function, *arguments, **keywords)
+            found = await asyncio.get_running_loop().run_in_executor(_threads, work)
+            return await found if hasattr(found, "__await__") else found
+        finally:
+            IN_STEP.reset(inside)
+
+    def _keywords(self, call: StepCall, token: str) -> dict[str, Any]:
+        return {**call.keywords, "token": token} if call.wants_token else call.keywords
+
+    async def _end(
+        self, token: str, claim_id: bytes, state: State, *, result: bytes = b"", reason: str = ""
+    ) -> FinishedStep:
+        fp("effect.before_record")
+        found = await self._end_anyhow(token, claim_id, state, result=result, reason=reason)
+        fp("effect.recorded")
+        # If somebody else has given the step an end meanwhile (an operator, or a newer process), that one counts.
+        return finished_of(found)
+
+    async def _end_anyhow(
+        self, token: str, claim_id: bytes, state: State, *, result: bytes = b"", reason: str = ""
+    ) -> Entry:
+        found = await self._ledger.ask(
+            lambda: self._ledger.backend.end(token, self._ledger.fence(), claim_id, state, result=result, reason=reason)
+        )
+        if isinstance(found, Claimed) or found.entry.ended:
+            return found.entry
+        raise _taken_over(found.entry)
+
+    def diverged(self, agent: str, call: StepCall | AskCall, token: str, recorded: str) -> StepDiverged:
+        """The error for a step that was done with another intent."""
+        self.counts["steps_diverged"] += 1
+        schema = call.answer if isinstance(call, AskCall) else call.result
+        return StepDiverged(agent, name_of(call), token, call.intent, schema, recorded=recorded, wanted=call.shown)
+
+    def _unclear(self, agent: str, call: StepCall, token: str, why: str) -> StepUndecided:
+        self.counts["steps_in_doubt"] += 1
+        return StepUndecided(
+            agent,
+            call.name,
+            token,
+            call.intent,
+            call.result,
+            f"agent {agent}: step {call.name} {why}. Find out whether it is one of them, and settle {token}: with its result, or as not "
+            "done, to have it done. A step with key=... is known wherever it comes",
+        )
+
+    def _undecided(self, agent: str, call: StepCall, token: str, what: str, why: str) -> StepUndecided:
+        self.counts["steps_in_doubt"] += 1
+        return StepUndecided(
+            agent,
+            call.name,
+            token,
+            call.intent,
+            call.result,
+            f"agent {agent}: step {call.name} {what}, and {why}. Find out whether it happened, and settle {token}",
+        )
+
+
+async def _within_default(call: StepCall, made: Awaitable[object]) -> object:
+    """Await a call that has no limit of its own. Most have none, so they do not pay for a second task."""
+    limit = asyncio.timeout(call.default_seconds)
+    try:
+        async with limit:
+            return await made
+    except TimeoutError:
+        if not limit.expired():
+            raise
+    raise TimeoutError(f"step {call.name} took longer than {call.default_seconds:g} s; timeout=... sets another limit")
+
+
+def _look_at(task: asyncio.Task[Any]) -> None:
+    """Mark a task's error as seen, since perhaps nobody awaits it."""
+    if not task.cancelled():
+        task.exception()
+
+
+def _taken_over(entry: Entry) -> FencedError:
+    return FencedError(
+        f"step {entry.name} of {entry.agent} is under way here, and session {entry.session} of {entry.participant} has taken it over"
+    )
+
+
+def name_of(call: StepCall | AskCall) -> str:
+    """A step's name, for people."""
+    return "question" if isinstance(call, AskCall) else call.name

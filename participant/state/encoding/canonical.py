@@ -1,0 +1,77 @@
+"""One spelling of each value, to tell whether an input came before: not what is sent, only what is compared.
+
+Left out is what does not matter for that: the order of sets, of maps and of a record's fields, and fields that have their default,
+written out or not, so that a field which has come with newer code makes no other input of an old one.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from functools import lru_cache
+from typing import Any, Final
+
+import msgspec
+
+from participant.state.encoding.exact import difference
+from participant.state.encoding.models import is_pydantic
+
+_ABSENT: Final = object()
+
+
+def canonical(value: Any) -> Any:  # noqa: ANN401 - any value that can be saved; plain data
+    """The value's parts in one order, as plain data; times and other leaves as they are."""
+    cls = type(value)
+    if isinstance(value, dict):
+        return ["map", *_sorted((canonical(key), canonical(item)) for key, item in value.items())]
+    if isinstance(value, set | frozenset):
+        return ["set", *_sorted(map(canonical, value))]
+    if isinstance(value, list | tuple):
+        return ["list", *map(canonical, value)]
+    if isinstance(value, msgspec.Struct):
+        names: Any = value.__struct_fields__
+    elif dataclasses.is_dataclass(value):
+        names = [field.name for field in dataclasses.fields(value)]
+    elif is_pydantic(cls):
+        names = [*cls.model_fields, *(value.__pydantic_extra__ or ())]
+    else:
+        return value
+    given = {name: getattr(value, name) for name in names}
+    fields = [(name, canonical(item)) for name, item in sorted(given.items()) if not _is_default(cls, name, item)]
+    tag = getattr(getattr(cls, "__struct_config__", None), "tag", None)
+    return ["record", tag, *fields]
+
+
+def _sorted(parts: Any) -> list[Any]:  # noqa: ANN401 - an iterable of plain data
+    from participant.state.encoding.schema import encode
+
+    return sorted(parts, key=encode)
+
+
+def _is_default(cls: type, name: str, value: Any) -> bool:  # noqa: ANN401 - any value
+    default, factory = _defaults(cls).get(name, (_ABSENT, None))
+    if factory is not None:
+        try:
+            default = factory()
+        except Exception:  # noqa: BLE001 - a user's factory may raise anything; then it gives no default
+            return False
+    return default is not _ABSENT and difference(value, default, "") is None
+
+
+@lru_cache(1024)
+def _defaults(cls: Any) -> dict[str, tuple[Any, Any]]:  # noqa: ANN401 - a record's class
+    """Default and factory of each field that has one."""
+    if is_pydantic(cls):
+        fields = {name: field for name, field in cls.model_fields.items() if not field.is_required()}
+        return {
+            name: (_ABSENT, lambda field=field: field.get_default(call_default_factory=True))
+            for name, field in fields.items()
+        }
+    none: tuple[Any, ...] = (dataclasses.MISSING, msgspec.NODEFAULT)
+    found = msgspec.structs.fields(cls) if issubclass(cls, msgspec.Struct) else dataclasses.fields(cls)
+    return {
+        field.name: (
+            _ABSENT if any(field.default is each for each in none) else field.default,
+            None if any(field.default_factory is each for each in none) else field.default_factory,
+        )
+        for field in found
+    }

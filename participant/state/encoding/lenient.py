@@ -1,0 +1,75 @@
+"""Values whose reader takes plain data anyway: steps' results, outputs, questions, what an agent's own `capture` gives.
+
+Elsewhere a value that would come back as another type is refused. Here that is too late, since the step has been done, or no loss,
+since people, sinks and the agent's own `restore` expect plain data. So text of a ``StrEnum`` becomes text, and a ``Counter`` a dict,
+with a warning.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Final
+
+from participant.state.encoding.models import is_pydantic
+from participant.state.encoding.schema import check_size, depth_is_legal, encode
+from participant.state.forms import WholeForm
+from protocol.errors import Unsavable
+
+if TYPE_CHECKING:
+    from participant.state.encoding.schema import Schema
+
+log: Final = logging.getLogger("cleancut.participant")
+
+
+def encode_equal(schema: Schema, value: Any, agent: str, path: str) -> bytes:  # noqa: ANN401 - of the declared type
+    """As `Schema.encode`; but a value that only changes its type, or one part of a record, is warned of.
+
+    Raises:
+        Unsavable: What would come back is not equal to the value.
+    """
+    try:
+        return schema.encode(value, agent, path)
+    except Unsavable as refusal:
+        data = _equal_encoding(schema, value)
+        if data is None:
+            raise
+        _tell_once(str(refusal).replace("cannot be saved: it would come", "is saved, but comes"))
+    return check_size(data, len(data), agent, path)
+
+
+def _equal_encoding(schema: Schema, value: Any) -> bytes | None:  # noqa: ANN401 - any value
+    try:
+        data = encode(value)
+        copy = schema.decode(data)
+        equal = bool(copy == value) or (type(copy) is type(value) and _is_record(copy))
+    except Exception:  # noqa: BLE001 - a value's own code may raise anything
+        return None
+    return data if equal and depth_is_legal(copy) else None
+
+
+def encode_plain(schema: Schema, value: Any, agent: str, path: str) -> bytes:  # noqa: ANN401 - of the declared type
+    """The same check, and the encoding of the plain data that a value becomes for who does not know its class.
+
+    Raises:
+        Unsavable: As `encode_equal`.
+    """
+    return schema.plain_encoding(value, encode_equal(schema, value, agent, path))
+
+
+def _is_record(value: Any) -> bool:  # noqa: ANN401 - any value
+    return dataclasses.is_dataclass(value) or is_pydantic(type(value))
+
+
+@lru_cache(1024)
+def _tell_once(text: str) -> None:
+    log.warning("%s", text)
+
+
+class CapturedForm(WholeForm):
+    """Of what an agent's own `capture` gives: its `restore` makes of plain data what it needs."""
+
+    def save(self, value: Any, agent: str, path: str) -> bytes:  # noqa: ANN401 - any value
+        """See `Form`."""
+        return encode_equal(self._schema, value, agent, path)

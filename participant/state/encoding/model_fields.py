@@ -1,0 +1,245 @@
+"""How the values of a pydantic model's fields are written and read, by what the fields are declared as.
+
+Most types are msgspec's, too. The others are choices of models, which msgpack does not tell apart, types that only pydantic knows,
+and classes that only the model's own validators can make.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+from functools import lru_cache
+from types import UnionType
+from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, Protocol, Union, get_args, get_origin
+
+from participant.state.encoding.exact import difference
+
+if TYPE_CHECKING:
+    from participant.state.encoding.exact import Sure
+
+
+class FieldCodec(Protocol):
+    """How the values of one field are written and read."""
+
+    def to_plain(self, value: Any) -> Any:  # noqa: ANN401 - any value
+        """What the encoder takes."""
+        ...
+
+    def from_plain(self, plain: Any) -> Any:  # noqa: ANN401 - any value
+        """The value again; raises what validation raises."""
+        ...
+
+
+@lru_cache(1024)
+def codecs_of(cls: Any) -> dict[str, FieldCodec | None]:  # noqa: ANN401 - a model's class
+    """By field name. None: only the model's own code can write and read it."""
+    return {name: _codec_of(field.annotation) for name, field in cls.model_fields.items()}
+
+
+@lru_cache(1024)
+def sure_of_model(cls: Any) -> Sure:  # noqa: ANN401 - a model's class
+    """As `exact.sure_of`, for a model's class. Models with code of their own, and those with more than fields, are compared."""
+    sures: list[tuple[str, Sure]] | None = None  # made when first asked: a model may contain itself
+
+    def sure(model: Any) -> bool:  # noqa: ANN401 - any value
+        nonlocal sures
+        if sures is None:
+            sures = _sures(cls)
+        values = model.__dict__
+        return (
+            type(model) is cls
+            and len(values) == len(sures)
+            and not model.__pydantic_extra__
+            and all(check(values[name]) for name, check in sures)
+        )
+
+    return sure
+
+
+def _sures(cls: Any) -> list[tuple[str, Sure]]:  # noqa: ANN401 - a model's class
+    from participant.state.encoding.schema import Schema
+
+    runs_code = has_post_init(cls) or fields_of_values(cls)
+    return [
+        (
+            name,
+            _never if runs_code or cls.model_fields[name].exclude or not isinstance(codec, Schema) else codec.is_sure,
+        )
+        for name, codec in codecs_of(cls).items()
+    ]
+
+
+def _never(_: object) -> bool:
+    return False
+
+
+@lru_cache(1024)
+def has_post_init(cls: type) -> bool:
+    """Whether the class or a base of the user's has a ``model_post_init``."""
+    return any("model_post_init" in vars(base) for base in cls.__mro__ if not base.__module__.startswith("pydantic"))
+
+
+@lru_cache(1024)
+def fields_of_values(cls: Any) -> frozenset[str]:  # noqa: ANN401 - a model's class
+    """Fields that have an enum's value where they were validated, and the enum where they were not: ``use_enum_values``."""
+    if not cls.model_config.get("use_enum_values"):
+        return frozenset()
+    return frozenset(name for name, field in cls.model_fields.items() if _holds_enum(field.annotation))
+
+
+def comes_back(codec: FieldCodec, value: Any) -> bool:  # noqa: ANN401 - any value
+    """Whether a value is the same after it was written and read."""
+    from participant.state.encoding.schema import copy_of_plain
+
+    try:
+        return difference(value, codec.from_plain(copy_of_plain(codec.to_plain(value))), "") is None
+    except Exception:  # noqa: BLE001 - a value's own code may raise anything
+        return False
+
+
+def _codec_of(annotation: Any) -> FieldCodec | None:  # noqa: ANN401 - a type form
+    from participant.state.encoding.schema import Schema
+
+    try:
+        return Schema(annotation)
+    except TypeError:
+        pass
+    annotation = getattr(annotation, "__value__", annotation)  # ``type Pet = Cat | Dog``
+    origin, arguments = get_origin(annotation), get_args(annotation)
+    if origin is Annotated:
+        return _codec_of(arguments[0])
+    inside = [_codec_of(each) for each in arguments if each is not Ellipsis]
+    if None not in inside:
+        codecs: list[Any] = inside
+        if origin in {Union, UnionType} and (choice := _choice(arguments, codecs)):
+            return choice
+        if origin in {list, set, frozenset} or (origin is tuple and arguments[-1] is Ellipsis):
+            return _Items(origin, codecs[0])
+        if origin is tuple:
+            return _Parts(codecs)
+        if origin is dict:
+            return _Entries(*codecs)
+    return _adapted(annotation)
+
+
+def _adapted(annotation: Any) -> FieldCodec | None:  # noqa: ANN401 - a type form
+    from pydantic import TypeAdapter
+    from pydantic.errors import PydanticUserError
+
+    try:
+        return _Adapted(TypeAdapter(annotation))
+    except PydanticUserError:
+        return None
+
+
+def _choice(options: tuple[Any, ...], codecs: list[FieldCodec]) -> _Choice | None:
+    bare = [get_args(each)[0] if get_origin(each) is Annotated else each for each in options]
+    names = [str(each) if get_args(each) else getattr(each, "__name__", str(each)) for each in bare]
+    if len(set(names)) < len(names):
+        return None
+    models = frozenset(name for name, each in zip(names, bare, strict=True) if hasattr(each, "model_fields"))
+    return _Choice(dict(zip(names, codecs, strict=True)), models)
+
+
+def _holds_enum(annotation: Any) -> bool:  # noqa: ANN401 - a type form
+    is_enum = isinstance(annotation, type) and issubclass(annotation, enum.Enum)
+    return is_enum or any(map(_holds_enum, get_args(annotation)))
+
+
+def _checked(plain: Any, cls: type) -> Any:  # noqa: ANN401 - plain data
+    if type(plain) is not cls:
+        raise ValueError(f"expected {cls.__name__}, got {type(plain).__name__}")
+    return plain
+
+
+TYPE: Final = "__type__"
+"""Which of several types it is: its name."""
+_VALUE: Final = "__value__"
+
+
+class _Choice(NamedTuple):
+    """One of several types that msgpack does not all tell apart. Where it matters, the type's name is written with the value."""
+
+    options: dict[str, FieldCodec]
+    models: frozenset[str]
+
+    def to_plain(self, value: Any) -> Any:  # noqa: ANN401 - any value
+        from participant.state.encoding.models import model_out
+
+        name = type(value).__name__
+        if hasattr(value, "__pydantic_fields_set__") and name in self.models:
+            return {**model_out(value), TYPE: name}
+        for name, codec in self._others(value):
+            if comes_back(codec, value):
+                plain = codec.to_plain(value)
+                return plain if type(value) is type(self._again(plain)) else {TYPE: name, _VALUE: plain}
+        raise TypeError(f"{name} is none of the declared types")
+
+    def _others(self, value: Any) -> list[tuple[str, FieldCodec]]:  # noqa: ANN401 - any value
+        """All but models, the value's own type first: an int stands for a float only where no int is declared."""
+        others = [(name, codec) for name, codec in self.options.items() if name not in self.models]
+        return sorted(others, key=lambda option: option[0] != type(value).__name__)
+
+    def _again(self, plain: Any) -> Any:  # noqa: ANN401 - any value
+        from participant.state.encoding.schema import copy_of_plain
+
+        return self.unnamed(copy_of_plain(plain))
+
+    def from_plain(self, plain: Any) -> Any:  # noqa: ANN401 - any value
+        if type(plain) is not dict or plain.get(TYPE) not in self.options:
+            return self.unnamed(plain)
+        codec = self.options[plain[TYPE]]
+        if _VALUE in plain:
+            return codec.from_plain(plain[_VALUE])
+        return codec.from_plain({name: item for name, item in plain.items() if name != TYPE})
+
+    def unnamed(self, plain: Any) -> Any:  # noqa: ANN401 - any value
+        """What is read where no name was written."""
+        for _, codec in self._others(plain):
+            with contextlib.suppress(ValueError, TypeError):
+                return codec.from_plain(plain)
+        raise ValueError(f"it does not say which of {', '.join(self.options)} it is")
+
+
+class _Items(NamedTuple):
+    cls: Any
+    item: FieldCodec
+
+    def to_plain(self, value: Any) -> Any:  # noqa: ANN401 - any value
+        return [self.item.to_plain(part) for part in _checked(value, self.cls)]
+
+    def from_plain(self, plain: Any) -> Any:  # noqa: ANN401 - any value
+        return self.cls(map(self.item.from_plain, _checked(plain, list)))
+
+
+class _Parts(NamedTuple):
+    parts: list[FieldCodec]
+
+    def to_plain(self, value: Any) -> Any:  # noqa: ANN401 - any value
+        return [codec.to_plain(part) for codec, part in zip(self.parts, _checked(value, tuple), strict=True)]
+
+    def from_plain(self, plain: Any) -> Any:  # noqa: ANN401 - any value
+        return tuple(codec.from_plain(part) for codec, part in zip(self.parts, _checked(plain, list), strict=True))
+
+
+class _Entries(NamedTuple):
+    key: FieldCodec
+    item: FieldCodec
+
+    def to_plain(self, value: Any) -> Any:  # noqa: ANN401 - any value
+        return {self.key.to_plain(key): self.item.to_plain(item) for key, item in _checked(value, dict).items()}
+
+    def from_plain(self, plain: Any) -> Any:  # noqa: ANN401 - any value
+        return {self.key.from_plain(key): self.item.from_plain(item) for key, item in _checked(plain, dict).items()}
+
+
+class _Adapted(NamedTuple):
+    """A type that only pydantic knows: an e-mail address, a URL."""
+
+    adapter: Any
+
+    def to_plain(self, value: Any) -> Any:  # noqa: ANN401 - any value
+        return self.adapter.dump_python(value, mode="json", warnings=False)
+
+    def from_plain(self, plain: Any) -> Any:  # noqa: ANN401 - any value
+        return self.adapter.validate_python(plain)

@@ -1,0 +1,234 @@
+"""Values of types that hold a class with a ``__post_init__``: made again with the fields that they had.
+
+msgspec calls ``__post_init__`` whenever it decodes such an object: a price that was made net once would be made net again. Here
+it runs, too, since it may set attributes that are no fields; then each field gets what was saved.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, Union
+
+import msgspec
+import msgspec.inspect as shape
+
+from participant.state.encoding.exact import LEAVES, SCALARS, record_class, runs_code
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    Make: TypeAlias = Callable[[Any], Any]
+
+_MISSING: Final = object()
+
+
+def parts_of(info: shape.Type) -> Iterator[shape.Type]:
+    """The types inside a type."""
+    match info:
+        case shape.Metadata():
+            yield info.type
+        case shape.UnionType():
+            yield from info.types
+        case shape.TupleType():
+            yield from info.item_types
+        case shape.ListType() | shape.VarTupleType() | shape.SetType() | shape.FrozenSetType():
+            yield info.item_type
+        case shape.DictType():
+            yield info.key_type
+            yield info.value_type
+        case shape.StructType() | shape.DataclassType() | shape.NamedTupleType() | shape.TypedDictType():
+            for field in info.fields:
+                yield field.type
+        case _:
+            return
+
+
+def runs_inside(info: shape.Type) -> bool:
+    """Whether a value of the type can hold something whose class runs code when an instance is made."""
+    seen: dict[int, shape.Type] = {}
+    waiting = [info]
+    while waiting:
+        each = waiting.pop()
+        if id(each) in seen:
+            continue
+        seen[id(each)] = each
+        if isinstance(each, shape.StructType | shape.DataclassType) and runs_code(record_class(each)):
+            return True
+        waiting.extend(parts_of(each))
+    return False
+
+
+def declared_type(info: shape.Type) -> Any:  # noqa: ANN401 - a type form; one way out for each kind of type
+    """The type that a description is of, but for limits such as ``Meta(gt=0)``."""
+    match info:
+        case shape.Metadata():
+            return declared_type(info.type)
+        case shape.UnionType():
+            return Union[tuple(map(declared_type, info.types))]  # noqa: UP007 - of any number
+        case shape.TupleType():
+            return tuple[tuple(map(declared_type, info.item_types))]  # type: ignore[misc]
+        case shape.VarTupleType():
+            return tuple[declared_type(info.item_type), ...]  # type: ignore[misc]
+        case shape.ListType():
+            return list[declared_type(info.item_type)]  # type: ignore[misc]
+        case shape.SetType():
+            return set[declared_type(info.item_type)]  # type: ignore[misc]
+        case shape.FrozenSetType():
+            return frozenset[declared_type(info.item_type)]  # type: ignore[misc]
+        case shape.DictType():
+            return dict[declared_type(info.key_type), declared_type(info.value_type)]  # type: ignore[misc]
+        case shape.LiteralType():
+            return Literal[info.values]
+        case _:
+            return getattr(info, "cls", None) or LEAVES.get(type(info), Any)
+
+
+def maker_of(info: shape.Type, convert: Callable[[Any, Any], Any], encode: Callable[[Any], bytes]) -> Make:
+    """What makes values of a type out of plain data.
+
+    Args:
+        info: The type.
+        convert: Plain data and a type form to a value, as `msgspec.convert` does it; raises `msgspec.ValidationError`.
+        encode: Any such value to bytes.
+    """
+    return _Makers(convert, encode).of(info)
+
+
+class _Makers:
+    def __init__(self, convert: Callable[[Any, Any], Any], encode: Callable[[Any], bytes]) -> None:
+        self._convert = convert
+        self._encode = encode
+        self._made: dict[int, Make] = {}
+
+    def of(self, info: shape.Type) -> Make:
+        key = id(info)
+        if key not in self._made:
+            # A type may contain itself.
+            self._made[key] = lambda plain: self._made[key](plain)  # noqa: PLW0108 - it is another one by then
+            self._made[key] = self._new(info)
+        return self._made[key]
+
+    def _new(self, info: shape.Type) -> Make:
+        if not runs_inside(info):
+            declared = declared_type(info)
+            return lambda plain: (
+                plain if type(plain) is declared and declared in SCALARS else self._convert(plain, declared)
+            )
+        match info:
+            case shape.Metadata():
+                return self.of(info.type)
+            case shape.UnionType():
+                # msgspec tells an int from a float by itself, if it sees both.
+                others = tuple(declared_type(option) for option in info.types if not runs_inside(option))
+                makers = [self.of(option) for option in info.types if runs_inside(option)]
+                return self._union([lambda plain: self._convert(plain, Union[others]), *makers] if others else makers)  # noqa: UP007 - of any number
+            case shape.ListType() | shape.SetType() | shape.FrozenSetType() | shape.VarTupleType():
+                cls = {shape.ListType: list, shape.SetType: set, shape.FrozenSetType: frozenset}.get(type(info), tuple)
+                item = self.of(info.item_type)
+                return lambda plain: cls(map(item, _checked(plain, (list, tuple))))
+            case shape.TupleType():
+                items = [self.of(item) for item in info.item_types]
+                return lambda plain: tuple(
+                    make(part) for make, part in zip(items, _checked(plain, (list, tuple)), strict=True)
+                )
+            case shape.DictType():
+                keys, values = self.of(info.key_type), self.of(info.value_type)
+                return lambda plain: {keys(key): values(item) for key, item in _checked(plain, (dict,)).items()}
+            case shape.TypedDictType():
+                made = {field.name: self.of(field.type) for field in info.fields}
+                return lambda plain: {
+                    key: made[key](item) for key, item in _checked(plain, (dict,)).items() if key in made
+                }
+            case shape.StructType() | shape.DataclassType() | shape.NamedTupleType():
+                return self._record(info)
+            case _:
+                raise TypeError(f"{type(info).__name__} holds no records")
+
+    @staticmethod
+    def _union(options: list[Make]) -> Make:
+        def make(plain: Any) -> Any:  # noqa: ANN401 - plain data
+            failed = []
+            for option in options:
+                try:
+                    return option(plain)
+                except (msgspec.ValidationError, ValueError, TypeError) as error:
+                    failed.append(error)
+            raise failed[-1]
+
+        return make
+
+    def _record(self, info: Any) -> Make:  # noqa: ANN401 - of a Struct, dataclass or named tuple
+        cls = record_class(info)
+        makers = {field.name: self.of(field.type) for field in info.fields}
+        tag = getattr(info, "tag", None)
+        listed = isinstance(info, shape.NamedTupleType) or getattr(info, "array_like", False)
+
+        def make(plain: Any) -> Any:  # noqa: ANN401 - plain data
+            if listed:
+                items = _checked(plain, (list, tuple))
+                given = dict(zip(makers, items if tag is None else items[1:], strict=False))
+            else:
+                written = _checked(plain, (dict,))
+                if tag is not None and written.get(info.tag_field, tag) != tag:
+                    raise msgspec.ValidationError(
+                        f"Invalid value {written[info.tag_field]!r} - at `$.{info.tag_field}`"
+                    )
+                given = {
+                    field.name: written[field.encode_name] for field in info.fields if field.encode_name in written
+                }
+            values = {name: make(given[name]) for name, make in makers.items() if name in given}
+            for field in info.fields:
+                if field.name not in given:
+                    values[field.name] = _default(field)
+            record = _instance(cls, values)
+            if runs_code(cls):
+                self._put_back(
+                    record, values, lambda name: makers[name](given[name]) if name in given else values[name]
+                )
+            return record
+
+        return make
+
+    def _put_back(self, record: Any, values: dict[str, Any], again: Callable[[str], Any]) -> None:  # noqa: ANN401
+        """Run the class's code where it may set attributes that are no fields, and undo what it does to fields.
+
+        Args:
+            record: Where a Struct's code has run already.
+            values: Its fields as they were saved.
+            again: Makes one of them anew.
+        """
+        put: Any = object.__setattr__
+        changed: set[str] = set()
+        if isinstance(record, msgspec.Struct):
+            put = msgspec.structs.force_setattr
+        elif hasattr(record, "__dict__") and hasattr(record, "__post_init__"):
+            before = {name: self._encode(value) for name, value in values.items() if type(value) not in SCALARS}
+            with contextlib.suppress(Exception):
+                # The fields were accepted when they were set, maybe long ago: what the class says of them now does not count.
+                record.__post_init__()
+            changed = {name for name, encoded in before.items() if self._encode(values[name]) != encoded}
+        for name, value in values.items():
+            if name in changed or getattr(record, name, _MISSING) is not value:
+                put(record, name, again(name) if name in changed else value)
+
+
+def _instance(cls: Any, values: dict[str, Any]) -> Any:  # noqa: ANN401 - a record's class
+    if issubclass(cls, tuple | msgspec.Struct):
+        return cls(**values)
+    record = object.__new__(cls)
+    for name, value in values.items():
+        object.__setattr__(record, name, value)
+    return record
+
+
+def _default(field: shape.Field) -> Any:  # noqa: ANN401 - any value
+    if field.required:
+        raise msgspec.ValidationError(f"Object missing required field `{field.encode_name}`")
+    return field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
+
+
+def _checked(plain: Any, kinds: tuple[type, ...]) -> Any:  # noqa: ANN401 - plain data
+    if not isinstance(plain, kinds):
+        wanted = "object" if dict in kinds else "array"
+        raise msgspec.ValidationError(f"Expected `{wanted}`, got `{type(plain).__name__}`")
+    return plain

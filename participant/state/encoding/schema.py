@@ -1,0 +1,642 @@
+"""What can be saved: one declared type, its encoding, and the check that nothing is lost by it.
+
+Whatever is kept or sent goes through here: states, messages, steps' results, answers, questions, outputs, JSON from outside.
+
+Rules:
+    * A value is savable when its encoding, decoded by the *declared* type, is that value, in type and content. So a lock, a
+      lambda, a subclass, a Counter or a tuple where a dict or a list is declared is refused at the moment it is set or sent,
+      with agent, key path and type; nothing is found out at a restore. One thing is taken as type checkers take it: an int
+      where a float is declared becomes that float.
+    * For most values their types alone prove it (`exact.sure_of`). The others are decoded and compared (`exact.difference`).
+      Only where that fails does a walk in Python look for the part to blame.
+    * Three kinds of type. *Plain*: int, str, bool, float, bytes: kept as they are. *Frozen*: cannot change once made.
+      *Mutable*: everything else; kept encoded, so that a cut never meets a live object.
+    * Nothing here ever imports a class by its path, and nothing pickles.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import datetime
+import enum
+import io
+import types
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import msgspec
+import msgspec.inspect
+
+from participant.state.encoding.exact import LEAVES, NOT_SET, difference, record_class, step_into, sure_of
+from participant.state.encoding.from_json import json_decoder, unknown_field, validated
+from participant.state.encoding.models import is_pydantic, model_in, model_out
+from participant.state.encoding.protobuf import is_protobuf, protobuf_in, protobuf_out, protobuf_to_json
+from participant.state.encoding.records import maker_of, parts_of, runs_inside
+from protocol.epochs.contents import decode_value
+from protocol.errors import Unsavable, describe
+from protocol.limits import NESTING_MAX, VALUE_BYTES_MAX
+from protocol.values import arrays, moments
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+_T = TypeVar("_T")
+
+PLAIN_TYPES: Final = (int, str, bool, float, bytes)
+INT_MIN: Final = -(1 << 63)
+INT_MAX: Final = (1 << 64) - 1
+
+
+class Kind(enum.Enum):
+    """How values of a declared type are kept between turns."""
+
+    PLAIN = "plain"
+    FROZEN = "frozen"
+    MUTABLE = "mutable"
+
+
+class _ExtensionKey:
+    """An extension that can be the key of a dict on its way to the encoder."""
+
+    __slots__ = ("extension",)
+
+    def __init__(self, extension: msgspec.msgpack.Ext) -> None:
+        self.extension = extension
+
+
+def _hook_out(value: Any) -> Any:  # noqa: ANN401 - msgspec's hook takes and gives anything
+    if type(value) is _ExtensionKey:
+        return value.extension
+    if is_pydantic(type(value)):
+        return model_out(value)
+    if arrays.library_of(type(value)):
+        return arrays.written(value)
+    if is_protobuf(type(value)):
+        return protobuf_out(value)
+    raise NotImplementedError(f"objects of type {type_name(value)} have no schema")
+
+
+def _hook_in(declared: type, value: Any) -> Any:  # noqa: ANN401 - msgspec's hook takes and gives anything
+    if is_pydantic(declared):
+        return model_in(declared, value)
+    if arrays.library_of(declared):
+        return value  # the decoder checks its type
+    if is_protobuf(declared):
+        return protobuf_in(declared, value)
+    raise NotImplementedError(f"{declared.__qualname__} has no schema")
+
+
+ENCODER: Final = msgspec.msgpack.Encoder(enc_hook=_hook_out)
+"""Stateless; the one encoder of states and messages."""
+_decode_plain: Final = msgspec.msgpack.Decoder(ext_hook=arrays.read).decode
+
+
+def copy_of_plain(plain: Any) -> Any:  # noqa: ANN401 - what the encoder takes
+    """What decoding gives to who makes a value of it; raises what encoding raises."""
+    return _decode_plain(encode(plain))
+
+
+def _convert(plain: Any, declared: Any) -> Any:  # noqa: ANN401 - plain data, a type form
+    # Text is none of ours where bytes are declared: released versions dumped pydantic's bytes as text.
+    return msgspec.convert(plain, declared, builtin_types=(bytes,), dec_hook=_hook_in)
+
+
+def encode(value: Any, hook: Callable[[Any], Any] = _hook_out) -> bytes:  # noqa: ANN401 - any value
+    """The encoding of a value that may hold times in other zones than UTC; raises what encoding raises."""
+    plain = msgspec.to_builtins(value, builtin_types=_KEPT, enc_hook=hook)
+    return ENCODER.encode(_with_moments(plain))
+
+
+_KEPT: Final = (bytes, bytearray, datetime.datetime, datetime.time, msgspec.msgpack.Ext)
+
+
+def released_encoding(value: Any) -> bytes:  # noqa: ANN401 - any value that can be saved
+    """What released versions made of it: pydantic models as they dump themselves, instants without their zone."""
+    return _RELEASED.encode(value)
+
+
+def _released_hook(value: Any) -> Any:  # noqa: ANN401 - msgspec's hook takes and gives anything
+    if is_pydantic(type(value)):
+        return value.model_dump(mode="json")
+    if is_protobuf(type(value)):
+        return protobuf_to_json(value)
+    return _hook_out(value)
+
+
+_RELEASED: Final = msgspec.msgpack.Encoder(enc_hook=_released_hook)
+
+
+def _with_moments(plain: Any) -> Any:  # noqa: ANN401 - plain data
+    """The same with times as `moments.written` has them."""
+    if isinstance(plain, datetime.datetime | datetime.time):
+        return moments.written(plain)
+    if isinstance(plain, dict):
+        return {_as_key(_with_moments(key)): _with_moments(value) for key, value in plain.items()}
+    if isinstance(plain, list | tuple):
+        return type(plain)(map(_with_moments, plain))
+    return plain
+
+
+def _as_key(key: Any) -> Any:  # noqa: ANN401 - plain data
+    return _ExtensionKey(key) if isinstance(key, msgspec.msgpack.Ext) else key
+
+
+def type_name(value: object) -> str:
+    """The name of a value's type, with its module unless it is a builtin."""
+    cls = type(value)
+    return cls.__qualname__ if cls.__module__ == "builtins" else f"{cls.__module__}.{cls.__qualname__}"
+
+
+class Schema:
+    """One declared type: how its values are checked, encoded and decoded.
+
+    Raises:
+        TypeError: The type, or a type inside it, has no schema (a custom class that is no dataclass, Struct or pydantic
+            model). Raised when the class that declares it is made.
+    """
+
+    __slots__ = (
+        "_depth_known",
+        "_encode",
+        "_has_models",
+        "_has_records",
+        "_make",
+        "_native",
+        "_sure",
+        "declared",
+        "decode",
+        "info",
+        "kind",
+        "plain",
+        "write",
+    )
+
+    def __init__(self, declared: Any) -> None:  # noqa: ANN401 - a type form: no narrower annotation exists in 3.11
+        self.declared = Any if declared is object else declared
+        try:
+            self.info = msgspec.inspect.type_info(self.declared)
+            self._native = msgspec.msgpack.Decoder(self.declared, dec_hook=_hook_in, ext_hook=arrays.read).decode
+        except (TypeError, NameError) as error:
+            raise TypeError(f"{declared!r} cannot be declared as state or message: {error}") from None
+        survey = _Survey()
+        self.kind = Kind.FROZEN if survey.frozen(self.info) else Kind.MUTABLE
+        self.plain: type | None = None
+        if self.declared in PLAIN_TYPES:
+            self.kind = Kind.PLAIN
+            self.plain = self.declared
+        self._depth_known = not survey.loose and survey.depth <= NESTING_MAX
+        self._has_models = survey.models
+        self._has_records = survey.records
+        self._encode = arrays.encoded if arrays.library_of(self.declared) else ENCODER.encode
+        self._sure = sure_of(self.info)
+        self._make = maker_of(self.info, _convert, ENCODER.encode) if runs_inside(self.info) else None
+        self.write: Callable[[Any], bytes] = encode if survey.moments or survey.loose else ENCODER.encode
+        """The encoding of a value that was checked."""
+        self.decode: Callable[[Any], Any] = self._native
+        """bytes -> a new value; raises msgspec.MsgspecError, ValueError, UnicodeDecodeError or RecursionError."""
+        if self._make is not None:
+            self.decode = lambda data: self.from_plain(_decode_plain(data))
+        elif survey.moments:
+            self.decode = self._decode_moments
+
+    def _decode_moments(self, data: Any) -> Any:  # noqa: ANN401 - bytes-like; any value
+        """The native decoder knows no times in other zones than UTC where one is declared."""
+        try:
+            return self._native(data)
+        except msgspec.ValidationError:
+            return self.from_plain(_decode_plain(data))
+
+    def load(self, data: bytes) -> Any:  # noqa: ANN401 - a value of the declared type
+        """A value out of a store, if all of it fits: a field that a class inside has no longer would be dropped in silence.
+
+        Raises:
+            ValueError: It has such a field, or does not fit otherwise.
+        """
+        value = self.decode(data)
+        # Mostly the same code wrote it, and would write it so again.
+        if (
+            self._has_records
+            and ENCODER.encode(value) != data
+            and (lost := unknown_field(decode_value(data, self.shown), self.info))
+        ):
+            raise ValueError(f"{lost}: raise state_version, with a migration")
+        return value
+
+    def to_plain(self, value: Any) -> Any:  # noqa: ANN401 - of the declared type
+        """What the encoder takes for a value."""
+        return value
+
+    def from_plain(self, plain: Any) -> Any:  # noqa: ANN401 - plain data, a value of the declared type
+        """A value out of what its encoding holds as plain data; raises as `decode` does."""
+        if type(plain) is self.plain:
+            return plain
+        return _convert(plain, self.declared) if self._make is None else self._make(plain)
+
+    def plain_encoding(self, value: Any, data: bytes) -> bytes:  # noqa: ANN401 - of the declared type
+        """The encoding of the plain data that a value becomes for who does not know its class; `data` is its own."""
+        return encode(value, _released_hook) if self._has_models else data
+
+    def construct(self, data: bytes) -> Any:  # noqa: ANN401 - a value of the declared type
+        """A new value out of plain data that somebody outside gives: its class's own code has a say, as it has when one is made.
+
+        Raises:
+            ValueError: It does not fit the type, or has a field that the type has not.
+        """
+        plain = _decode_plain(data)
+        if problem := unknown_field(plain, self.info):
+            raise ValueError(problem)
+        return msgspec.convert(plain, self.declared, builtin_types=(bytes,), dec_hook=validated)
+
+    def is_encoding_of(self, data: bytes, value: Any) -> bool:  # noqa: ANN401 - of the declared type
+        """Whether bytes are read as this value, though `encode` may give others."""
+        try:
+            return difference(value, self.decode(data), "") is None
+        except Exception:  # noqa: BLE001 - a value's own code may raise anything
+            return False
+
+    def decode_json(self, text: bytes) -> Any:  # noqa: ANN401 - a value of the declared type
+        """A value that somebody outside gives as JSON: bytes are base64 text, times ISO 8601.
+
+        Raises:
+            ValueError: It is not JSON, does not fit the type, or has a field that the type has not.
+        """
+        value = json_decoder(self.declared, has_models=self._has_models)(text)
+        if problem := unknown_field(msgspec.json.decode(text), self.info):
+            raise ValueError(problem)
+        return value
+
+    def check_plain(self, value: Any, agent: str, path: str) -> Any:  # noqa: ANN401 - int, str, bool, float or bytes
+        """Return a plain value, converted from int to float where float is declared.
+
+        Raises:
+            Unsavable: Not of the declared type, out of range, too long, or text that is not Unicode.
+        """
+        given = type(value)
+        if given is self.plain:
+            if given is int:
+                if INT_MIN <= value <= INT_MAX:
+                    return value
+                raise Unsavable(agent, path, "int", "it does not fit into 64 bits")
+            if given is str and not value.isascii():
+                try:
+                    value.encode()
+                except UnicodeEncodeError as error:
+                    raise Unsavable(agent, path, "str", f"it is not valid Unicode text ({error.reason})") from None
+            if given in {str, bytes}:
+                check_size(value, len(value), agent, path)
+            return value
+        if self.plain is float and given is int and INT_MIN <= value <= INT_MAX and float(value) == value:
+            return float(value)
+        raise Unsavable(agent, path, type_name(value), f"the declared type is {self.shown}{_advice(value)}")
+
+    def encode(self, value: Any, agent: str, path: str) -> bytes:  # noqa: ANN401 - of the declared type
+        """Encode and check.
+
+        Args:
+            value: The candidate.
+            agent: Agent id, for the error; "" where none is known.
+            path: Key path of the value, for the error.
+
+        Raises:
+            Unsavable: Naming the part that cannot be saved.
+        """
+        if self.plain is not None:
+            return ENCODER.encode(self.check_plain(value, agent, path))
+        data = b""
+        try:
+            data = self._encode(value)
+            # For Any, `is_plain` has counted the levels.
+            sure = self._sure(value) and (
+                self._depth_known or self.declared is Any or len(data) <= NESTING_MAX or depth_is_legal(value)
+            )
+        except Exception:  # noqa: BLE001 - a value's own code may raise anything; the second look explains
+            sure = False
+        if not sure:
+            return self._encode_and_compare(value, agent, path)
+        return data if len(data) <= VALUE_BYTES_MAX else check_size(data, len(data), agent, path)
+
+    def is_sure(self, value: Any) -> bool:  # noqa: ANN401 - of the declared type
+        """Whether its types alone say that a value comes back; else its encoding may also be that of another one."""
+        try:
+            return self._sure(value)
+        except Exception:  # noqa: BLE001 - a value's own code may raise anything; `encode` explains
+            return False
+
+    def _encode_and_compare(self, value: Any, agent: str, path: str) -> bytes:  # noqa: ANN401 - of the declared type
+        try:
+            data = encode(value)
+            found = difference(value, self.decode(data), path)
+        except Exception as error:  # noqa: BLE001 - as above
+            problem = _Walk(agent).look(value, self.info, path, 0)
+            raise problem or Unsavable(agent, path, type_name(value), describe(error)) from None
+        if found is not None:
+            raise Unsavable(agent, found.path, type_name(found.value), _lost(found.value, found.copy))
+        if not self._depth_known and len(data) > NESTING_MAX and not depth_is_legal(value):
+            raise _Walk(agent).look(value, self.info, path, 0) or Unsavable(
+                agent, path, type_name(value), f"it is nested more than {NESTING_MAX} levels deep"
+            )
+        return check_size(data, len(data), agent, path)
+
+    @property
+    def container(self) -> type | None:
+        """`list` or `dict` where the type is one of them, else None."""
+        if isinstance(self.info, msgspec.inspect.ListType):
+            return list
+        return dict if isinstance(self.info, msgspec.inspect.DictType) else None
+
+    @property
+    def shown(self) -> str:
+        """The declared type as a user would write it."""
+        return getattr(self.declared, "__name__", None) or str(self.declared)
+
+
+class _Survey:
+    """What a type's structure says before any value is seen."""
+
+    def __init__(self) -> None:
+        self.loose = False
+        """Something inside is Any or recursive: the depth of values is not bounded by the type."""
+        self.depth = 0
+        self.records = False
+        """Something inside has fields."""
+        self.models = False
+        """Something inside is a pydantic model or a protobuf message."""
+        self.moments = False
+        """Something inside is a time."""
+        self._above: list[int] = []
+
+    def frozen(self, info: msgspec.inspect.Type) -> bool:
+        """Whether no value of the type can change once made; also gathers `loose` and `depth`."""
+        if isinstance(info, msgspec.inspect.AnyType):
+            self.loose = True
+            return False
+        if isinstance(info, msgspec.inspect.CustomType):
+            if arrays.library_of(info.cls):
+                return False
+            if is_protobuf(info.cls):
+                self.models = True
+                return False
+            if not is_pydantic(info.cls):
+                raise TypeError(
+                    f"{info.cls.__qualname__} has no schema: make it a dataclass, a msgspec Struct or a pydantic model"
+                )
+            self.models = self.records = True
+            self.loose = True
+            return False
+        if isinstance(info, msgspec.inspect.RawType | msgspec.inspect.MemoryViewType | msgspec.inspect.ExtType):
+            raise TypeError(f"{type(info).__name__.removesuffix('Type')} cannot be declared")
+        if hasattr(info, "fields"):
+            self.records = True
+        if isinstance(info, msgspec.inspect.DateTimeType | msgspec.inspect.TimeType):
+            self.moments = True
+        if id(info) in self._above:
+            self.loose = True
+            return True
+        self._above.append(id(info))
+        self.depth = max(self.depth, len(self._above))
+        # No short cut: every branch must be surveyed for `loose`.
+        inside = [self.frozen(part) for part in parts_of(info)]
+        self._above.pop()
+        return _is_frozen_itself(info) and all(inside)
+
+
+def _is_frozen_itself(info: msgspec.inspect.Type) -> bool:
+    match info:
+        case msgspec.inspect.StructType():
+            return bool(record_class(info).__struct_config__.frozen)
+        case msgspec.inspect.DataclassType():
+            parameters = getattr(record_class(info), "__dataclass_params__", None)
+            return bool(parameters is not None and parameters.frozen)
+        case (
+            msgspec.inspect.ListType()
+            | msgspec.inspect.SetType()
+            | msgspec.inspect.DictType()
+            | msgspec.inspect.TypedDictType()
+            | msgspec.inspect.ByteArrayType()
+        ):
+            return False
+        case _:
+            return True
+
+
+def _origin_of(info: msgspec.inspect.Type) -> type | None:
+    """The class that a value must be an instance of, where the type names just one."""
+    match info:
+        case msgspec.inspect.ListType():
+            return list
+        case msgspec.inspect.DictType() | msgspec.inspect.TypedDictType():
+            return dict
+        case msgspec.inspect.SetType():
+            return set
+        case msgspec.inspect.FrozenSetType():
+            return frozenset
+        case msgspec.inspect.TupleType() | msgspec.inspect.VarTupleType():
+            return tuple
+        case msgspec.inspect.StructType() | msgspec.inspect.DataclassType() | msgspec.inspect.NamedTupleType():
+            return record_class(info)  # type: ignore[no-any-return]
+        case _:
+            return None
+
+
+def depth_is_legal(value: Any) -> bool:  # noqa: ANN401 - what a decoder made
+    """Whether a decoded value nests at most `NESTING_MAX` levels; level by level, so that it cannot recurse itself."""
+    level = [value]
+    for _ in range(NESTING_MAX):
+        below: list[Any] = []
+        for part in level:
+            below.extend(_children(part))
+        if not below:
+            return True
+        level = below
+    return False
+
+
+def _children(part: Any) -> Any:  # noqa: ANN401 - any iterable
+    cls = type(part)
+    if cls in PLAIN_TYPES or part is None:
+        return ()
+    if cls is dict:
+        return part.values()
+    if cls in {list, tuple, set, frozenset}:
+        return part
+    if isinstance(part, msgspec.Struct):
+        return [getattr(part, name) for name in part.__struct_fields__]
+    if dataclasses.is_dataclass(part):
+        return [getattr(part, field.name) for field in dataclasses.fields(part)]
+    return part if isinstance(part, tuple) else ()
+
+
+class _Walk:
+    """Finds the part of a value to blame, or nothing."""
+
+    def __init__(self, agent: str) -> None:
+        self._agent = agent
+        self._above: list[int] = []
+
+    def look(self, value: Any, info: msgspec.inspect.Type, path: str, depth: int) -> Unsavable | None:  # noqa: ANN401
+        """The first unsavable part of `value` in its own order, or None."""
+        if isinstance(info, msgspec.inspect.Metadata):
+            return self.look(value, info.type, path, depth)
+        if isinstance(info, msgspec.inspect.UnionType):
+            return self._look_union(value, info, path, depth)
+        if depth > NESTING_MAX:
+            return self._bad(value, path, f"it is nested more than {NESTING_MAX} levels deep")
+        if id(value) in self._above:
+            return self._bad(value, path, "it contains itself")
+        self._above.append(id(value))
+        try:
+            return self._look_inside(value, info, path, depth)
+        finally:
+            self._above.pop()
+
+    def _bad(self, value: object, path: str, problem: str) -> Unsavable:
+        return Unsavable(self._agent, path, type_name(value), problem)
+
+    def _look_union(
+        self,
+        value: Any,  # noqa: ANN401 - anything a user put there
+        info: msgspec.inspect.UnionType,
+        path: str,
+        depth: int,
+    ) -> Unsavable | None:
+        problems = [self.look(value, option, path, depth) for option in info.types]
+        found = [problem for problem in problems if problem is not None]
+        if len(found) < len(problems):
+            return None
+        return max(found, key=lambda problem: len(problem.path))
+
+    def _look_inside(
+        self,
+        value: Any,  # noqa: ANN401 - anything a user put there
+        info: msgspec.inspect.Type,
+        path: str,
+        depth: int,
+    ) -> Unsavable | None:
+        origin = _origin_of(info)
+        if origin is not None:
+            exact = not isinstance(
+                info, msgspec.inspect.ListType | msgspec.inspect.DictType | msgspec.inspect.TypedDictType
+            )
+            if not isinstance(value, origin) or (exact and type(value) is not origin):
+                return self._bad(value, path, f"the declared type is {origin.__qualname__}{_advice(value)}")
+        any_type = msgspec.inspect.AnyType()
+        if isinstance(info, msgspec.inspect.AnyType):
+            if isinstance(value, list):
+                return self._look_items(value, any_type, path, depth)
+            if isinstance(value, dict):
+                return self._look_dict(value, any_type, any_type, path, depth)
+            return self._look_leaf(value, Any, path)
+        match info:
+            case msgspec.inspect.ListType() | msgspec.inspect.VarTupleType():
+                return self._look_items(value, info.item_type, path, depth)
+            case msgspec.inspect.SetType() | msgspec.inspect.FrozenSetType():
+                return self._look_items(value, info.item_type, path, depth)
+            case msgspec.inspect.TupleType():
+                if len(value) != len(info.item_types):
+                    return self._bad(value, path, f"the declared tuple has {len(info.item_types)} items")
+                pairs = zip(value, info.item_types, strict=True)
+                return self._first(
+                    self.look(item, kind, f"{path}[{index}]", depth + 1) for index, (item, kind) in enumerate(pairs)
+                )
+            case msgspec.inspect.DictType():
+                return self._look_dict(value, info.key_type, info.value_type, path, depth)
+            case msgspec.inspect.TypedDictType():
+                fields = {field.name: field.type for field in info.fields}
+                unknown = [key for key in value if key not in fields]
+                if unknown:
+                    return self._bad(value, step_into(path, unknown[0]), "the declared TypedDict has no such key")
+                return self._first(
+                    self.look(item, fields[key], step_into(path, key), depth + 1) for key, item in value.items()
+                )
+            case msgspec.inspect.StructType() | msgspec.inspect.DataclassType() | msgspec.inspect.NamedTupleType():
+                return self._first(
+                    self.look(getattr(value, field.name, None), field.type, f"{path}.{field.name}", depth + 1)
+                    for field in info.fields
+                )
+            case _:
+                return self._look_leaf(value, _leaf_type(info), path)
+
+    def _look_items(self, value: Any, item: msgspec.inspect.Type, path: str, depth: int) -> Unsavable | None:  # noqa: ANN401
+        return self._first(self.look(part, item, f"{path}[{index}]", depth + 1) for index, part in enumerate(value))
+
+    def _look_dict(
+        self,
+        value: dict[Any, Any],
+        key_type: msgspec.inspect.Type,
+        value_type: msgspec.inspect.Type,
+        path: str,
+        depth: int,
+    ) -> Unsavable | None:
+        for key, item in value.items():
+            inner = step_into(path, key)
+            problem = self.look(key, key_type, f"key {inner}", depth + 1) or self.look(
+                item, value_type, inner, depth + 1
+            )
+            if problem is not None:
+                return problem
+        return None
+
+    @staticmethod
+    def _first(problems: Iterator[Unsavable | None]) -> Unsavable | None:
+        return next((problem for problem in problems if problem is not None), None)
+
+    def _look_leaf(self, value: Any, declared: Any, path: str) -> Unsavable | None:  # noqa: ANN401
+        if type(value) is int and not INT_MIN <= value <= INT_MAX:
+            return self._bad(value, path, "it does not fit into 64 bits")
+        try:
+            schema = Schema(declared)
+            found = difference(value, schema.decode(encode(value)), path)
+        except Exception as error:  # noqa: BLE001 - see Schema.encode
+            reason = describe(error)
+            if declared is not Any and type(value) is not declared:
+                reason = f"the declared type is {getattr(declared, '__name__', declared)}"
+            return self._bad(value, path, f"{reason}{_advice(value)}")
+        return None if found is None else self._bad(found.value, found.path, _lost(found.value, found.copy))
+
+
+def _leaf_type(info: msgspec.inspect.Type) -> Any:  # noqa: ANN401 - a type form
+    if isinstance(info, msgspec.inspect.EnumType | msgspec.inspect.CustomType):
+        return info.cls
+    return LEAVES.get(type(info), Any)
+
+
+def check_size(value: _T, size: int, agent: str, path: str) -> _T:
+    """A value, or its encoding, if a restore would read it.
+
+    Raises:
+        Unsavable: It is too long.
+    """
+    if size > VALUE_BYTES_MAX:
+        raise Unsavable(
+            agent,
+            path,
+            type_name(value),
+            f"it has {size} bytes, and at most {VALUE_BYTES_MAX} can be restored: put its parts into a keyed field",
+        )
+    return value
+
+
+def _lost(value: object, copy: object) -> str:
+    """Why a value is refused that would come back as its copy."""
+    if type(value) is type(copy):
+        return f"its copy would differ{_advice(value)}"
+    if copy is NOT_SET:
+        return "its object's class has no such field, so it would be lost"
+    made = type_name(copy)
+    if isinstance(value, dict | list):
+        return f"it would come back as {made}: write {made}(...)"
+    return f"it would come back as {made}: declare its type{_advice(value)}"
+
+
+def _advice(value: object) -> str:
+    """What to do instead, where the type tells."""
+    if isinstance(value, types.FunctionType | types.MethodType | types.BuiltinFunctionType):
+        return "; a function is code: save what it was made from"
+    if isinstance(value, types.CoroutineType | types.GeneratorType | types.AsyncGeneratorType):
+        return "; a coroutine or generator is a running call: save its input"
+    if isinstance(value, io.IOBase):
+        return "; open files belong into a plain attribute: save the path"
+    with contextlib.suppress(Exception):
+        if callable(getattr(value, "fileno", None)) or callable(getattr(value, "acquire", None)):
+            return "; connections and locks belong into a plain attribute, made again after a restore"
+    return ""

@@ -1,0 +1,120 @@
+"""What a turn made of a list or dict, for the log: which old items stay, and the new ones.
+
+Edits count items, not blocks, because the process that replays them has cut the value into other blocks.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from itertools import accumulate, compress, count, groupby
+from operator import is_not
+from typing import Final, TypeAlias
+
+import msgspec
+
+from participant.state.long.blocks import BLOCK_ITEMS, Blocks, into_blocks, is_full, joined_blocks, size_of, split_items
+
+Edit: TypeAlias = tuple[int, int] | bytes
+"""Start and end of old items that come next in the new value, or a block of new ones."""
+
+_SMALL_BYTES: Final = 512
+"""A value of this size is logged whole."""
+_FEW_BLOCKS: Final = 8
+_COMPARED_BLOCKS: Final = 256
+
+
+def edits_between(before: Blocks, after: Blocks, *, is_map: bool) -> list[Edit]:
+    """The edits that make one value of the other."""
+    if not before or not after or (len(after) == 1 and len(after[0]) <= _SMALL_BYTES):
+        return list(after)
+    starts = list(accumulate(before.counts, initial=0))
+    places = dict(zip(before, count(), strict=False))
+    gone = bytearray(b"\1" * len(before))
+    edits: list[Edit] = []
+    at = old = 0
+    while at < len(after):
+        block = after[at]
+        place = old if old < len(before) and before[old] is block else places.get(block)
+        if place is None:
+            edits.append(block)
+            at += 1
+            continue
+        ours, theirs = after[at : at + _COMPARED_BLOCKS], before[place : place + _COMPARED_BLOCKS]
+        same = max(1, next(compress(count(), map(is_not, ours, theirs)), min(len(ours), len(theirs))))
+        at, old = at + same, place + same
+        gone[place:old] = bytes(same)
+        _keep(edits, starts[place], starts[old])
+    if max(len(edits), gone.count(1)) > max(_FEW_BLOCKS, len(after) // 2):
+        return edits  # most of it is new, so the search for single items would not pay
+    items: dict[int, bytes] = {}
+    for start, block in compress(zip(starts, before, strict=False), gone):
+        items.update(enumerate(split_items(block, is_map=is_map), start))
+    return _by_item(edits, items, is_map=is_map)
+
+
+def _by_item(edits: list[Edit], old: dict[int, bytes], *, is_map: bool) -> list[Edit]:
+    """Leave out of the new blocks those items that the replaced blocks had."""
+    places = {item: place for place, item in reversed(old.items())}
+    fine: list[Edit] = []
+    end = 0
+    for edit in edits:
+        if not isinstance(edit, bytes):
+            end = _keep(fine, *edit)
+            continue
+        for known, items in groupby(split_items(edit, is_map=is_map), places.__contains__):
+            if not known:
+                fine += into_blocks(list(items), is_map=is_map)
+                continue
+            for item in items:
+                place = end if old.get(end) == item else places[item]
+                end = _keep(fine, place, place + 1)
+    return fine
+
+
+def _keep(edits: list[Edit], start: int, end: int) -> int:
+    if edits and isinstance(last := edits[-1], tuple) and last[1] == start:
+        edits[-1] = last[0], end
+    else:
+        edits.append((start, end))
+    return end
+
+
+def edited(before: Blocks, edits: list[Edit], *, is_map: bool) -> Blocks:
+    """Apply edits.
+
+    Raises:
+        msgspec.DecodeError: They name items that the value does not have.
+    """
+    starts = list(accumulate(before.counts, initial=0))
+    blocks: list[bytes] = []
+    counts = bytearray()
+
+    def add(block: bytes) -> None:
+        size = size_of(block)[0]
+        if blocks and counts[-1] + size <= BLOCK_ITEMS and not is_full(blocks[-1]) and not is_full(block):
+            block, size = b"".join(joined_blocks((blocks.pop(), block), is_map=is_map)), size + counts.pop()
+        blocks.append(block)
+        counts.append(size)
+
+    for edit in edits:
+        if isinstance(edit, bytes):
+            add(edit)
+            continue
+        start, end = edit
+        if not 0 <= start < end <= starts[-1]:
+            raise msgspec.DecodeError(f"the log keeps items {start} to {end} of {starts[-1]}")
+        while start < end:
+            first, last = bisect_right(starts, start) - 1, bisect_right(starts, end) - 1
+            if starts[first] == start and first < last:
+                add(before[first])
+                blocks += before[first + 1 : last]
+                counts += before.counts[first + 1 : last]
+                start = starts[last]
+            else:
+                items = split_items(before[first], is_map=is_map)[start - starts[first] : end - starts[first]]
+                for block in into_blocks(items, is_map=is_map):
+                    add(block)
+                start += len(items)
+    after = Blocks(blocks)
+    after.counts = bytes(counts)
+    return after

@@ -1,0 +1,127 @@
+"""Finds the long lists and dicts inside a value, by its bytes and its declared type.
+
+A route leads only through records and dicts that are saved and loaded field by field. Code of the user's, such as a
+``__post_init__``, must never see a value whose lists are taken out.
+"""
+
+from __future__ import annotations
+
+from copy import copy
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+import msgspec.inspect as shape
+
+from participant.state.encoding.exact import record_class, runs_code
+from participant.state.encoding.model_fields import codecs_of, fields_of_values, has_post_init
+from participant.state.encoding.models import is_pydantic
+from participant.state.encoding.records import declared_type
+from participant.state.encoding.schema import Schema
+from participant.state.long.blocks import size_of
+from participant.state.long.split import container_of, entries
+
+if TYPE_CHECKING:
+    from participant.state.long.split import Path
+
+PART_BYTES_MIN: Final = 4 * 1024
+"""A shorter list stays in the shell."""
+PARTS_MAX: Final = 64
+"""Each part costs every turn some microseconds. A dict with more entries is a part itself."""
+_DEPTH_MAX: Final = 6
+
+_schema_of: Final = lru_cache(1024)(Schema)
+
+
+class Route(NamedTuple):
+    """The way to a list or dict inside a value."""
+
+    steps: tuple[tuple[type, Any], ...]
+    """The class of each object on the way, and the key or attribute that leads on."""
+    schema: Schema
+
+    def follow(self, value: Any) -> Any:  # noqa: ANN401 - any value
+        """The list or dict; None: the value has none there."""
+        for cls, name in self.steps:
+            if type(value) is not cls:
+                return None
+            value = value.get(name) if isinstance(value, dict) else getattr(value, name, None)
+        return value if type(value) is self.schema.container else None
+
+    def emptied(self, value: Any, depth: int = 0) -> Any:  # noqa: ANN401 - any value
+        """A shallow copy of the value, with an empty list or dict there."""
+        if depth == len(self.steps):
+            return type(value)()
+        cls, name = self.steps[depth]
+        if cls is dict:
+            return {**value, name: self.emptied(value[name], depth + 1)}
+        inner = self.emptied(getattr(value, name), depth + 1)
+        if isinstance(value, msgspec.Struct):
+            return msgspec.structs.replace(value, **{name: inner})
+        object.__setattr__(value := copy(value), name, inner)
+        return value
+
+
+def routes_in(data: bytes, info: shape.Type, steps: tuple[tuple[type, Any], ...] = ()) -> dict[Path, Route]:
+    """Where an encoded value is best split. The empty path: it is one long list or dict."""
+    container = container_of(data)
+    if container is None or len(data) < PART_BYTES_MIN:
+        return {}
+    info = _bare(info, container)
+    schema = _part_schema(info, container)
+    whole: dict[Path, Route] = {} if schema is None else {(): Route(steps, schema)}
+    if container is list or len(steps) == _DEPTH_MAX or (whole and size_of(data)[0] > PARTS_MAX):
+        return whole
+    found: dict[Path, Route] = {}
+    rest, largest = len(data), 0
+    for key, each in entries(data).items():
+        if len(each) >= PART_BYTES_MIN and not container_of(key) and (step := _step(info, msgspec.msgpack.decode(key))):
+            cls, name, inner = step
+            if below := routes_in(each, inner, (*steps, (cls, name))):
+                found |= {(key, *path): route for path, route in below.items()}
+                rest, largest = rest - len(each), max(largest, len(each))
+    # Each turn encodes the shell. In a dict that is not split, it encodes the entry that has changed.
+    return whole if whole and (rest > largest or len(found) > PARTS_MAX) else found
+
+
+def _bare(info: shape.Type, container: type) -> shape.Type:
+    if isinstance(info, shape.Metadata):
+        return _bare(info.type, container)
+    if isinstance(info, shape.UnionType):
+        options = [each for each in info.types if not isinstance(each, shape.NoneType)]
+        return _bare(options[0], container) if len(options) == 1 else info
+    return _schema_of(container).info if isinstance(info, shape.AnyType) else info
+
+
+def _part_schema(info: shape.Type, container: type) -> Schema | None:
+    """None also if it would lack a limit of the declared type, such as ``Meta(min_length=1)``."""
+    if not isinstance(info, shape.ListType if container is list else shape.DictType):
+        return None
+    try:
+        schema = _schema_of(declared_type(info))
+        same = schema.info == info
+    except (TypeError, RecursionError):  # a type that contains itself cannot be compared
+        return None
+    return schema if same else None
+
+
+def _step(info: shape.Type, key: object) -> tuple[type, Any, shape.Type] | None:
+    """For a key of an encoded map: the class of the object, the key or attribute there, and the type behind it."""
+    if isinstance(info, shape.DictType):
+        wanted = {shape.StrType: str, shape.AnyType: str, shape.IntType: int}.get(type(info.key_type))
+        return (dict, key, info.value_type) if type(key) is wanted else None
+    if isinstance(info, shape.CustomType) and is_pydantic(info.cls) and isinstance(key, str):
+        model: Any = info.cls
+        codecs = codecs_of(model)
+        plain = None not in codecs.values() and not (has_post_init(model) or fields_of_values(model))
+        if plain and isinstance(codec := codecs.get(key), Schema) and not model.model_fields[key].exclude:
+            return model, key, codec.info
+    if isinstance(info, shape.TypedDictType | shape.StructType | shape.DataclassType):
+        cls = dict if isinstance(info, shape.TypedDictType) else record_class(info)
+        if isinstance(info, shape.StructType):
+            plain = not record_class(info).__struct_config__.omit_defaults
+        else:
+            plain = not hasattr(cls, "__copy__") and not hasattr(cls, "__attrs_attrs__")
+        if plain and not runs_code(cls):
+            return next(((cls, each.name, each.type) for each in info.fields if each.encode_name == key), None)
+    return None

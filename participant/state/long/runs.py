@@ -1,0 +1,235 @@
+"""A long list or dict in a `value`: a turn encodes only the items around its changes.
+
+The handler gets a plain list or dict, so nothing reports changes. Instead the cell keeps the decoded items, in *runs* of a
+few blocks. At turn commit it looks for each run in the value, by the identity of its objects, wherever it has moved. Only
+the items between these runs are encoded, and among them it looks for the old blocks, by their bytes. The next turn gets
+decoded copies of those items, so an object that is known elsewhere has no way into the state.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from itertools import chain
+from operator import is_
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from participant.state.long.blocks import BLOCK_BYTES, Blocks, into_blocks, is_full, joined_blocks, size_of, split_items
+from participant.state.long.watch import Watch, same_objects, watch_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+
+    from participant.state.encoding.schema import Schema
+
+RUN_ITEMS: Final = 128
+RUN_BYTES: Final = 128 * 1024
+"""A run is full with so many items or bytes. Longer runs are compared faster, and make a change cost more."""
+_TRIED_MAX: Final = 3
+"""So many pieces that begin with the same item are tried at one place."""
+
+
+class Run(NamedTuple):
+    """Some blocks, and their decoded items."""
+
+    blocks: Blocks
+    length: int
+    size: int
+    part: Any = None
+    """The decoded list or dict; None: it is not decoded yet."""
+    items: Sequence[Any] = ()
+    """Of a dict: its keys."""
+    values: Sequence[Any] = ()
+    watch: Watch | None = None
+    """None: the items cannot change."""
+
+    def intact(self) -> bool:
+        """Whether `part` is what the blocks hold."""
+        return self.part is not None and (self.watch is None or self.watch.unchanged())
+
+
+class Runs:
+    """One committed list or dict."""
+
+    __slots__ = ("_runs", "_schema", "_whole", "blocks", "size")
+
+    def __init__(self, schema: Schema, blocks: Blocks, runs: list[Run] | None = None) -> None:
+        self._schema = schema
+        self.blocks = blocks
+        self._runs = list(_into_runs(blocks)) if runs is None else runs
+        self.size = sum(run.size for run in self._runs)
+        self._whole: list[tuple[dict[Any, Any], list[Run]]] = []
+        """The last dict that was filled, and its runs. To copy one is much faster than to fill one."""
+
+    def fill(self, empty: Any) -> None:  # noqa: ANN401 - a list or dict
+        """Put the items into a turn's working copy."""
+        runs = self._runs = [run if run.intact() else self._decoded(run) for run in self._runs]
+        if type(empty) is list:
+            for run in runs:
+                empty.extend(run.part)
+            return
+        try:
+            whole, old = self._whole.pop()  # the program may read while a blocking handler does
+        except IndexError:
+            whole, old = {}, []
+        empty.update(whole := _updated(whole, old, runs))
+        self._whole[:] = [(whole, runs)]
+
+    def _decoded(self, run: Run) -> Run:
+        is_map = self._schema.container is dict
+        part = self._schema.decode(b"".join(joined_blocks(run.blocks, is_map=is_map)))
+        items, values = (list(part), list(part.values())) if is_map else (part, [])
+        return run._replace(part=part, items=items, values=values, watch=watch_of([*items, *values]))
+
+    def changed_to(self, value: Any, encode: Callable[[Any], bytes]) -> Runs:  # noqa: ANN401 - a list or dict
+        """The runs of a working copy. `encode` gets the new items, as a list or dict."""
+        is_map = type(value) is dict
+        all_items, all_values = list(value), list(value.values()) if is_map else []
+
+        def fits(run: Run, at: int) -> int:
+            place = slice(at, at + run.length)
+            same = same_objects(run.items, all_items[place]) and same_objects(run.values, all_values[place])
+            return run.length if same and run.intact() else 0
+
+        # Most turns append, so the search begins with the last run in front of the first change.
+        kept = start = end = 0
+        for index, run in enumerate(self._runs):
+            if not fits(run, end):
+                break
+            kept, start, end = index, end, end + run.length
+        runs, old, items, values = self._runs[:kept], self._runs[kept:], all_items[start:], all_values[start:]
+        for found in _align(
+            len(items),
+            [id(run.items[0]) if run.part else None for run in old],
+            key=lambda at: id(items[at]),
+            fits=lambda index, at: fits(old[index], start + at),
+            full=lambda index: old[index].length >= RUN_ITEMS or old[index].size >= RUN_BYTES,
+        ):
+            if isinstance(found, int):
+                runs.append(old[found])
+                continue
+            new, replaced = found
+            data = encode(dict(zip(items[new], values[new], strict=True)) if is_map else items[new])
+            before = [block for run in old[replaced] for block in run.blocks]
+            runs += _into_runs(_blocks_of(data, before, is_map=is_map))
+        if len(runs) == len(self._runs) and all(map(is_, runs, self._runs)):
+            return self
+        blocks = Blocks(chain.from_iterable(run.blocks for run in runs))
+        blocks.counts = b"".join([run.blocks.counts for run in runs])
+        changed = Runs(self._schema, blocks, runs)
+        changed._whole = self._whole
+        return changed
+
+
+def _updated(whole: dict[Any, Any], old: list[Run], runs: list[Run]) -> dict[Any, Any]:
+    """Change the dict of the old runs into that of the new ones. It keeps all in front of the first key that has changed."""
+    same = 0
+    for before, run in zip(old, runs, strict=False):
+        if run is not before:
+            keys = before.items
+            if keys != run.items or not {*map(type, chain(keys, run.items))} <= {str, int}:
+                break
+            runs[same] = run._replace(items=before.items, part=dict(zip(keys, run.values, strict=True)))
+            whole.update(run.part)
+        same += 1
+    if 4 * same < 3 * len(old):
+        whole, same = {}, 0
+    for _ in range(len(whole) - sum(run.length for run in old[:same])):
+        whole.popitem()
+    for run in runs[same:]:
+        whole.update(run.part)
+    return whole
+
+
+def _blocks_of(data: bytes, before: list[bytes], *, is_map: bool) -> Iterator[bytes]:
+    """Cut a msgpack array or map into blocks. Old blocks stay where they fit, so that no epoch writes them again."""
+    items = split_items(data, is_map=is_map)
+    old = [split_items(block, is_map=is_map) for block in before]
+    for found in _align(
+        len(items),
+        [each[0] for each in old],
+        key=items.__getitem__,
+        fits=lambda index, at: len(old[index]) if items[at : at + len(old[index])] == old[index] else 0,
+        full=lambda index: 2 * len(before[index]) >= BLOCK_BYTES or is_full(before[index]),
+    ):
+        if isinstance(found, int):
+            yield before[found]
+        else:
+            yield from into_blocks(items[found[0]], is_map=is_map)
+
+
+def _into_runs(blocks: Iterable[bytes]) -> Iterator[Run]:
+    waiting: list[bytes] = []
+    length = size = 0
+    for block in blocks:
+        waiting.append(block)
+        length += size_of(block)[0]
+        size += len(block)
+        if length >= RUN_ITEMS or size >= RUN_BYTES:
+            yield Run(Blocks(waiting), length, size)
+            waiting, length, size = [], 0, 0
+    if waiting:
+        yield Run(Blocks(waiting), length, size)
+
+
+def _align(
+    length: int,
+    firsts: Sequence[Hashable],
+    *,
+    key: Callable[[int], Hashable],
+    fits: Callable[[int, int], int],
+    full: Callable[[int], bool],
+) -> Iterator[int | tuple[slice, slice]]:
+    """Find old pieces in a sequence, each at most once and in their order.
+
+    Args:
+        length: Items of the sequence.
+        firsts: The key of the first item of each piece.
+        key: The key of the item at a place.
+        fits: The length of a piece if it lies at a place, else 0.
+        full: Whether a piece stays if there are new items beside it. The others join those, so pieces do not get ever smaller.
+
+    Yields:
+        The index of a piece; or new items, with the pieces that were there.
+    """
+    found = list(_find(length, firsts, key, fits))
+    done = expected = before = 0
+    for number, (index, start, end) in enumerate(found, 1):
+        beside_new = start != before or end != (found[number][1] if number < len(found) else length)
+        before = end
+        if beside_new and not full(index):
+            continue
+        if done < start:
+            yield slice(done, start), slice(expected, index)
+        yield index
+        done, expected = end, index + 1
+    if done < length:
+        yield slice(done, length), slice(expected, None)
+
+
+def _find(
+    length: int, firsts: Sequence[Hashable], key: Callable[[int], Hashable], fits: Callable[[int, int], int]
+) -> Iterator[tuple[int, int, int]]:
+    """Index, start and end of the pieces that `_align` finds."""
+    by_first: dict[Hashable, list[int]] = {}
+    at = expected = 0
+    while at < length and expected < len(firsts):
+        if size := fits(expected, at):
+            yield expected, at, at + size
+            at, expected = at + size, expected + 1
+            continue
+        if not by_first:
+            for index, first in enumerate(firsts):
+                by_first.setdefault(first, []).append(index)
+        fitting = (
+            (place, index)
+            for place in range(at, length)
+            if (indexes := by_first.get(key(place)))
+            for index in _from(indexes, expected)
+            if fits(index, place)
+        )
+        at, expected = next(fitting, (length, 0))
+
+
+def _from(indexes: list[int], least: int) -> list[int]:
+    start = bisect_left(indexes, least)
+    return indexes[start : start + _TRIED_MAX]

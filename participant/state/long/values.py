@@ -1,0 +1,224 @@
+"""A `value` that is a long list or dict, or has some inside. Turns encode and log only what is around their changes.
+
+`participant.state.long.runs` does that for one list or dict. `participant.state.long.routes` finds those inside a value, which is then
+kept as a `Split`. A short value is handled as by `ObjectCell`.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+
+from participant.state.cells import ObjectCell
+from participant.state.changes import NOTHING
+from participant.state.encoding.schema import check_size, depth_is_legal
+from participant.state.history import MISSING, RELEASED
+from participant.state.long import split
+from participant.state.long.blocks import NO_BLOCKS, Blocks
+from participant.state.long.routes import PART_BYTES_MIN, PARTS_MAX, Route, routes_in
+from participant.state.long.runs import Runs
+from participant.state.long.split import Path, Split, as_blocks, container_of, joined, split_at
+from protocol.errors import Unsavable
+
+if TYPE_CHECKING:
+    from participant.state.changes import Change
+    from participant.state.encoding.serializers import PickleAllowed
+    from participant.state.fields import AgentState, Value
+    from participant.state.forms import Form
+
+LONG_BLOCKS: Final = 8
+"""With fewer blocks it is faster to encode all items."""
+_SPLIT: Final = msgspec.Raw(b"\xc3")
+"""In place of a change's removed keys: its payload is of `split.logged`."""
+
+
+class _Long(NamedTuple):
+    stored: Any = None
+    """A committed form."""
+    parts: dict[Path, tuple[Route, Runs]] = {}  # noqa: RUF012 - never changed
+    """Empty: it is short."""
+    coarse_max: int = 2 * PART_BYTES_MIN
+    """A piece of so many bytes is searched for long lists. That costs the whole value, so this doubles."""
+
+
+_SHORT: Final = _Long()
+
+
+class LongCell(ObjectCell):
+    """A mutable `value` that msgpack saves."""
+
+    __slots__ = ("_long", "_next")
+
+    def __init__(self, spec: Value[Any], state: AgentState, form: Form) -> None:
+        self._long = self._next = _SHORT
+        """Of `stored`, and of `prepared`."""
+        super().__init__(spec, state, form)
+
+    @property
+    def current(self) -> Any:  # noqa: ANN401 - of the declared type
+        """See `ObjectCell`."""
+        stored, parts = self.stored, self._long.parts
+        if not parts or not self.state.in_turn():
+            return self.spec.schema.decode(joined(stored)) if type(stored) is Split else super().current
+        if not self.touched:
+            empty: Any = {} if self.form.is_map else []
+            value = self.spec.schema.decode(stored.shell) if type(stored) is Split else empty
+            for route, runs in parts.values():
+                runs.fill(route.follow(value))
+            if not self.touched:  # see `ObjectCell._renew`
+                self.live = value
+                self.touch()
+        return self.live
+
+    def set(self, value: Any) -> None:  # noqa: ANN401 - of the declared type
+        """See `ObjectCell`. ``self.said = self.said[-1000:]`` finds its runs again, too."""
+        if not self._long.parts or not self.state.in_turn():
+            super().set(value)
+        elif value is not self.live or not self.touched:
+            self._saved(value)  # refuses what cannot be saved
+            if not self.touched:
+                self.touch()
+            self.live = value
+
+    def prepare(self) -> None:
+        """See `Cell`."""
+        if self._long.parts:
+            saved = self._saved(self.live)
+        else:
+            super().prepare()
+            if _is_small(self.prepared):
+                self._next = _SHORT
+                return
+            saved = _Long(self.prepared, {}, self._long.coarse_max)
+        self._next = self._arranged(saved)
+        self.prepared = self._next.stored
+
+    def change(self) -> Change | None:
+        """See `Cell`."""
+        if type(self.prepared) is Split and self.prepared != self.stored:
+            return self.name, split.logged(self.prepared, self.stored), _SPLIT
+        if type(self.stored) is Split and self.prepared != self.stored:
+            return self.name, self.form.logged(self.prepared, ()), NOTHING
+        return super().change()
+
+    def apply(self) -> None:
+        """See `Cell`."""
+        if self._long.parts or self._next.parts:
+            self.live = MISSING
+        super().apply()
+        self._long, self._next = self._next, _SHORT
+
+    def replay(self, payload: msgspec.Raw, removed: msgspec.Raw, allowed: PickleAllowed | None) -> None:
+        """See `Cell`."""
+        self._long = _SHORT
+        if removed == _SPLIT:
+            self.note(None, RELEASED)
+            self.stored = split.replayed(payload, NO_BLOCKS if self.stored is MISSING else self.stored)
+            self.live, self.replayed = MISSING, True
+        else:
+            self.stored = self._unsplit(self.stored)
+            super().replay(payload, removed, allowed)
+
+    def check_replayed(self) -> None:
+        """See `Cell`."""
+        if self.replayed:
+            self.stored = self._unsplit(self.stored)
+            super().check_replayed()
+            self._arrange()
+
+    def load(self, segments: list[bytes], removed: bytes, allowed: PickleAllowed | None) -> None:
+        """See `ObjectCell`."""
+        super().load(segments, removed, allowed)
+        if segments:
+            self._arrange()
+
+    def clear(self) -> None:
+        """See `ObjectCell`."""
+        super().clear()
+        self._arrange()
+
+    def _arrange(self) -> None:
+        self._long = _SHORT
+        if self.stored is not MISSING and not _is_small(self.stored):
+            found = self._arranged(_Long(self.stored))
+            self.stored, self._long = found.stored, found if found.parts else _SHORT
+
+    def _arranged(self, saved: _Long) -> _Long:
+        """Find the long parts of a value, if it may have new ones."""
+        stored, parts, coarse_max = saved
+        if _coarse(stored) >= coarse_max:
+            data = joined(stored)
+            routes = routes_in(data, self.spec.schema.info)
+            known = {path: runs.blocks for path, (_, runs) in parts.items()}
+            if routes and () not in routes and self._loads(found := split_at(data, routes, known), routes):
+                stored = found
+                parts = {
+                    path: parts.get(path) or (route, Runs(route.schema, stored.parts[path]))
+                    for path, route in routes.items()
+                }
+            elif type(stored) is Split:
+                stored, parts = self._unsplit(stored), {}
+            coarse_max = max(_SHORT.coarse_max, 2 * _coarse(stored))
+        if not parts and type(stored) is Blocks and len(stored) >= LONG_BLOCKS:
+            parts = {(): (Route((), self.spec.schema), Runs(self.spec.schema, stored))}
+        return _Long(stored, parts, coarse_max)
+
+    def _loads(self, stored: Split, routes: dict[Path, Route]) -> bool:
+        """Whether a shell comes back as it is. What older code has saved may need a model's validation, which wants all of it."""
+        try:
+            shell = self.spec.schema.decode(stored.shell)
+            same = len(self.spec.schema.encode(shell, "", "")) == len(stored.shell)
+        except Exception:  # noqa: BLE001 - a model's own code may raise anything
+            return False
+        return same and all(route.follow(shell) in ([], {}) for route in routes.values())
+
+    def _unsplit(self, stored: Any) -> Any:  # noqa: ANN401 - a committed form
+        if type(stored) is not Split:
+            return stored
+        return as_blocks(joined(stored)) if self.form.is_map else joined(stored)
+
+    def _saved(self, value: Any) -> _Long:  # noqa: ANN401 - of the declared type
+        """The form of a value that was long before the turn. Raises `Unsavable`."""
+        schema, agent = self.spec.schema, self.state.agent_id
+        parts: dict[Path, tuple[Route, Runs]] = {}
+        shell = value
+        try:
+            for path, (route, runs) in self._long.parts.items():
+                if part := route.follow(value):
+                    parts[path] = route, runs.changed_to(part, partial(self._encode, route))
+                    shell = route.emptied(shell)
+            data = schema.encode(shell, agent, self.name) if parts and () not in parts else b""
+        except Unsavable:
+            schema.encode(value, agent, self.name)  # names the path from the whole value's beginning
+            raise
+        if not parts:
+            return _Long(self.form.save(value, agent, self.name))
+        check_size(value, len(data) + sum(runs.size for _, runs in parts.values()), agent, self.name)
+        blocks = {path: runs.blocks for path, (_, runs) in parts.items()}
+        return _Long(Split(data, blocks) if data else blocks[()], parts, self._long.coarse_max)
+
+    def _encode(self, route: Route, items: object) -> bytes:
+        data = route.schema.encode(items, self.state.agent_id, self.name)
+        for _ in route.steps:
+            items = [items]
+        if route.steps and not depth_is_legal(items):
+            raise Unsavable(self.state.agent_id, self.name, route.schema.shown, "it is nested too deeply")
+        return data
+
+
+def _is_small(stored: bytes | Blocks) -> bool:
+    if isinstance(stored, bytes):
+        return len(stored) < _SHORT.coarse_max
+    return len(stored) < LONG_BLOCKS and sum(map(len, stored)) < _SHORT.coarse_max
+
+
+def _coarse(stored: bytes | Blocks | Split) -> int:
+    """Bytes of the largest piece that is encoded as a whole, and may have a long list inside."""
+    if isinstance(stored, Split):
+        return max(len(stored.shell), *map(_coarse, stored.parts.values()))
+    if isinstance(stored, bytes):
+        return len(stored) if container_of(stored) is dict else 0
+    few = 0 < len(stored) <= PARTS_MAX and container_of(stored[0]) is dict and sum(stored.counts) <= PARTS_MAX
+    return max(map(len, stored)) if few else 0

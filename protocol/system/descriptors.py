@@ -1,0 +1,46 @@
+"""Sockets and locks that a forked child must not keep.
+
+A child of `os.fork` or `multiprocessing` has copies of all descriptors. While it lives, a dead parent's ports and locks would
+stay taken, and its connections would look open. So in the child ours are replaced with the null device. They are not closed,
+because objects in the child still have their numbers. The program's own descriptors stay as they are.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+FINDERS: Final[list[Callable[[list[int]], list[int]]]] = []
+"""Called in the child with our descriptors. They name further ones, such as connections that a listening socket has accepted."""
+_ours: Final[dict[int, tuple[int, int]]] = {}
+"""Descriptor -> device and inode. They tell whether the number is in use for something else by now."""
+
+
+def keep_from_children(descriptor: int) -> None:
+    """Forked children do not get this descriptor."""
+    _ours[descriptor] = _identity(descriptor)
+
+
+def _identity(descriptor: int) -> tuple[int, int]:
+    try:
+        found = os.fstat(descriptor)
+    except OSError:  # it is closed
+        return (-1, -1)
+    return found.st_dev, found.st_ino
+
+
+def _drop() -> None:
+    ours = [each for each, identity in _ours.items() if identity[1] >= 0 and _identity(each) == identity]
+    _ours.clear()
+    if ours:
+        ours += [each for find in FINDERS for each in find(ours)]
+        null = os.open(os.devnull, os.O_RDWR)
+        for descriptor in ours:
+            os.dup2(null, descriptor, inheritable=False)
+        os.close(null)
+
+
+os.register_at_fork(after_in_child=_drop)

@@ -1,0 +1,163 @@
+"""A cluster's folder, as ``--dir`` and ``Participant(folder=)`` take it: its names, its description and its lock."""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+from pathlib import Path
+from typing import Any, Final
+
+from protocol.errors import ConfigError
+from protocol.settings import bare, decode_text, read_location, read_path
+from protocol.system.descriptors import keep_from_children
+from protocol.system.fsync import sync_file
+
+DESCRIPTION_NAME: Final = "cleancut.json"
+"""Has ``cluster``, ``secret_file``, ``store``, and either ``coordinators`` or ``embedded``."""
+SECRET_NAME: Final = "cluster.secret"  # noqa: S105 - names a file
+KEYRING_NAME: Final = "cluster.keyring"
+STORE_NAME: Final = "store"
+LOCAL_NAME: Final = "local"
+COORDINATOR_NAME: Final = "coordinator"
+"""Files of the embedded coordinator."""
+LOCK_NAME: Final = "cleancut.lock"
+FORKS_FOLDER: Final = ".forks"
+"""In ``local``: the files of forks. No participant can have this name."""
+DEFAULT_ID: Final = "main"
+
+
+def read_description(setting: str, folder: Path) -> dict[str, Any]:
+    """The description in a folder.
+
+    Args:
+        setting: What named the folder, for the error.
+        folder: Where it is.
+
+    Raises:
+        ConfigError: Not there, or not what it must be.
+    """
+    path = folder / DESCRIPTION_NAME
+    try:
+        document = json.loads(decode_text(f"{setting}: {path}", path.read_bytes()))
+    except OSError as error:
+        raise ConfigError(
+            setting,
+            f"{str(path)!a} cannot be read: {error.strerror}; name the folder of a program, of a demo or of `keys init`",
+        ) from None
+    except (ValueError, RecursionError) as error:
+        raise ConfigError(setting, f"{str(path)!a} is not JSON: {error}") from None
+    if not isinstance(document, dict):
+        raise ConfigError(setting, f"{str(path)!a} is not a JSON object")
+    places = document.get("coordinators")
+    if places is not None and not (isinstance(places, list) and places and all(isinstance(p, str) for p in places)):
+        raise ConfigError(setting, f"{str(path)!a}: coordinators must be a list of host:port")
+    for name in ("cluster", "secret_file", "store", "ca", "participant", "durability", "grown_into"):
+        value = document.get(name)
+        if value is not None and not (isinstance(value, str) and value):
+            raise ConfigError(setting, f"{str(path)!a}: {name} must be a text")
+        if value and name in {"cluster", "participant", "durability"}:
+            document[name] = bare(value)
+    for name in ("cluster", "secret_file", "store", "participant") if document.get("embedded") else ():
+        if not document.get(name):
+            raise ConfigError(setting, f"{str(path)!a}: {name} is missing")
+    for name in ("secret_file", "ca"):
+        if document.get(name):
+            document[name] = str(read_path(f"{path}: {name}", document[name], base=folder))
+    if document.get("store"):
+        document["store"] = read_location(f"{path}: store", document["store"], base=folder)
+    return document
+
+
+def begin_folder(path: Path, cluster: str, participant: str = DEFAULT_ID) -> None:
+    """Give the folder of a program that runs alone its secret and description. The caller has its lock.
+
+    Raises:
+        ConfigError: The folder has other data.
+        OSError: It cannot be written.
+    """
+    taken = [name for name in (STORE_NAME, LOCAL_NAME, COORDINATOR_NAME) if (path / name).exists()]
+    if taken:
+        raise ConfigError("folder", f"{path} has {taken[0]}/ but no {DESCRIPTION_NAME}; name a new folder")
+    if not (path / SECRET_NAME).exists():
+        write_durably(path / SECRET_NAME, f"{os.urandom(32).hex()}\n".encode())
+    description = {
+        "cluster": cluster,
+        "embedded": True,
+        "participant": participant,
+        "secret_file": SECRET_NAME,
+        "store": STORE_NAME,
+    }
+    write_durably(path / DESCRIPTION_NAME, f"{json.dumps(description, indent=2)}\n".encode())
+    sync(path.parent)
+
+
+def local_root(local: Path, cluster: str) -> Path:
+    """Where a program that runs alone has its participant's folder. One that began from an import is a fork."""
+    forked = local / FORKS_FOLDER / cluster
+    return forked if forked.is_dir() else local
+
+
+def how_to_grow(folder: Path) -> str:
+    """The way out for whatever needs several processes."""
+    import shlex
+
+    new, old = shlex.quote(f"{folder}-cluster"), shlex.quote(str(folder))
+    return f"for several processes, make a cluster of it: cleancut keys init {new} --from {old}"
+
+
+def write_durably(path: Path, data: bytes) -> None:
+    """Replace a file that only its owner may read. After a crash it is the old or the new one. Raises `OSError`."""
+    draft = path.with_name(f"{path.name}.new")
+    draft.touch(0o600)
+    draft.write_bytes(data)
+    sync(draft)
+    draft.replace(path)
+    sync(path.parent)
+
+
+def sync(path: Path) -> None:
+    """Make a file, or the names in a folder, durable. Raises `OSError`."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        sync_file(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+class FolderLock:
+    """Keeps other processes out of a folder. The system frees it when the process ends, however it ends."""
+
+    def __init__(self, folder: Path) -> None:
+        self._path = folder / LOCK_NAME
+        self._descriptor: int | None = None
+
+    def acquire(self) -> bool:
+        """Take the lock; False: somebody has it.
+
+        Raises:
+            OSError: The file cannot be used.
+        """
+        descriptor = self._descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        keep_from_children(descriptor)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            os.pwrite(descriptor, f"{os.getpid():<19}\n".encode(), 0)
+        except OSError as error:
+            self.release()
+            if isinstance(error, BlockingIOError):
+                return False
+            raise
+        return True
+
+    @property
+    def holder(self) -> str:
+        """The process that took the lock last, in words."""
+        number = self._path.read_bytes().strip()
+        return f"process {int(number)}" if number.isdigit() else "another process"
+
+    def release(self) -> None:
+        """Let go. Idempotent."""
+        if self._descriptor is not None:
+            os.close(self._descriptor)
+            self._descriptor = None

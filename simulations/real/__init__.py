@@ -1,0 +1,1 @@
+"""Real processes on this machine: the demo, chaos runs and measurements."""

@@ -1,0 +1,29 @@
+"""Runs one benchmark: ``python -m simulations.real.bench NAME SIZE FILE [PEERS_PYTHON]`` writes its rows to FILE as JSON.
+
+Each benchmark has a process of its own, so that none inherits another's heap, collector thresholds or peak memory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+from pathlib import Path
+
+import msgspec
+
+from simulations.real.bench.catalog import run_benchmark
+from simulations.real.bench.measure import Settings
+
+
+def main() -> int:
+    """Entry point."""
+    name, size, file, *python = sys.argv[1:]
+    logging.basicConfig(level=logging.ERROR, format="%(levelname)s %(name)s %(message)s")
+    rows = asyncio.run(run_benchmark(name, msgspec.convert({"size": size, "peers_python": "".join(python)}, Settings)))
+    Path(file).write_bytes(msgspec.json.encode(rows))
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

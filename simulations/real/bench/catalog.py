@@ -1,0 +1,51 @@
+"""The benchmarks by name, in the order in which they run. Each is a module with a docstring, `NAME` and ``async def run``."""
+
+from __future__ import annotations
+
+import importlib
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from simulations.real.bench.measure import Row, Settings
+
+MODULES: Final = {
+    "path-overhead": "path_overhead",
+    "latency-in-epoch": "latency_in_epoch",
+    "turn-path": "turn_path",
+    "wire-tax": "wire_tax",
+    "capture-stall": "capture_stall",
+    "capture-memory": "capture_memory",
+    "incremental": "incremental",
+    "idle-epoch": "idle_epoch",
+    "epoch-scale": "epoch_scale",
+    "epoch-bulk": "epoch_bulk",
+    "real-epoch": "real_epoch",
+    "kill-to-work": "kill_to_work",
+    "recover-all": "recover_all",
+    "recover-one": "recover_one",
+    "durable-append": "durable_append",
+    "one-folder": "one_folder",
+    "raft-commit": "raft_commit",
+    "simulator": "simulator",
+    "participant-start": "participant_start",
+    "cli-start": "cli_start",
+    "peers": "peers",
+}
+USUAL: Final = tuple(name for name in MODULES if name != "peers")
+"""What runs if nothing is named. The peers must be installed first, and take minutes."""
+
+
+def module_of(name: str) -> Any:  # noqa: ANN401 - a benchmark's module
+    """The module of a benchmark."""
+    return importlib.import_module(f"simulations.real.bench.measurements.{MODULES[name]}")
+
+
+def title_of(name: str) -> str:
+    """The first line of a benchmark's docstring."""
+    return str(module_of(name).__doc__).partition("\n")[0]
+
+
+async def run_benchmark(name: str, settings: Settings) -> list[Row]:
+    """Run a benchmark in this process."""
+    rows: list[Row] = await module_of(name).run(settings)
+    return rows

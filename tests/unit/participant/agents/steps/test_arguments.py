@@ -1,0 +1,92 @@
+"""How a step is recognised by its arguments if it comes to another position."""
+
+import functools
+from dataclasses import dataclass, field
+from typing import Any
+
+import pytest
+
+from participant.agents.steps.arguments import all_arguments
+from participant.effects.entries import UNKNOWN_ARGUMENTS
+
+
+async def charge(order: str, cents: int = 5) -> None: ...
+
+
+class Client:
+    """Cannot be encoded."""
+
+    async def charge(self, order: str) -> None: ...
+    async def flush(self) -> None: ...
+
+
+@dataclass
+class Payment:
+    order: str
+    seen: list[str] = field(default_factory=list)
+
+    async def pay(self) -> None: ...
+    async def pay_in(self, currency: str) -> None: ...
+
+
+def told(function: Any, *arguments: Any, declared: bool = False, **keywords: Any) -> bytes:
+    return all_arguments(function, arguments, keywords, declared=declared)
+
+
+def logged(function: Any) -> Any:
+    """A decorator."""
+
+    @functools.wraps(function)
+    def called(*arguments: Any) -> Any:
+        return function(*arguments)
+
+    return called
+
+
+def of_order(order: str, client: Client) -> list[Any]:
+    """Steps whose arguments are all their own."""
+
+    def nested() -> None:
+        charge(order)
+
+    return [
+        functools.partial(charge, order),
+        functools.partial(client.charge, order=order),
+        lambda: charge(order),
+        lambda: client.charge(order),
+        nested,
+        logged(nested),
+        Payment(order).pay,
+    ]
+
+
+def test_where_the_intent_has_them_all_nothing_is_added():
+    assert told(charge, "o1", cents=7) == told(charge) == told(Client().charge, "o1") == b""
+    assert told(Payment("o1", ["much"]).pay_in, "EUR") == b"", "a client that can be encoded, and changes"
+
+
+@pytest.mark.parametrize("which", range(7))
+def test_what_a_function_brings_with_it_counts(which):
+    one, same, other = (told(of_order(order, Client())[which]) for order in ("o1", "o1", "o2"))
+    assert one == same != other
+    assert len(one) == 16
+
+
+def test_where_nothing_can_be_compared_that_is_said():
+    client = Client()
+    for function in (client.flush, lambda: [client.flush()], functools.partial(charge, client)):
+        assert told(function) == UNKNOWN_ARGUMENTS
+    assert told(charge, client, declared=True) == UNKNOWN_ARGUMENTS
+
+
+def test_with_a_declared_intent_all_arguments_are_kept_apart():
+    one, same, other = (told(charge, Client(), order, declared=True) for order in ("o1", "o1", "o2"))
+    assert one == same != other
+
+
+def test_a_function_that_calls_itself_has_an_end():
+    def again(number: int) -> int:
+        return again(number - 1) if number else 0
+
+    assert told(again, 3) == b""
+    assert told(again) == b""

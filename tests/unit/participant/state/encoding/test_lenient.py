@@ -1,0 +1,83 @@
+"""Where plain data is what the reader takes, a value that is equal to it is not refused for its type."""
+
+from __future__ import annotations
+
+import enum
+from collections import Counter, defaultdict
+from dataclasses import dataclass
+from typing import Any
+
+import pydantic
+import pytest
+
+from participant.agents.agent import Agent
+from participant.agents.context import encode_payload
+from participant.agents.steps.rules import encode_result
+from participant.state.encoding.schema import Schema
+from protocol.epochs.contents import decode_value
+from protocol.errors import Unsavable
+
+
+class Status(enum.StrEnum):
+    PAID = "paid"
+
+
+class Level(enum.IntEnum):
+    HIGH = 3
+
+
+class Receipt(pydantic.BaseModel):
+    answer: dict[str, Any]
+
+
+VALUES = [Status.PAID, {"level": Level.HIGH}, [Counter("aab")], {"of": defaultdict(list, a=[1])}]
+
+
+@pytest.mark.parametrize("value", VALUES, ids=repr)
+def test_what_has_been_done_or_goes_out_is_saved_as_plain_data_with_a_warning(value, caplog):
+    with pytest.raises(Unsavable):
+        Schema(Any).encode(value, "a/b", "x")
+    for data in (encode_result(Schema(Any), value, "a/b", "charge"), encode_payload(value, "a/c")):
+        copy = decode_value(data, "x")
+        assert copy == value
+        assert type(copy) in {str, dict, list}
+    assert "result of charge" in caplog.text
+    assert "agent a/c: output" in caplog.text
+
+
+def test_a_receipt_with_a_part_that_changes_is_kept_since_the_step_was_done(caplog):
+    receipt = Receipt(answer={"ids": (1, 2)})
+    schema = Schema(Receipt)
+    assert schema.decode(encode_result(schema, receipt, "a/b", "pay")).answer == {"ids": [1, 2]}
+    assert "result of pay.answer.ids of type tuple" in caplog.text
+
+
+def test_what_is_not_equal_is_refused_here_too():
+    for value in ((1, 2), {"x": {1}}, object(), {"f": print}):
+        with pytest.raises(Unsavable):
+            encode_payload(value, "a/b")
+
+
+@dataclass(frozen=True)
+class Word:
+    text: str
+
+
+def test_an_agent_that_makes_its_counter_again_captures_it_as_it_is():
+    class Words(Agent, kind="words"):
+        def __init__(self, name: str) -> None:
+            super().__init__(name)
+            self.seen: Counter[str] = Counter()
+
+        def capture(self) -> dict[str, Any]:
+            return {"seen": self.seen}
+
+        def restore(self, state: dict[str, Any]) -> None:
+            self.seen = Counter(state["seen"])
+
+    agent = Words("a")
+    agent.seen["tea"] += 1
+    cell = agent._cc_state.cells["capture"]
+    other = Words("b")
+    other._cc_state.cells["capture"].load([cell.capture_now()], b"", None)
+    assert other.seen == Counter({"tea": 1})
