@@ -13,14 +13,15 @@ import gc
 import traceback
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, TextIO
+from typing import TYPE_CHECKING, Final, TextIO, cast
 
 import msgspec
 
+from simulations.cluster.cluster import SimulatedCluster
+from simulations.cluster.demands import demand_nothing_left, demand_scrub
 from simulations.faults.injection import Injector
 from simulations.faults.operators.forking import options_of_fork, run_fork
 from simulations.mutants.planted import planted
-from simulations.nodes.cluster import SimulatedCluster
 from simulations.oracles.liveness import (
     commits_at_work,
     demand_all_members,
@@ -176,11 +177,11 @@ def _run_namesake(what: Run, first: SimulatedCluster, trace: Trace, make_workloa
 
 
 def _cluster(what: Run, trace: Trace, make_workload: MakeWorkload, forked: Forked | None = None) -> SimulatedCluster:
-    if not what.options.runtimes:
+    if what.options.runtimes:
         return SimulatedCluster(what.options, trace, make_workload, forked)
-    from simulations.drivers.cluster import RuntimeCluster
+    from simulations.nodes import cluster
 
-    return RuntimeCluster(what.options, trace, make_workload, forked)
+    return cast("SimulatedCluster", cluster.SimulatedCluster(what.options, trace, make_workload, forked))
 
 
 @contextmanager
@@ -219,12 +220,14 @@ def _phases(cluster: SimulatedCluster, injector: Injector, what: Run) -> None:
         if what.options.policy != "periodic":
             demand_no_epochs(cluster)
     cluster.oracles.collection.judge_end()
-    cluster.demand_drivers()
+    if what.options.runtimes:
+        demand_nothing_left(cluster)
     check_rot(cluster)
     cluster.oracles.history.check_replicas()
     cluster.oracles.history.check_forsaken()
     cluster.workload.judge_end(cluster)
-    cluster.demand_scrub()
+    if what.options.runtimes:
+        demand_scrub(cluster)
 
 
 def _fill(outcome: Outcome, cluster: SimulatedCluster, injector: Injector) -> None:

@@ -17,9 +17,9 @@ from simulations.world.prng import log_uniform, stream
 from simulations.world.topologies import names_of
 
 if TYPE_CHECKING:
-    from simulations.nodes.cluster import SimulatedCluster
-    from simulations.nodes.coordinator import CoordinatorLife
-    from simulations.nodes.participant import ParticipantLife
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.coordinator import CoordinatorLife
+    from simulations.cluster.participant import ParticipantLife
     from simulations.options import Run
 
 BLOCKED_ONE_OF: Final = 10

@@ -10,7 +10,7 @@ from simulations.world.prng import log_uniform, stream
 from simulations.world.topologies import names_of
 
 if TYPE_CHECKING:
-    from simulations.nodes.cluster import SimulatedCluster
+    from simulations.cluster.cluster import SimulatedCluster
     from simulations.options import Options
 
 NOT_WITH_DEPLOYS: Final = ("leave", "fork", "epoch-spoilt", "store-rot-sealed")

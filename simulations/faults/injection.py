@@ -28,8 +28,8 @@ from simulations.world.prng import sample, shuffled, stream
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from simulations.nodes.cluster import SimulatedCluster
-    from simulations.nodes.coordinator import CoordinatorLife
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.coordinator import CoordinatorLife
 
 POINTS: Final = (
     "local.frozen",
@@ -275,10 +275,7 @@ def _unanswered(life: CoordinatorLife) -> None:
             line.cut("no answer to a ping")
 
 
-def _wake_coordinator(cluster: SimulatedCluster, life: object) -> None:
-    from simulations.nodes.coordinator import CoordinatorLife
-
-    assert isinstance(life, CoordinatorLife)
+def _wake_coordinator(cluster: SimulatedCluster, life: CoordinatorLife) -> None:
     leader = cluster.log.leader
     life.resume()
     if life.alive:
@@ -451,7 +448,7 @@ def _forge(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
 
 def _cut_control(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
     life = cluster.lives.get(fault.who)
-    line = life.control.line if life is not None and life.alive else None
+    line = life.dialer.line if life is not None and life.alive else None
     if line is None:
         return False
     line.cut("cut")
@@ -804,8 +801,8 @@ def _stop(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
     return cluster.stop_in_order(fault.who)
 
 
-def _stranger(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
-    return cluster.stranger(fault.who)
+def _bad_client(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
+    return cluster.bad_client(fault.who)
 
 
 def _half_open_control(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
@@ -915,7 +912,7 @@ KINDS: Final[dict[str, tuple[_Begin, _End | None]]] = {
     "stop-coordinator": (_stop, None),
     "store-stuck": (_stuck, _end_stuck),
     "half-open-control": (_half_open_control, None),
-    "stranger": (_stranger, None),
+    "stranger": (_bad_client, None),
 }
 """Kind -> function that begins it and says whether it did anything, and function that ends it after its length."""
 

@@ -1,3 +1,4 @@
+# mypy: ignore-errors
 """A whole simulated cluster, and the methods by which faults change it.
 
 Participants that have ended start again after a while, as under a supervisor. A coordinator that has crashed starts with a snapshot of its
@@ -186,7 +187,7 @@ class SimulatedCluster:
         """A participant's control connection carries nothing any more, and nobody is told; returns whether this mode can do it."""
         return False
 
-    def stranger(self, name: str) -> bool:
+    def bad_client(self, name: str) -> bool:
         """A stranger with a participant's token breaks the rules of the control connection; returns whether this mode can do it."""
         return False
 

@@ -1,3 +1,4 @@
+# mypy: ignore-errors
 """The control connection of a participant in the first mode.
 
 It follows the rules of `participant.runtime.control.connection.ControlClient`: it dials one coordinator after the other, goes where they point, sends

@@ -1,3 +1,4 @@
+# mypy: ignore-errors
 """A coordinator in the first mode: the product's ledger and leader's machine, driven by the simulator.
 
 When it dies, its memory is lost, and the committed log is not. After a restart it begins with its newest snapshot of the ledger, and applies

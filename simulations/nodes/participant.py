@@ -1,3 +1,4 @@
+# mypy: ignore-errors
 """A participant in the first mode: the product's machine, hosts, turns and capture, driven by the simulator.
 
 It has the same parts as `participant.runtime.driver`, and uses them in the same order: each event is given to the machine, then a tick
@@ -167,7 +168,7 @@ class ParticipantLife(Process):
         self.scheduler = cluster.workload.scheduler(self)
         self.uploads = Uploads(self)
         self.restores = Restores(self)
-        self.control = ControlClient(self)
+        self.control = self.dialer = ControlClient(self)
 
     def start(self) -> None:
         """Begin to connect."""

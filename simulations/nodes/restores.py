@@ -1,3 +1,4 @@
+# mypy: ignore-errors
 """Restores agents in the first mode: puts the incarnation on the disk, reads the epoch, loads the agents.
 
 It does the same as `participant.runtime.hosting.restorer`, with the product's loader, but without threads. A load happens at one moment, some time

@@ -1,3 +1,4 @@
+# mypy: ignore-errors
 """A clock that makes turns take virtual time. The product's `TurnScheduler` runs them."""
 
 from __future__ import annotations

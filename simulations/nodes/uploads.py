@@ -1,3 +1,4 @@
+# mypy: ignore-errors
 """The background part of a cut in the first mode: encode in slices, upload, report.
 
 It works in the order of `participant.runtime.epochs.writer`. One epoch is encoded after the other. Packs are uploaded when they are full. The

@@ -10,9 +10,9 @@ from simulations.world.prng import stream
 from simulations.world.violations import LivenessViolation, Violation
 
 if TYPE_CHECKING:
-    from simulations.nodes.cluster import SimulatedCluster
-    from simulations.nodes.coordinator import CoordinatorLife
-    from simulations.nodes.participant import ParticipantLife
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.coordinator import CoordinatorLife
+    from simulations.cluster.participant import ParticipantLife
 
 FOUND_NS: Final = 9 * SECOND
 """A leader that stays at work finds a frozen process in this time: the longest lease, the time to dial again, and a look."""

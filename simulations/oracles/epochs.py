@@ -18,8 +18,8 @@ from simulations.oracles.stored.rot import was_spoiled
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
-    from simulations.nodes.cluster import SimulatedCluster
-    from simulations.nodes.coordinator import CoordinatorLife
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.coordinator import CoordinatorLife
 
 _MAY_FOLLOW: Final = {
     "": ("started",),

@@ -40,8 +40,8 @@ if TYPE_CHECKING:
     from participant.runtime.epochs.loader import Loaded
     from protocol.control.messages import ToParticipant
     from protocol.snapshot.topology import Topology
-    from simulations.nodes.coordinator import CoordinatorLife
-    from simulations.nodes.participant import ParticipantLife
+    from simulations.cluster.coordinator import CoordinatorLife
+    from simulations.cluster.participant import ParticipantLife
     from simulations.oracles.judges import Oracles
 
 

@@ -60,8 +60,8 @@ from simulations.oracles.stored.repeats import Repeats
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
-    from simulations.nodes.cluster import SimulatedCluster
-    from simulations.nodes.coordinator import CoordinatorLife
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.coordinator import CoordinatorLife
 
 
 class Oracles:

@@ -15,7 +15,7 @@ from simulations.world.names import first_of
 from simulations.world.violations import LivenessViolation
 
 if TYPE_CHECKING:
-    from simulations.nodes.cluster import SimulatedCluster
+    from simulations.cluster.cluster import SimulatedCluster
 
 
 RECORDING_ENOUGH: Final = 64 * 1024
@@ -167,7 +167,7 @@ def _describe(cluster: SimulatedCluster) -> str:
     waits = leader.machine.waits_for(leader.now) if leader.machine.leading else "it has not begun to lead"  # type: ignore[arg-type]
     members = {member.id: member.session for member in leader.ledger.state.topology.members}
     lives = {
-        name: (life.machine.session, life.alive, life.ended, life.control.line is not None)
+        name: (life.machine.session, life.alive, life.ended, life.dialer.line is not None)
         for name, life in sorted(cluster.lives.items())
     }
     return f"leader {leader.name}: {waits or 'nothing holds it back'}; members {members}; (session, alive, ended, connected) {lives}"

@@ -8,7 +8,7 @@ from simulations.world.event_queue import SECOND
 from simulations.world.violations import LivenessViolation
 
 if TYPE_CHECKING:
-    from simulations.nodes.cluster import SimulatedCluster
+    from simulations.cluster.cluster import SimulatedCluster
 
 
 def all_is_saved(cluster: SimulatedCluster) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from participant import Agent, Context, value
 from participant.agents.messages import MessageRegistry
@@ -11,7 +11,7 @@ from participant.runtime.program import hosted_classes
 from protocol.errors import ConfigError
 from protocol.ids import agent_id
 from protocol.offline.reader import EpochReader
-from simulations.nodes.hanging import demand_turns_end, running_turns
+from simulations.cluster.hanging import demand_turns_end, running_turns
 from simulations.users.workload import Cut, UserPlan, UserWorkload
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import log_uniform, stream
@@ -21,9 +21,8 @@ if TYPE_CHECKING:
 
     from participant.effects.parked import Parked
     from protocol.epochs.manifest import Manifest
-    from simulations.drivers.participant import RuntimeParticipantLife
-    from simulations.nodes.cluster import SimulatedCluster
-    from simulations.nodes.participant import ParticipantLife
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
     from simulations.options import Options
 
 STARTER: Final = "simulation/start"
@@ -120,7 +119,7 @@ class HostingWorkload(UserWorkload):
 
     def begin(self, life: ParticipantLife) -> None:
         """Let cuts decode the types that are only sent, too."""
-        driver = cast("RuntimeParticipantLife", life).driver
+        driver = life.driver
         assert driver is not None, "it is a member"
         driver.program.registry.sent = self._plan.registry.sent
 
@@ -141,7 +140,7 @@ class HostingWorkload(UserWorkload):
 
     def demand(self, cluster: SimulatedCluster) -> None:
         """See `UserWorkload`."""
-        lives = [cast("RuntimeParticipantLife", life) for life in cluster.lives.values()]
+        lives = cluster.lives.values()
         running = [
             turn
             for life in lives

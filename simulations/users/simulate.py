@@ -12,7 +12,7 @@
 
 Each seed draws a world (latencies, intervals, coordinators, a store) and its faults. The agents are the real ones, and so are the
 machines of participants and coordinators. All built-in oracles judge every epoch, then the test's invariant does. Handlers that await
-run on an event loop with virtual time; `simulations.nodes.event_loop` says what it does not have.
+run on an event loop with virtual time; `simulations.cluster.event_loop` says what it does not have.
 
 After a crash a participant begins again with fresh agents, and gets its `start` messages again. The same happens if it is fenced or
 leaves. Cuts after such a loss are judged only if ``after_loss`` is set; `Cut.total` then accounts for messages to and from lives that

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 
 from blake3 import blake3
 
@@ -18,12 +18,13 @@ from protocol.epochs.manifest import Manifest
 from protocol.errors import ConfigError
 from protocol.ids import MESSAGE_ID_BYTES, MessageId
 from protocol.ports import ObjectStore
-from simulations.nodes.awaiting import AwaitingForms, AwaitingScheduler
-from simulations.nodes.hanging import demand_turns_end
+from simulations.cluster.hanging import demand_turns_end
+from simulations.nodes.awaiting import AwaitingScheduler
 from simulations.options import TOPOLOGIES
 from simulations.oracles.cuts.channel_states import cuts_of
 from simulations.oracles.ghost import GhostLog
 from simulations.workloads.base import Workload
+from simulations.world.state_forms import AwaitingForms
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
@@ -33,8 +34,8 @@ if TYPE_CHECKING:
     from participant.machine.events import DeadLetter
     from participant.runtime.turns.scheduler import TurnScheduler
     from protocol.offline.reader import EpochReader
-    from simulations.nodes.cluster import SimulatedCluster
-    from simulations.nodes.participant import ParticipantLife
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
     from simulations.options import Options, Run
 
 ANY: Final = "any"
@@ -128,7 +129,7 @@ class UserPlan:
         if len(set(ids)) != len(ids):
             raise ConfigError("make_agents", f"two agents have the same id: {', '.join(sorted(ids))}")
         self.registry = MessageRegistry.of_agents(agents, [*messages, *(type(message) for _, message in start)])
-        self.forms = AwaitingForms(agents)
+        self.forms = AwaitingForms()
         self.start: dict[str, list[tuple[int, object]]] = {}
         """Agent -> messages from outside, each with its number among all of them."""
         self.messages_from_outside = len(start)
@@ -214,7 +215,7 @@ class UserWorkload(Workload):
 
     def scheduler(self, life: ParticipantLife) -> TurnScheduler:
         """A scheduler with an event loop."""
-        life.registry.sent = self._plan.registry.sent  # a cut decodes types that are only sent, too
+        cast("Any", life).registry.sent = self._plan.registry.sent  # a cut decodes types that are only sent, too
         scheduler = AwaitingScheduler(life, self._plan.forms)
         self._plan.schedulers.append(scheduler)
         return scheduler

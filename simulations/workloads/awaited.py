@@ -6,15 +6,15 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from simulations.nodes.awaiting import AwaitingForms, AwaitingScheduler
+from simulations.nodes.awaiting import AwaitingScheduler
 from simulations.workloads.base import Workload
-from simulations.world.state_forms import StateForms, agent_fields
+from simulations.world.state_forms import AwaitingForms, StateForms, agent_fields
 
 if TYPE_CHECKING:
     from participant.agents.agent import Agent
     from participant.runtime.turns.scheduler import TurnScheduler
     from protocol.envelope import Envelope
-    from simulations.nodes.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantLife
     from simulations.options import Options
 
 
@@ -39,11 +39,10 @@ class AwaitedWorkload(Workload):
     def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
         super().__init__(options, targets)
         self._schedulers: list[AwaitingScheduler] = []
-        self._forms = self.forms = PlainForms([])
+        self._forms = self.forms = PlainForms()
 
     def scheduler(self, life: ParticipantLife) -> TurnScheduler:
         """A scheduler with an event loop."""
-        self._forms.holding |= AwaitingForms(list(life.agents)).holding
         scheduler = AwaitingScheduler(life, self._forms)
         self._schedulers.append(scheduler)
         return scheduler

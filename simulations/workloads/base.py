@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from participant.machine.events import DeadLetter
     from participant.sinks.base import Sink
     from protocol.offline.reader import EpochReader
-    from simulations.nodes.cluster import SimulatedCluster
-    from simulations.nodes.participant import ParticipantLife
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
     from simulations.options import Options
 
 _decode = msgspec.msgpack.Decoder(Envelope).decode
@@ -91,7 +91,8 @@ class Workload(ABC):
 
     def scheduler(self, life: ParticipantLife) -> TurnScheduler:
         """The scheduler that runs the turns of a life."""
-        return TurnScheduler(life.hosts, clock=TurnClock(life), listener=life, tasks=life.cluster.no_tasks)
+        old: Any = life
+        return TurnScheduler(old.hosts, clock=TurnClock(old), listener=old, tasks=old.cluster.no_tasks)
 
     def connected(self, cluster: SimulatedCluster) -> None:  # noqa: B027 - most have nothing to do here
         """The cluster was made. Nothing runs yet."""

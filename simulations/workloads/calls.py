@@ -28,9 +28,8 @@ if TYPE_CHECKING:
     from participant.runtime.driver import Driver
     from participant.sinks.base import Sink
     from protocol.offline.reader import EpochReader
-    from simulations.drivers.participant import RuntimeParticipantLife
-    from simulations.nodes.cluster import SimulatedCluster
-    from simulations.nodes.participant import ParticipantLife
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
     from simulations.options import Options
 
 _REFUSED: Final = "this draw is refused"
@@ -163,7 +162,7 @@ class Calls(WorkloadWithoutTotal):
             life.visited = True
             life.later(self._random.below(SECOND // 2), self._visit, life)
 
-    def _visit(self, life: RuntimeParticipantLife) -> None:
+    def _visit(self, life: ParticipantLife) -> None:
         if life.now >= self.options.faults_ns:
             return
         if life.member and life.hosts and life.driver is not None:

@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 
     from protocol.envelope import Envelope
     from protocol.offline.reader import EpochReader
-    from simulations.nodes.cluster import SimulatedCluster
-    from simulations.nodes.participant import ParticipantLife
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
     from simulations.options import Options
     from simulations.workloads.base import Switch
 

@@ -25,8 +25,8 @@ from simulations.world.prng import stream
 if TYPE_CHECKING:
     from participant.sinks.base import Sink
     from protocol.offline.reader import EpochReader
-    from simulations.nodes.cluster import SimulatedCluster
-    from simulations.nodes.participant import ParticipantLife
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
     from simulations.options import Options
 
 CUSTOMERS: Final = tuple(f"customer/{number}@example.com" for number in range(16))

@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from participant.agents.host import AgentHost
     from participant.sinks.base import Sink
     from protocol.offline.reader import EpochReader
-    from simulations.nodes.cluster import SimulatedCluster
-    from simulations.nodes.participant import ParticipantLife
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
     from simulations.options import Options
 
 ATTEMPTS: Final = 2

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from protocol.envelope import Envelope
     from protocol.offline.reader import EpochReader
-    from simulations.nodes.cluster import SimulatedCluster
+    from simulations.cluster.cluster import SimulatedCluster
     from simulations.options import Options
 
 ENTRY_OVERHEAD: Final = 24

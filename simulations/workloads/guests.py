@@ -20,8 +20,8 @@ from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import log_uniform
 
 if TYPE_CHECKING:
-    from simulations.nodes.cluster import SimulatedCluster
-    from simulations.nodes.participant import ParticipantLife
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
     from simulations.options import Options
 
 GUESTS: Final = tuple(f"guest/{number}" for number in range(4))

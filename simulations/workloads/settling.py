@@ -24,7 +24,7 @@ from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
     from protocol.control.messages import Consulted
-    from simulations.nodes.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantLife
     from simulations.options import Options
     from simulations.workloads.orders import Orders
 

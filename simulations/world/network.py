@@ -20,7 +20,7 @@ from simulations.world.prng import Prng, stream
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from simulations.nodes.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantLife
     from simulations.options import Options
     from simulations.world.event_queue import World
     from simulations.world.probes import Probes

@@ -22,7 +22,7 @@ from simulations.world.prng import stream
 
 if TYPE_CHECKING:
     from coordinator.ledger import Result
-    from simulations.nodes.coordinator import CoordinatorLife
+    from simulations.cluster.coordinator import CoordinatorLife
     from simulations.options import Options
     from simulations.world.event_queue import World
     from simulations.world.probes import Probes

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from functools import cache
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from participant.agents.agent import handler_never_awaits
+from participant.state.cells import KeyedState
+
 if TYPE_CHECKING:
+    from participant.agents.agent import Agent
     from participant.agents.host import AgentHost
 
 _encode = msgspec.msgpack.encode
@@ -44,3 +49,75 @@ def agent_fields(agent: Any) -> dict[str, Any]:  # noqa: ANN401 - any agent
                 value.sort()
         found[name] = value
     return found
+
+
+class AwaitingForms(StateForms):
+    """States of agents whose handlers await, also while a turn runs."""
+
+    def __init__(self) -> None:
+        self.before: dict[AgentHost, bytes] = {}
+        """State before the newest turn."""
+
+    def turn_begins(self, host: AgentHost) -> None:
+        """Keep the state of an agent whose turn may still be running when a cut comes."""
+        if _may_hold(type(host.agent)):  # type: ignore[arg-type]  # a class can be hashed
+            self.before[host] = self.of(host.agent)
+
+    def at_cut(self, host: AgentHost) -> bytes:
+        """See `StateForms`."""
+        if host.turn is not None:
+            return self.before.get(host, b"")
+        return self.of(host.agent)
+
+    def stored(self, fields: dict[str, Any]) -> bytes:
+        """See `StateForms`."""
+        return _encode(_canonical(fields))
+
+    def of(self, agent: Agent) -> bytes:
+        """The state of an agent between two turns; empty if only the agent's own code can read it."""
+        if agent.__cleancut_captures__ or agent.serializer != "msgpack":
+            return b""
+        found: dict[str, Any] = {}
+        for name in sorted(agent.__cleancut_fields__):
+            try:
+                value = getattr(agent, name)
+            except AttributeError:
+                continue  # never set
+            found[name] = dict(value.items()) if isinstance(value, KeyedState) else value
+        try:
+            return _encode(_canonical(msgspec.msgpack.decode(_encode(found))))
+        except (TypeError, ValueError, msgspec.MsgspecError):
+            return b""
+
+
+@cache
+def _may_hold(agent: type[Agent]) -> bool:
+    """Whether a turn of it may be running between two events."""
+    handlers = [*agent.__cleancut_handlers__.values()]
+    functions = [handler.function for handler in handlers if not handler.never_awaits]
+    if not handler_never_awaits(agent.on_start):
+        functions.append(agent.on_start)
+    # A plain function may also return an awaitable. That is not known before it has run.
+    return bool(functions)
+
+
+def _canonical(value: Any) -> Any:  # noqa: ANN401 - plain Python
+    """Plain values in a form that does not depend on the order of sets and mappings."""
+    if isinstance(value, dict):
+        return sorted(
+            [
+                _encode(
+                    (
+                        key if type(key) in _LEAVES else _canonical(key),
+                        item if type(item) in _LEAVES else _canonical(item),
+                    )
+                )
+                for key, item in value.items()
+            ]
+        )
+    if isinstance(value, list | tuple | set | frozenset):
+        return sorted([_encode(item if type(item) in _LEAVES else _canonical(item)) for item in value])
+    return value
+
+
+_LEAVES: Final = frozenset({int, str, bytes, bool, float, type(None)})

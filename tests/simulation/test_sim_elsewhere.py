@@ -7,11 +7,11 @@ from contextlib import nullcontext
 
 import pytest
 
+from simulations.cluster.cluster import SimulatedCluster
 from simulations.faults.injection import KINDS
 from simulations.faults.operators.operator import REASON
 from simulations.faults.operators.requests import ELSEWHERE_ONLY
 from simulations.faults.swarm import draw_run
-from simulations.nodes.cluster import SimulatedCluster
 from simulations.options import Fault, Options, Run, decode_run, encode_run
 from simulations.run import run
 from simulations.world.event_queue import MS, SECOND

@@ -6,9 +6,9 @@ import pytest
 
 from participant.runtime.disk.folder import Life
 from protocol.errors import FencedError
+from simulations.cluster.cluster import SimulatedCluster
 from simulations.faults.injection import OUTSIDE_POINTS
 from simulations.faults.swarm import draw_run
-from simulations.nodes.cluster import SimulatedCluster
 from simulations.options import Fault, Options, Run
 from simulations.run import run
 from simulations.storage.local_disk import LocalDisk, SimulatedFolder
@@ -140,6 +140,7 @@ def test_a_machine_that_stops_takes_the_frozen_process_on_it_too():
     assert [life.alive for life in frozen.values()] == [False, True]
     frozen["p1"].resume()
     assert not frozen["p1"].alive
+    cluster.unwind()
 
 
 def test_the_bank_notices_an_order_that_is_charged_twice_whatever_its_token():

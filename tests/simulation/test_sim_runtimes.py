@@ -9,7 +9,7 @@ from participant import Agent, Participant
 from participant.runtime import build as parts_module
 from protocol.errors import StoreError
 from protocol.storage import MemoryStore
-from simulations.drivers.knobs import Knobs
+from simulations.cluster.limits import Limits
 from simulations.faults.swarm import draw_run
 from simulations.mutants.planted import MUTANTS
 from simulations.options import Fault, Options, Run, decode_run, encode_run
@@ -67,7 +67,7 @@ def hangs_at(point: str, *, mutant: str = "", **options: object) -> Run:
 
 
 def test_a_manifest_whose_put_hangs_for_ever_is_written_by_another_attempt():
-    assert 2 * Knobs(8).store_seconds < 60, "a seed whose leader is not that patient"
+    assert 2 * Limits(8).store_seconds < 60, "a seed whose leader is not that patient"
     outcome = run(hangs_at("seal.applied"))
     assert outcome.ok, outcome.text
     assert outcome.probes["driver.thread_lost"]
@@ -111,7 +111,7 @@ def test_whoever_breaks_the_rules_of_the_control_connection_loses_it_and_harms_n
 
 def test_a_participant_that_takes_no_orders_loses_its_connection_and_comes_back():
     """It is stopped while an operator starts and aborts epochs; what waits for it is bounded (`WAITING_BYTES_MAX`)."""
-    assert (Knobs(4).waiting_bytes, Knobs(4).window) == (4096, 256), "a seed with little room"
+    assert (Limits(4).waiting_bytes, Limits(4).window) == (4096, 256), "a seed with little room"
     begin, step = 3 * SECOND, 45 * MS
     faults = [Fault(kind="pause", at_ns=begin, for_ns=2800 * MS, who="p1")]
     faults += [Fault(kind="trigger", at_ns=begin + at * step) for at in range(60)]

@@ -15,7 +15,7 @@ import pytest
 from participant import Agent, Context, DeadLetter, handler, value
 from protocol.errors import ConfigError
 from simulations import simulate
-from simulations.nodes.event_loop import SimulatedLoop
+from simulations.cluster.event_loop import SimulatedLoop
 from simulations.world.event_queue import SECOND, Process, World
 from simulations.world.prng import stream
 from simulations.world.trace import Trace

@@ -13,7 +13,7 @@ from simulations.options import Fault
 from simulations.world.trace import Trace
 
 if TYPE_CHECKING:
-    from simulations.nodes.cluster import SimulatedCluster
+    from simulations.cluster.cluster import SimulatedCluster
     from simulations.oracles.ghost import GhostCut, Stream
 
 ENDED: Final = ("committed", "aborted")

@@ -19,6 +19,7 @@ from protocol.keys import ClusterKeys
 from protocol.offline.verify import verify_epoch
 from protocol.restore.forks import make_fork
 from protocol.storage import ensure_format
+from simulations.cluster.demands import demand_nothing_left
 from simulations.oracles.liveness import (
     commits_at_work,
     demand_all_members,
@@ -33,7 +34,7 @@ from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
     from protocol.restore.forks import Fork
-    from simulations.nodes.cluster import SimulatedCluster
+    from simulations.cluster.cluster import SimulatedCluster
     from simulations.options import Options
     from simulations.oracles.cuts.membership import StartedWith
     from simulations.oracles.ghost import GhostCut
@@ -141,7 +142,8 @@ def run_fork(cluster: SimulatedCluster) -> None:
     cluster.workload.switch.on = False
     demand_quiet(cluster)
     demand_commits(cluster, 1)
-    cluster.demand_drivers()
+    if cluster.options.runtimes:
+        demand_nothing_left(cluster)
     touched = cluster.workload.touched()
     if touched:
         raise Violation("I37", f"a fork in dry-run reaches what is outside of it: {touched[0]}, of {len(touched)}")

@@ -18,9 +18,9 @@ from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
     from coordinator.ledger import Ledger
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.coordinator import CoordinatorLife
     from simulations.faults.operators.requests import Wish
-    from simulations.nodes.cluster import SimulatedCluster
-    from simulations.nodes.coordinator import CoordinatorLife
 
 LOOK_NS: Final = SECOND
 """At least this long between two looks at a cluster with a manual policy."""

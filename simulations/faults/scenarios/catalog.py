@@ -9,13 +9,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from simulations.cluster.cluster import SimulatedCluster
 from simulations.faults.injection import POINTS, SEALED_POINTS, Injector
 from simulations.faults.scenarios import checks
 from simulations.faults.scenarios.long_call import long_call_plan
-from simulations.nodes.cluster import SimulatedCluster
 from simulations.options import Fault, Options, Run
 from simulations.oracles.liveness import demand_all_members, demand_commits, demand_ends, demand_quiet
 from simulations.oracles.stored.rot import check_rot
+from simulations.run import _cluster
 from simulations.workloads.catalog import workload_of
 from simulations.world.event_queue import MS, SECOND, US
 from simulations.world.trace import Trace
@@ -49,7 +50,7 @@ def play(scenario: Scenario) -> None:
         plan = scenario.plan() if scenario.plan is not None else None
         if plan is not None:
             plan.begin_run(each)
-        cluster = SimulatedCluster(each.options, Trace(), workload_of if plan is None else plan.workload)
+        cluster = _cluster(each, Trace(), workload_of if plan is None else plan.workload)
         injector = Injector(cluster)
         try:
             _play(scenario, each, cluster, injector)

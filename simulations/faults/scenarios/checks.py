@@ -14,8 +14,8 @@ from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
     from coordinator.ledger import EpochRecord
+    from simulations.cluster.cluster import SimulatedCluster
     from simulations.faults.injection import Injector
-    from simulations.nodes.cluster import SimulatedCluster
 
 
 def records(cluster: SimulatedCluster) -> list[EpochRecord]:
@@ -46,7 +46,7 @@ def demand_nobody_records(cluster: SimulatedCluster) -> None:
     """No participant still takes part in an epoch that ended a while ago."""
     ended = cluster.oracles.history.ended_at
     for life in cluster.lives.values():
-        if life.alive and life.asleep is None and life.control.line is not None and life.control.line.registered:
+        if life.alive and life.asleep is None and life.dialer.line is not None:
             stuck = [
                 epoch
                 for epoch in life.machine.open_epochs

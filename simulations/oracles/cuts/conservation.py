@@ -20,7 +20,7 @@ from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
     from protocol.offline.reader import EpochReader
-    from simulations.nodes.cluster import SimulatedCluster
+    from simulations.cluster.cluster import SimulatedCluster
 
 
 def check_conservation(cluster: SimulatedCluster, reader: EpochReader) -> None:

@@ -11,7 +11,7 @@ from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
     from protocol.control.messages import AwaitMarkers
-    from simulations.nodes.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantLife
 
 
 def check_idle(life: ParticipantLife, word: AwaitMarkers) -> None:

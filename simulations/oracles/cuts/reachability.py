@@ -20,7 +20,7 @@ from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
     from protocol.offline.reader import EpochReader
-    from simulations.nodes.cluster import SimulatedCluster
+    from simulations.cluster.cluster import SimulatedCluster
     from simulations.oracles.ghost import GhostLife, Stream
 
 

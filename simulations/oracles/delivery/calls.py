@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from participant.runtime.outside.replies import Outcome
     from protocol.envelope import Envelope
     from protocol.offline.reader import EpochReader
-    from simulations.nodes.cluster import SimulatedCluster
+    from simulations.cluster.cluster import SimulatedCluster
 
 ANSWERED_NS: Final = 40 * SECOND
 """Several times the longest pause between two probes."""

@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from protocol.envelope import Envelope
     from protocol.epochs.dead_letters import Letter
     from protocol.offline.reader import EpochReader
-    from simulations.nodes.cluster import SimulatedCluster
-    from simulations.nodes.participant import ParticipantLife
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
 
 MENDED_NS: Final = 120 * SECOND
 """Twice the longest pause of the default policy."""

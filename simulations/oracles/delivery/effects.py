@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from protocol.offline.reader import EpochReader
-    from simulations.nodes.cluster import SimulatedCluster
+    from simulations.cluster.cluster import SimulatedCluster
     from simulations.workloads.outside.tools import Effect, Effects
 
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
-    from simulations.nodes.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantLife
 
 MESSAGE_MAX: Final = 2_000
 """Bytes of one message, its envelope included."""

@@ -16,7 +16,7 @@ from simulations.world.state_forms import agent_fields
 from simulations.world.violations import LivenessViolation, Violation
 
 if TYPE_CHECKING:
-    from simulations.nodes.cluster import SimulatedCluster
+    from simulations.cluster.cluster import SimulatedCluster
     from simulations.workloads.orders import Orders
 
 

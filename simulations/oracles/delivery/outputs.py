@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from participant.sinks.base import SinkOutput
     from protocol.outputs.output import FencingToken
-    from simulations.nodes.cluster import SimulatedCluster
+    from simulations.cluster.cluster import SimulatedCluster
 
 
 class Outputs:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from participant.logs.turns.records import Record
     from participant.runtime.turn_log.base import TurnBase
     from participant.runtime.turn_log.log import Recovered
-    from simulations.nodes.cluster import SimulatedCluster
+    from simulations.cluster.cluster import SimulatedCluster
     from simulations.storage.local_disk import LocalDisk
 
 

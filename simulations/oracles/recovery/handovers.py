@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from protocol.epochs.manifest import Manifest
     from protocol.epochs.suspension import SuspendedPart
     from protocol.shards import Shards
-    from simulations.nodes.cluster import SimulatedCluster
-    from simulations.nodes.participant import ParticipantLife
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
     from simulations.oracles.ghost import GhostCut
 
 _decode = msgspec.msgpack.Decoder(Envelope).decode

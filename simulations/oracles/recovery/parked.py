@@ -15,7 +15,7 @@ from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
     from protocol.channels.frames import FrameHeader
-    from simulations.nodes.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantLife
 
 _FRAME_COSTS: Final = 1024
 """More than a kept frame takes beside its bytes. The product may drop frames beyond its own limit."""

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from coordinator.leader.events import RestoreRequested
     from coordinator.ledger import Ledger
     from protocol.snapshot.topology import Topology
-    from simulations.nodes.cluster import SimulatedCluster
+    from simulations.cluster.cluster import SimulatedCluster
 
 _decode = msgspec.msgpack.Decoder(Envelope).decode
 

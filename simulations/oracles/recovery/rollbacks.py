@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from participant.machine.events import Effect
     from participant.runtime.epochs.loader import Loaded
     from protocol.control.messages import Restore
-    from simulations.nodes.cluster import SimulatedCluster
-    from simulations.nodes.participant import ParticipantLife
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
     from simulations.oracles.ghost import GhostCut
 
 _decode = msgspec.msgpack.Decoder(Envelope).decode

@@ -18,7 +18,7 @@ from simulations.world.event_queue import SECOND
 from simulations.world.violations import LivenessViolation, Violation
 
 if TYPE_CHECKING:
-    from simulations.nodes.cluster import SimulatedCluster
+    from simulations.cluster.cluster import SimulatedCluster
 
 SETTLED_NS: Final = 150 * SECOND
 """More than twice the longest pause between two attempts to release shards."""

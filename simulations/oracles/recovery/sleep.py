@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from protocol.epochs.manifest import AgentSnapshot
     from protocol.shards import Shards
-    from simulations.nodes.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantLife
 
 
 class GhostSleep:

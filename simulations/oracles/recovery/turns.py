@@ -44,8 +44,8 @@ if TYPE_CHECKING:
     from participant.machine.events import Delivery
     from participant.machine.peers import ResumedStreams
     from participant.runtime.turn_log.base import TurnBase
-    from simulations.nodes.cluster import SimulatedCluster
-    from simulations.nodes.coordinator import CoordinatorLife
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.coordinator import CoordinatorLife
     from simulations.oracles.ghost import GhostLife, GhostLog
 
 _decode = msgspec.msgpack.Decoder(Envelope).decode

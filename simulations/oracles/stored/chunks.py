@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from protocol.epochs.manifest import AgentSnapshot, ChunkRef
     from protocol.offline.reader import EpochReader
     from protocol.ports import ObjectStore
-    from simulations.nodes.cluster import SimulatedCluster
+    from simulations.cluster.cluster import SimulatedCluster
 
 
 class ChunkLedger:

@@ -17,7 +17,7 @@ from simulations.world.violations import LivenessViolation, Violation
 
 if TYPE_CHECKING:
     from coordinator.ledger import Ledger
-    from simulations.nodes.cluster import SimulatedCluster
+    from simulations.cluster.cluster import SimulatedCluster
 
 
 class CollectionOracle:

@@ -18,7 +18,7 @@ from protocol.offline.verify import verify_epoch
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
-    from simulations.nodes.cluster import SimulatedCluster
+    from simulations.cluster.cluster import SimulatedCluster
     from simulations.oracles.judgement import Judgement
 
 VERIFIED_EVERY: Final = 4

@@ -28,7 +28,7 @@ from simulations.world.violations import Violation
 if TYPE_CHECKING:
     from protocol.epochs.manifest import AgentSnapshot
     from protocol.offline.reader import EpochReader
-    from simulations.nodes.cluster import SimulatedCluster
+    from simulations.cluster.cluster import SimulatedCluster
 
 OVERLAYS: Final = 12
 PER_FIELD: Final = 64

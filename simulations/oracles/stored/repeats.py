@@ -18,7 +18,7 @@ from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
     from protocol.epochs.manifest import LocalSnapshot
-    from simulations.nodes.cluster import SimulatedCluster
+    from simulations.cluster.cluster import SimulatedCluster
     from simulations.oracles.ghost import GhostCut
     from simulations.oracles.judgement import Judgement
 

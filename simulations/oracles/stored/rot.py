@@ -1,7 +1,7 @@
 """I16: damaged objects are noticed before they are used.
 
 This is judged at three times. When the leader reads the parts of an epoch, it must not seal a cut of which it was given wrong bytes
-(`simulations.nodes.coordinator` asks this judge). While a listing is old, an epoch must not count as damaged because the listing does not name
+(`simulations.cluster.coordinator` asks this judge). While a listing is old, an epoch must not count as damaged because the listing does not name
 it. At the end, verification must name each damaged object of a committed epoch. To read such an epoch must give the right values or an error.
 All other epochs must be undamaged (I14).
 """
@@ -23,7 +23,7 @@ from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
     from protocol.ports import ObjectStore
-    from simulations.nodes.cluster import SimulatedCluster
+    from simulations.cluster.cluster import SimulatedCluster
 
 LOOKED_AT: int = 12
 """Epochs of each kind that are looked at: the newest ones."""

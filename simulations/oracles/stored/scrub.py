@@ -10,7 +10,7 @@ from simulations.world.prng import stream
 from simulations.world.violations import LivenessViolation
 
 if TYPE_CHECKING:
-    from simulations.nodes.cluster import SimulatedCluster
+    from simulations.cluster.cluster import SimulatedCluster
 
 _SCRUB_BOUND_NS: Final = 60 * SECOND
 """For the quick scrub of a simulated world to come to each object."""

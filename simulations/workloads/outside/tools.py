@@ -20,7 +20,7 @@ from simulations.world.prng import stream
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
-    from simulations.nodes.participant import ParticipantLife
+    from simulations.cluster.participant import ParticipantLife
 
 _TOKEN_BYTES: Final = 16
 

@@ -41,7 +41,7 @@ class _SeededNames:
         return self._random.randbytes(size).hex()
 
 
-class Knobs:
+class Limits:
     """The limits of one run, drawn from its seed."""
 
     def __init__(self, seed: int, cluster: str = "") -> None:

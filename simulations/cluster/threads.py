@@ -15,7 +15,7 @@ from participant.runtime.disk.durable_log import DurableLog
 from participant.runtime.turn_log.base import write_base
 from participant.runtime.turn_log.checkpoint_files import CheckpointFiles
 from protocol.errors import StoreError
-from simulations.drivers.loop import Killed
+from simulations.cluster.loop import Killed
 from simulations.storage.local_disk import SimulatedFolder
 from simulations.storage.log_disk import ProcessDied
 from simulations.world.event_queue import MS, SECOND
@@ -24,7 +24,7 @@ from simulations.world.violations import Violation
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from simulations.drivers.cluster import RuntimeCluster
+    from simulations.cluster.cluster import SimulatedCluster
     from simulations.storage.local_disk import LocalDisk
     from simulations.world.event_queue import Process
     from simulations.world.prng import Prng
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 class SimulatedThreads(Executor):
     """A pool of threads of one process."""
 
-    def __init__(self, cluster: RuntimeCluster, process: Process, random: Prng, count: int) -> None:
+    def __init__(self, cluster: SimulatedCluster, process: Process, random: Prng, count: int) -> None:
         self._cluster = cluster
         self._process = process
         self._random = random

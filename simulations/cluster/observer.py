@@ -1,4 +1,4 @@
-"""An `Observer` of a participant in the second mode: tells the ghost log and the trace what it does."""
+"""An `Observer` of a simulated participant: tells the ghost log and the trace what it does."""
 
 from __future__ import annotations
 
@@ -23,6 +23,7 @@ from participant.machine.events import (
     IncarnationPersisted,
     KeepLocal,
     LocalFailed,
+    LocalNotRestored,
     LocalPersisted,
     LocalRestored,
     MessageIngested,
@@ -33,7 +34,7 @@ from participant.machine.events import (
 )
 from participant.runtime.epochs.loader import Loaded
 from participant.runtime.turn_log.base import read_base
-from simulations.drivers.loop import Killed
+from simulations.cluster.loop import Killed
 from simulations.oracles.recovery.checkpoints import check_restart, check_taken
 from simulations.world.violations import Violation
 
@@ -48,13 +49,13 @@ if TYPE_CHECKING:
     from participant.runtime.turn_log.base import TurnBase
     from participant.runtime.turn_log.log import Recovered
     from protocol.control.messages import Restore
-    from simulations.drivers.participant import RuntimeParticipantLife
+    from simulations.cluster.participant import ParticipantLife
 
 
 class ParticipantObserver:
     """The observer of one process."""
 
-    def __init__(self, life: RuntimeParticipantLife) -> None:
+    def __init__(self, life: ParticipantLife) -> None:
         self._life = life
         self.frame = b""
         """The frame that the participant has been given last."""
@@ -67,6 +68,7 @@ class ParticipantObserver:
             FrameArrived: self._frame_arrives,
             IncarnationPersisted: self._incarnation_persisted,
             LocalFailed: self._part_ended,
+            LocalNotRestored: lambda event: life.cluster.probes.hit(f"restore.failed_{event.kind}"),
             LocalPersisted: self._part_ended,
             LocalRestored: self._restored,
             MessageIngested: self._ingested,

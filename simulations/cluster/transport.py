@@ -8,14 +8,14 @@ from protocol.errors import WireError
 
 if TYPE_CHECKING:
     from protocol.ports import FrameSink
-    from simulations.drivers.cluster import RuntimeCluster
-    from simulations.drivers.participant import RuntimeParticipantLife
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
 
 
 class SimulatedTransport:
     """The transport of one process."""
 
-    def __init__(self, cluster: RuntimeCluster, life: RuntimeParticipantLife) -> None:
+    def __init__(self, cluster: SimulatedCluster, life: ParticipantLife) -> None:
         self._cluster = cluster
         self._life = life
         self._sink: FrameSink | None = None

@@ -24,9 +24,9 @@ if TYPE_CHECKING:
 
     from participant.agents.host import AgentHost, Turn
     from participant.runtime.turns.scheduler import TurnScheduler
-    from simulations.nodes.cluster import SimulatedCluster
-    from simulations.nodes.event_loop import SimulatedLoop
-    from simulations.nodes.participant import ParticipantLife
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.event_loop import SimulatedLoop
+    from simulations.cluster.participant import ParticipantLife
 
 FRAMES_MAX: Final = 8
 TASKS_MAX: Final = 4
@@ -44,7 +44,7 @@ class Running:
     turn: Turn
     task: asyncio.Task[Any]
     began: int
-    """Instant; in the second mode, when it was first seen."""
+    """Instant at which it was first seen."""
 
     def timers(self) -> list[asyncio.TimerHandle]:
         """Timers that the turn's code and its tasks have set, and that have not fired."""

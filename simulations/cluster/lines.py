@@ -1,4 +1,4 @@
-"""A control connection in the second mode: as in the first one, with a window, and with two ends that may disagree whether it is open.
+"""A control connection. Bytes arrive in order in both directions, until the line is cut. Its two ends may disagree whether it is open.
 
 The participant notices by its ping that nothing arrives. The coordinator does not ping. It keeps its end until the partition is over, or
 until the participant comes back on another connection. The hub then has two connections of one session.
@@ -9,30 +9,38 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final, TypeAlias
 from urllib.parse import urlsplit
 
-from simulations.drivers.sockets import ClientSocket
-from simulations.nodes.control import ControlLine
+from simulations.cluster.sockets import ClientSocket
 from simulations.world.event_queue import MS
 
 if TYPE_CHECKING:
-    from simulations.drivers.cluster import RuntimeCluster
-    from simulations.drivers.participant import RuntimeParticipantLife
-    from simulations.nodes.control import ControlClient
-    from simulations.nodes.coordinator import CoordinatorLife
+    from simulations.cluster.bad_clients import BadClient
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.coordinator import CoordinatorLife
+    from simulations.cluster.participant import ParticipantLife
 
+Client: TypeAlias = "SimulatedDialer | BadClient"
+"""Whoever has dialed."""
 PING_SECONDS: Final = 1.0
 """As the product's client."""
 PONG_SECONDS: Final = 0.5
 _GRACE_NS: Final = 1 * MS
 
 
-class RuntimeLine(ControlLine):
+class ControlLine:
     """One connection. `None` among its data is the closing message."""
 
-    def __init__(self, number: int, client: ControlClient, coordinator: CoordinatorLife, window: int) -> None:
-        super().__init__(number, client, coordinator)
+    def __init__(self, number: int, client: Client, coordinator: CoordinatorLife, window: int) -> None:
+        self.number = number
+        self.client = client
+        self.coordinator = coordinator
+        self.open = True
+        self._last = {True: 0, False: 0}
+        """When the newest message arrives, in each direction; True is up, to the coordinator."""
+        self._held: list[tuple[bool, bytes | None]] = []
+        """Messages that a partition holds back."""
         self._window = window
         self._untaken = {True: 0, False: 0}
         """Bytes that were sent and not read yet, in each direction."""
@@ -50,10 +58,7 @@ class RuntimeLine(ControlLine):
         if not self.open or (up and self.client_gone):
             return
         self._untaken[up] += len(data)
-        if up:
-            self.to_coordinator(data)
-        else:
-            self.to_participant(data)
+        self._send(data, up=up)
 
     def is_full(self, *, up: bool) -> bool:
         """Whether the sender has to wait."""
@@ -68,7 +73,7 @@ class RuntimeLine(ControlLine):
             self.client.life.enter(self._room, up)
 
     def _room(self, up: bool) -> None:  # noqa: FBT001 - of the queue
-        found = self._client_socket() if up else self._server_socket()
+        found = (self.client if up else self.coordinator).sockets.get(self.number)
         if found is not None:
             found.room()
 
@@ -77,15 +82,11 @@ class RuntimeLine(ControlLine):
         if not self.open:
             return
         self._reason = reason
-        data: Any = None
-        if up:
-            self.to_coordinator(data)
-        else:
-            self.to_participant(data)
+        self._send(None, up=up)
 
     def drop(self, reason: str, *, up: bool) -> None:
         """One end drops the connection. The other one notices if the network works."""
-        if not up or not (self._blocked() or self.coordinator.asleep is not None):
+        if not up or not (self.blocked() or self.coordinator.asleep is not None):
             self.cut(reason)
         elif self.open and not self.client_gone:
             self.client_gone = True
@@ -93,55 +94,60 @@ class RuntimeLine(ControlLine):
             self.probes.hit("control.half_gone")
             self.client.life.enter(self.client.line_lost, self, reason)
 
-    def _blocked(self) -> bool:
-        return self.dead or super()._blocked()
+    def cut(self, reason: str) -> None:
+        """The connection is gone; both sides notice."""
+        if not self.open:
+            return
+        self.open = False
+        self._held.clear()
+        self.coordinator.enter(self.coordinator.disconnected, self, reason)
+        self.client.life.enter(self.client.line_lost, self, reason)
 
     # --- on the way ---------------------------------------------------------------------------------------------------
 
-    def close_from_coordinator(self, reason: str) -> None:
-        """As `hang_up`."""
-        self.hang_up(reason, up=False)
+    def blocked(self) -> bool:
+        """Whether nothing gets through now."""
+        life = self.client.life
+        return self.dead or life.cluster.control_blocked(life.name, self.coordinator.name)
 
     def unblocked(self) -> None:
-        """A partition is over."""
+        """A partition is over. Messages that were held back arrive, in order."""
         if self.dead:
             return
-        super().unblocked()
+        held, self._held = self._held, []
+        for up, data in held:
+            self._arrive(up, data)
         if self.client_gone:
             life = self.client.life
             life.world.after(_GRACE_NS, life.control_random, self.cut, "reset by peer")
 
-    def _up(self, data: bytes | None) -> None:
-        if data is None and self.open and not (self._held or self._blocked()):
+    def _send(self, data: bytes | None, *, up: bool) -> None:
+        life = self.client.life
+        sender, options = life if up else self.coordinator, life.cluster.options
+        travel = options.latency_ns + life.control_random.below(options.jitter_ns + 1)
+        at = self._last[up] = max(self._last[up] + 1, sender.now + travel)
+        sender.world.at(at, sender.random, self._arrive, up, data)
+
+    def _arrive(self, up: bool, data: bytes | None) -> None:  # noqa: FBT001 - of the queue
+        if not self.open or (self.client_gone and not up):
+            return
+        if self._held or self.blocked():
+            self._held.append((up, data))
+        elif data is None:
             self.cut(self._reason)
-            return
-        super()._up(data)  # type: ignore[arg-type]  # a farewell is held back like what was said before
-
-    def _down(self, data: bytes | None) -> None:
-        if self.client_gone:
-            return
-        if data is None and self.open and not (self._held or self._blocked()):
-            self.cut(self._reason)
-            return
-        super()._down(data)  # type: ignore[arg-type]  # as above
-
-    def _out_of_patience(self) -> None:
-        """Does nothing, because the ping finds out."""
-
-    def _client_socket(self) -> Any:  # noqa: ANN401 - one of ours
-        return self.client.sockets.get(self.number)  # type: ignore[attr-defined]  # a SimulatedDialer
-
-    def _server_socket(self) -> Any:  # noqa: ANN401 - one of ours
-        return self.coordinator.sockets.get(self.number)  # type: ignore[attr-defined]  # a RuntimeCoordinatorLife
+        elif up:
+            self.coordinator.enter(self.coordinator.message_arrived, self, data)
+        else:
+            self.client.life.enter(self.client.heard, self, data)
 
 
 class SimulatedDialer:
     """A participant's way to the coordinators: the `Dialer` of its control client, and the client of its lines."""
 
-    def __init__(self, cluster: RuntimeCluster, life: RuntimeParticipantLife) -> None:
+    def __init__(self, cluster: SimulatedCluster, life: ParticipantLife) -> None:
         self._cluster = cluster
         self.life = life
-        self.line: RuntimeLine | None = None
+        self.line: ControlLine | None = None
         """The newest."""
         self.sockets: dict[int, ClientSocket] = {}
 
@@ -176,13 +182,13 @@ class SimulatedDialer:
 
     # --- from the line ------------------------------------------------------------------------------------------------
 
-    def heard(self, line: RuntimeLine, data: bytes) -> None:
+    def heard(self, line: ControlLine, data: bytes) -> None:
         """A message of the coordinator has arrived."""
         socket = self.sockets.get(line.number)
         if socket is not None:
             socket.arrived(data)
 
-    def line_lost(self, line: RuntimeLine, reason: str) -> None:
+    def line_lost(self, line: ControlLine, reason: str) -> None:
         """A connection is gone."""
         socket = self.sockets.pop(line.number, None)
         if socket is not None:
@@ -193,17 +199,17 @@ class SimulatedDialer:
 
     # --- pings --------------------------------------------------------------------------------------------------------
 
-    def _silent(self, line: RuntimeLine) -> bool:
-        return line._blocked() or line.coordinator.asleep is not None  # noqa: SLF001 - one module
+    def _silent(self, line: ControlLine) -> bool:
+        return line.blocked() or line.coordinator.asleep is not None
 
-    def _ping(self, line: RuntimeLine) -> None:
+    def _ping(self, line: ControlLine) -> None:
         if line.number in self.sockets:
             if self._silent(line):
                 self.life.loop.call_later(PONG_SECONDS, self._no_pong, line)
             else:
                 self.life.loop.call_later(PING_SECONDS, self._ping, line)
 
-    def _no_pong(self, line: RuntimeLine) -> None:
+    def _no_pong(self, line: ControlLine) -> None:
         if line.number not in self.sockets:
             return
         if self._silent(line):

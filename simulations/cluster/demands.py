@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from simulations.oracles.stored.scrub import demand_healed
 from simulations.world.event_queue import SECOND
 from simulations.world.violations import LivenessViolation, Violation
 
 if TYPE_CHECKING:
     from coordinator.runtime.participants.connections import ParticipantHub
-    from simulations.drivers.cluster import RuntimeCluster
+    from simulations.cluster.cluster import SimulatedCluster
 
 PARTICIPANT_TASKS_MAX: Final = 12
 """Tasks of a participant: its main program, the control connection with writer and heartbeat, and an open epoch with its uploads."""
@@ -34,7 +35,7 @@ def check_one_connection(name: str, hub: ParticipantHub) -> None:
             seen[connection.session] = connection.id
 
 
-def demand_nothing_left(cluster: RuntimeCluster) -> None:
+def demand_nothing_left(cluster: SimulatedCluster) -> None:
     """L7: connections, requests, threads and tasks of the drivers come down to what a quiet cluster needs.
 
     Raises:
@@ -44,7 +45,18 @@ def demand_nothing_left(cluster: RuntimeCluster) -> None:
         raise LivenessViolation("L7", f"left behind in a quiet cluster: {_left(cluster)}")
 
 
-def _left(cluster: RuntimeCluster) -> str:
+def demand_scrub(cluster: SimulatedCluster) -> None:
+    """L11, where the scrub is quick: drivers heal damage. This damages the store, so it comes last.
+
+    Raises:
+        LivenessViolation: They do not.
+    """
+    # The store has the only copy of a sleeping agent. Epochs need not commit beside agents that never rest.
+    if cluster.limits.quick_scrub and cluster.workload.comes_to_rest and cluster.workload.idle_after is None:
+        demand_healed(cluster)
+
+
+def _left(cluster: SimulatedCluster) -> str:
     """What a driver still has and should not, in words; "": nothing."""
     leader = cluster.log.leader
     for coordinator in cluster.coordinators():

@@ -15,8 +15,8 @@ from aiohttp import WSMessage, WSMsgType
 from participant.runtime.transports.websocket.framing import ABNORMAL, Closed
 
 if TYPE_CHECKING:
-    from simulations.drivers.lines import RuntimeLine
-    from simulations.drivers.loop import DriverLoop
+    from simulations.cluster.lines import ControlLine
+    from simulations.cluster.loop import DriverLoop
 
 _CLOSE_SECONDS: Final = 10.0
 """How long aiohttp's server waits for the peer's closing message."""
@@ -25,7 +25,7 @@ _CLOSE_SECONDS: Final = 10.0
 class _Socket:
     """The common part of both ends."""
 
-    def __init__(self, line: RuntimeLine, loop: DriverLoop, *, up: bool) -> None:
+    def __init__(self, line: ControlLine, loop: DriverLoop, *, up: bool) -> None:
         self._line = line
         self._loop = loop
         self._up = up
@@ -101,7 +101,7 @@ class _Socket:
 class ClientSocket(_Socket):
     """A participant's end."""
 
-    def __init__(self, line: RuntimeLine, loop: DriverLoop) -> None:
+    def __init__(self, line: ControlLine, loop: DriverLoop) -> None:
         super().__init__(line, loop, up=True)
 
     async def receive_bytes(self) -> bytes:
@@ -119,7 +119,7 @@ class ClientSocket(_Socket):
 class ServerSocket(_Socket):
     """A coordinator's end."""
 
-    def __init__(self, line: RuntimeLine, loop: DriverLoop) -> None:
+    def __init__(self, line: ControlLine, loop: DriverLoop) -> None:
         super().__init__(line, loop, up=False)
 
     async def close(self, *, code: int, message: bytes) -> None:

@@ -10,14 +10,14 @@ import asyncio
 from typing import TYPE_CHECKING, Any, Final
 
 from participant.runtime.turns.blocking import OwnThread
-from simulations.nodes.event_loop import SimulatedLoop
+from simulations.cluster.event_loop import SimulatedLoop
 from simulations.world.event_queue import US
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from simulations.drivers.cluster import RuntimeCluster
-    from simulations.drivers.threads import SimulatedThreads
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.threads import SimulatedThreads
     from simulations.world.event_queue import Process
     from simulations.world.prng import Prng
 
@@ -31,7 +31,7 @@ class Killed(BaseException):
 class DriverLoop(SimulatedLoop):
     """The loop of one process."""
 
-    def __init__(self, cluster: RuntimeCluster, process: Process, random: Prng) -> None:
+    def __init__(self, cluster: SimulatedCluster, process: Process, random: Prng) -> None:
         """Make an idle loop.
 
         Args:

@@ -1,51 +1,75 @@
-"""A coordinator in the second mode: the product's `Driver` with its hub, as the service has them.
+"""A simulated coordinator: the product's ledger, leader's machine and `Driver` with its hub, as the service has them.
 
-The replicated log, the participants' sockets, the store, threads and clocks are simulated.
+The replicated log, the participants' sockets, the store, threads and clocks are simulated. When it dies, its memory is lost, and the
+committed log is not. After a restart it begins with its newest snapshot of the ledger, and applies later entries again.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, cast
 
 from msgspec.structs import replace
 
-from coordinator.leader.events import AbortRequested, CutAssembled, EpochTriggered, PolicyChanged, RestoreRequested
+from coordinator.leader.ages import Ages
+from coordinator.leader.collector import Pace
+from coordinator.leader.events import (
+    AbortRequested,
+    AssembleCut,
+    CutAssembled,
+    EpochTriggered,
+    ForsakeManifest,
+    ManifestRefused,
+    ManifestStored,
+    ParticipantBusy,
+    PolicyChanged,
+    RestoreRequested,
+    SnapshotsUnreadable,
+)
 from coordinator.leader.fences import StoreFence
-from coordinator.ledger import parse_result
+from coordinator.leader.leader import Leader
+from coordinator.ledger import Ledger, parse_result
+from coordinator.policy import PolicySettings
 from coordinator.runtime.driver import REQUEST_SECONDS_MAX, Clock, Driver
 from coordinator.runtime.http.errors import ApiError
 from protocol.errors import Refused, Unreachable
 from protocol.ids import Instant
-from simulations.drivers.demands import check_one_connection
-from simulations.drivers.loop import DriverLoop, Killed
-from simulations.drivers.sockets import ServerSocket
-from simulations.drivers.stores import ProcessStore
-from simulations.drivers.threads import SimulatedThreads
-from simulations.nodes.coordinator import CoordinatorLife
+from simulations.cluster.demands import check_one_connection
+from simulations.cluster.loop import DriverLoop, Killed
+from simulations.cluster.sockets import ServerSocket
+from simulations.cluster.stores import ProcessStore
+from simulations.cluster.threads import SimulatedThreads
+from simulations.mutants.planted import on
+from simulations.oracles.reports import HeardReports
 from simulations.oracles.stored.rot import check_noticed
 from simulations.workloads.outside.bank import SinkFence
+from simulations.world.event_queue import Process
 from simulations.world.prng import stream
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from coordinator.leader.events import AssembleCut, CutRefused, Effect, Event, SnapshotsUnreadable
+    from coordinator.leader.events import CutRefused, Effect, Event
     from coordinator.leader.fences import Fence
-    from coordinator.leader.leader import Leader
     from coordinator.runtime.participants.probes import Found
     from coordinator.runtime.raft import RaftGroup
     from protocol.control.busy import Busy
-    from simulations.drivers.cluster import RuntimeCluster
-    from simulations.drivers.lines import RuntimeLine
-    from simulations.nodes.control import ControlLine
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.lines import ControlLine
+    from simulations.options import Options
+
+
+COMPACTED_EVERY: Final = 32
+"""Entries between two compactions."""
+PACE = Pace(epochs=1, pause_ns=100_000_000, retry_ns=500_000_000, period_ns=1_000_000_000)
+"""A run lasts seconds, so the collector hardly rests."""
 
 
 class ProcessClock(Clock):
     """A coordinator's time: its process's."""
 
-    def __init__(self, life: RuntimeCoordinatorLife) -> None:
+    def __init__(self, life: CoordinatorLife) -> None:
         self._life = life
 
     def now(self) -> Instant:
@@ -58,11 +82,14 @@ class ProcessClock(Clock):
 
 
 class WatchedLeader:
-    """The leader's machine. It also notes its events in the trace."""
+    """The leader's machine. It also tells the trace and the oracles of its events."""
 
-    def __init__(self, leader: Leader, life: RuntimeCoordinatorLife) -> None:
+    def __init__(self, leader: Leader, life: CoordinatorLife) -> None:
         self._leader = leader
         self._life = life
+        self._reports = HeardReports(life.ledger)
+        self._forsaking: set[int] = set()
+        """Epochs at whose manifest's key it has tried to put a tombstone."""
 
     def step(self, event: Event, now: Instant) -> tuple[Effect, ...]:
         """See `Leader`."""
@@ -70,7 +97,18 @@ class WatchedLeader:
         life = self._life
         if life.alive:
             life.cluster.trace.note(life.now, life.name, type(event).__name__, event, b"%d" % len(effects))
+            self._reports.stepped(event, effects, now, leads=self._leader.leading)
+            self._probe(event, effects)
         return effects
+
+    def _probe(self, event: Event, effects: tuple[Effect, ...]) -> None:
+        if type(event) is ManifestRefused:
+            self._life.cluster.probes.hit("manifest.refused")
+        elif type(event) is ManifestStored and event.epoch in self._forsaking:
+            self._life.cluster.probes.hit("epoch.found_stored")
+        for effect in effects:
+            if type(effect) is ForsakeManifest:
+                self._forsaking.add(effect.epoch)
 
     @property
     def leading(self) -> bool:
@@ -81,7 +119,7 @@ class WatchedLeader:
 class WatchedDriver(Driver):
     """The product's driver. It also tells the oracles what it has read from the store."""
 
-    life: RuntimeCoordinatorLife
+    life: CoordinatorLife
 
     def _assemble_now(self, order: AssembleCut) -> CutAssembled | CutRefused | SnapshotsUnreadable:
         cluster, rotten = self.life.cluster, self.life.store.rotten
@@ -98,7 +136,7 @@ class WatchedDriver(Driver):
 class SimulatedGroup:
     """The replicated log as the driver uses it."""
 
-    def __init__(self, life: RuntimeCoordinatorLife) -> None:
+    def __init__(self, life: CoordinatorLife) -> None:
         self._life = life
         self._waiting: dict[tuple[str, int], list[asyncio.Future[str]]] = {}
 
@@ -131,12 +169,59 @@ class SimulatedGroup:
                     future.set_exception(answer)
 
 
-class RuntimeCoordinatorLife(CoordinatorLife):
+class CoordinatorLife(Process):
     """One process of a coordinator."""
 
-    def __init__(self, cluster: RuntimeCluster, name: str, number: int, dump: tuple[str, int] | None) -> None:
-        """Start; as `CoordinatorLife`."""
-        super().__init__(cluster, name, number, dump)
+    def __init__(self, cluster: SimulatedCluster, name: str, number: int, dump: tuple[str, int] | None) -> None:
+        """Start.
+
+        Args:
+            cluster: Where it lives.
+            name: Of the coordinator.
+            number: Of this life, from 1.
+            dump: Snapshot of a ledger, and how many entries it has.
+        """
+        super().__init__(cluster.world, stream(cluster.options.seed, f"coordinator:{name}"), name)
+        self.cluster = cluster
+        options = cluster.options
+        self.ledger = Ledger(cluster.name)
+        self.applied = 0
+        if dump is not None:
+            self.ledger.load(dump[0])
+            self.applied = dump[1]
+        self.found = len(cluster.log.entries)
+        """Entries that were in the log when it started."""
+        self._compacted = self.applied
+        self.machine = Leader(
+            self.ledger,
+            coordinator=name,
+            client=f"{name}.{number}",
+            policy=PolicySettings(
+                kind=options.policy,
+                after_turns=50,
+                overhead_percent=10,
+                min_interval_ns=options.interval_ns // 2,
+                max_interval_ns=2 * options.interval_ns,
+                interval_ns=options.interval_ns,
+                pause_ns=options.pause_ns,
+                deadline_ns=options.deadline_ns,
+                max_concurrent=options.max_concurrent,
+                recovery=_policy_word(options),
+                durability="turn" if options.turns else "epoch",
+                takeover_after_ns=options.takeover_ns,
+                max_rollbacks=0,
+                fallback="refuse" if options.refuse and not on("policy-ignored") else "newest-good",
+            ),
+            lease_ns=options.lease_ns,
+            fences=cluster.fences,
+            fork=None if cluster.forked is None else cluster.forked.fork,
+            identity=cluster.store.identity,
+            ages=Ages(cluster.ages.get(name)),
+            collects=PACE if options.collects else None,
+        )
+        self.lines: dict[int, ControlLine] = {}
+        self.leads_in: int | None = None
+        """Term of the leadership that the machine knows of."""
         seed = cluster.options.seed
         self.loop = DriverLoop(cluster, self, stream(seed, f"loop:{name}:{number}"))
         random = stream(seed, f"threads:{name}:{number}")
@@ -178,10 +263,9 @@ class RuntimeCoordinatorLife(CoordinatorLife):
             found["receipts"] = SinkFence(cluster)
         return found
 
-    @property
-    def drivers(self) -> RuntimeCluster:
-        """The cluster, of this mode."""
-        return cast("RuntimeCluster", self.cluster)
+    def point(self, name: str) -> None:
+        """Pass a point of the protocol."""
+        self.cluster.probes.point(name, self.name)
 
     def die(self) -> None:
         """See `Process`."""
@@ -216,7 +300,7 @@ class RuntimeCoordinatorLife(CoordinatorLife):
     # --- the log ------------------------------------------------------------------------------------------------------
 
     def apply_through(self, index: int) -> None:
-        """See `CoordinatorLife`. It runs as a callback of the loop, in the log's order."""
+        """Apply entries of the log up to this many. It runs as a callback of the loop, in the log's order."""
         self.loop.call_soon(self._apply, index)
 
     def _apply(self, index: int) -> None:
@@ -233,8 +317,36 @@ class RuntimeCoordinatorLife(CoordinatorLife):
             self.driver.command_applied(identity, result, old=self.applied <= self.found)
             self.group.answered(identity, answer)
 
+    def entries_arrived(self, index: int) -> None:
+        """The log has this many entries now: write them to the journal, then apply them."""
+        self.point("journal.before_sync")
+        if self.alive:
+            self.point("journal.after_sync")
+        if self.alive:
+            self.apply_through(index)
+        if self.alive and self.applied - self._compacted >= COMPACTED_EVERY:
+            self._compact()
+
+    def _compact(self) -> None:
+        """Write a snapshot of the ledger, and a journal without its entries. The process may die at each step."""
+        self._compacted = self.applied
+        dump = (self.ledger.dump(), self.applied)
+        for step in ("journal.before_rewrite", "file.before_rename", "file.after_rename", "journal.after_rewrite"):
+            if step == "file.after_rename":
+                self.cluster.keep_dump(self.name, dump)
+            self.point(step)
+            if self.is_gone():
+                return
+
+    def install(self, leader: CoordinatorLife) -> None:
+        """The leader sends a snapshot in place of entries that it has compacted."""
+        if self.leads_in is None and leader.alive and leader.applied > self.applied:
+            self.ledger.load(leader.ledger.dump())
+            self.applied = leader.applied
+            self.cluster.probes.hit("log.snapshot_installed")
+
     def became_leader(self, term: int, index: int) -> None:
-        """See `CoordinatorLife`."""
+        """The group made this one its leader."""
         self.apply_through(index)
         self.loop.call_soon(self._leads, term)
 
@@ -243,7 +355,7 @@ class RuntimeCoordinatorLife(CoordinatorLife):
         self.driver.leadership_changed(True, term)  # noqa: FBT003 - the shape of the group's callback
 
     def lost_leadership(self, leader: str, term: int) -> None:
-        """See `CoordinatorLife`."""
+        """It learns that another one leads, and since which term."""
         self.loop.call_soon(self._lost, term)
 
     def _lost(self, term: int) -> None:
@@ -254,15 +366,15 @@ class RuntimeCoordinatorLife(CoordinatorLife):
             self.driver.leader_known()
 
     def leader_known(self, leader: str) -> None:
-        """See `CoordinatorLife`."""
+        """It learns who leads."""
         self.loop.call_soon(self.driver.leader_known)
 
     def command_refused(self, identity: tuple[str, int]) -> None:
-        """See `CoordinatorLife`."""
+        """A proposal did not get into the log."""
         self.loop.call_soon(self.group.answered, identity, Refused("injected", "injected"))
 
     def command_ambiguous(self, identity: tuple[str, int]) -> None:
-        """See `CoordinatorLife`."""
+        """It is not known whether a proposal got into the log."""
         self.loop.call_soon(self.group.answered, identity, Unreachable("no answer"))
 
     def command_overdue(self, identity: tuple[str, int]) -> None:
@@ -278,7 +390,7 @@ class RuntimeCoordinatorLife(CoordinatorLife):
             line.cut(str(error))
             return
         self.lines[line.number] = line
-        socket = self.sockets[line.number] = ServerSocket(cast("RuntimeLine", line), self.loop)
+        socket = self.sockets[line.number] = ServerSocket(line, self.loop)
         bound_to = line.client.life.name
         task = self.loop.create_task(self.driver.hub.converse(socket, bound_to=bound_to), name="conversation")
         task.add_done_callback(self._conversed)
@@ -301,9 +413,9 @@ class RuntimeCoordinatorLife(CoordinatorLife):
             check_one_connection(self.name, self.driver.hub)
 
     def told_busy(self, session: int, message: Busy) -> None:
-        """See `CoordinatorLife`. The hub learns of it, too, as from the API."""
+        """A watchdog has spoken for a session. The hub learns of it, too, as from the API."""
         self.loop.call_soon(self.driver.hub.busy, session, message)
-        super().told_busy(session, message)
+        self.feed(ParticipantBusy(session=session))
 
     def disconnected(self, line: ControlLine, reason: str) -> None:
         """A connection is gone."""
@@ -329,4 +441,10 @@ class RuntimeCoordinatorLife(CoordinatorLife):
         if not task.cancelled() and (error := task.exception()) is not None and not isinstance(error, Killed):
             self.loop.fail(error)
             return
-        self.drivers.coordinator_stopped(self)
+        self.cluster.coordinator_stopped(self)
+
+
+def _policy_word(options: Options) -> Literal["auto", "manual", "off"]:
+    if not options.recovery:
+        return "off"
+    return "manual" if options.by_hand else "auto"

@@ -1,6 +1,8 @@
-"""A participant in the second mode: `participant.runtime.participant.Participant`, as a user's program would run it.
+"""A simulated participant: `participant.runtime.participant.Participant`, as a user's program would run it.
 
-Connections, transport, clock, store and disk are simulated. `simulations.drivers.observer` tells the ghost log and the trace what happens.
+Connections, transport, clock, store and disk are simulated. `simulations.cluster.observer` tells the ghost log and the trace what happens.
+
+A *life* is one process. It ends by a crash, when it is fenced, or when it has left. The next one has another boot id, and none of its memory.
 """
 
 from __future__ import annotations
@@ -16,23 +18,26 @@ from participant.runtime.participant import Participant
 from protocol.control.messages import Consult
 from protocol.errors import Overloaded, Refused, SnapshotError
 from protocol.ids import Instant, ParticipantId
-from simulations.drivers.lines import SimulatedDialer
-from simulations.drivers.loop import DriverLoop, Killed
-from simulations.drivers.observer import ParticipantObserver
-from simulations.drivers.stores import ProcessStore
-from simulations.drivers.threads import SimulatedThreads
-from simulations.drivers.transport import SimulatedTransport
-from simulations.nodes.participant import ParticipantLife
+from simulations.cluster.lines import SimulatedDialer
+from simulations.cluster.loop import DriverLoop, Killed
+from simulations.cluster.observer import ParticipantObserver
+from simulations.cluster.stores import ProcessStore
+from simulations.cluster.threads import SimulatedThreads
+from simulations.cluster.transport import SimulatedTransport
+from simulations.oracles.recovery.parked import EarlyFrames
 from simulations.storage.local_disk import ROOT, FolderOfLife, SimulatedFolder
+from simulations.world.event_queue import Process
 from simulations.world.prng import stream
 
 if TYPE_CHECKING:
     import asyncio
-    from collections.abc import Callable, Coroutine
+    from collections.abc import Callable, Coroutine, Sequence
 
     from participant.agents.agent import Agent
+    from participant.agents.host import AgentHost
     from participant.effects.entries import Entry
     from participant.events import ParticipantEvent
+    from participant.machine.events import ChannelsRecorded
     from participant.runtime.disk.folder import LocalFolder
     from participant.runtime.driver import Driver
     from participant.runtime.outside.input_log import Taken
@@ -40,18 +45,23 @@ if TYPE_CHECKING:
     from participant.runtime.turns.scheduler import TurnScheduler
     from protocol.control.messages import Consulted, ToParticipant
     from protocol.control.operator_requests import ConsultRequest
-    from simulations.drivers.cluster import RuntimeCluster
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.oracles.ghost import GhostLife
     from simulations.world.event_queue import Timer
 
 THREADS: Final = 6
 """Threads of the loop's own pool, as on two cores."""
 LEAVE_SECONDS: Final = 20.0
+_LONG: Final = 100
+"""Messages in a long mailbox."""
+_MANY: Final = 30
+"""Messages in a long channel state."""
 
 
 class ProcessClock:
     """A participant's time. Each look at the stopwatch takes as long as a turn."""
 
-    def __init__(self, life: RuntimeParticipantLife) -> None:
+    def __init__(self, life: ParticipantLife) -> None:
         self._life = life
         self._turn_ns = life.cluster.options.turn_ns
 
@@ -88,7 +98,7 @@ class _OlderClient(ControlClient):
         await super().start(sink)
 
 
-class RuntimeParticipantLife(ParticipantLife):
+class ParticipantLife(Process):
     """One process of a participant."""
 
     main: asyncio.Task[str] | None = None
@@ -96,13 +106,35 @@ class RuntimeParticipantLife(ParticipantLife):
     driver: Driver | None = None
     """The participant's driver; None: it has not started yet."""
 
-    @property
-    def drivers(self) -> RuntimeCluster:
-        """The cluster, of this mode."""
-        return cast("RuntimeCluster", self.cluster)
+    def __init__(self, cluster: SimulatedCluster, name: str, number: int, agents: Sequence[Agent]) -> None:
+        """Start.
+
+        Args:
+            cluster: Where it lives.
+            name: Participant id.
+            number: Of this life, from 1.
+            agents: Fresh ones.
+        """
+        super().__init__(cluster.world, stream(cluster.options.seed, f"participant:{name}:{number}"), name)
+        self.cluster = cluster
+        self.number = number
+        self.agents = agents
+        self.control_random = stream(cluster.options.seed, f"control:{name}:{number}")
+        self.peers: dict[str, str] = {}
+        self.member = False
+        self.deploying = False
+        """It was told to hand its agents over."""
+        self.visited = False
+        """Customers and a person use this process already."""
+        self.ended = ""
+        """Why this life ended by itself."""
+        self._build()
+        self.ghost: GhostLife = cluster.ghost.born(self)
+        self.parked = EarlyFrames()
 
     def _build(self) -> None:
-        cluster = self.drivers
+        """Make the participant, and the simulated parts that it is given."""
+        cluster = self.cluster
         name, number, options = self.name, self.number, cluster.options
         self.loop = DriverLoop(cluster, self, stream(options.seed, f"loop:{name}:{number}"))
         random = stream(options.seed, f"threads:{name}:{number}")
@@ -116,7 +148,7 @@ class RuntimeParticipantLife(ParticipantLife):
         self.takes = cluster.workload.kinds if options.takeover_ns else ()
         needed = options.recovery or cluster.workload.outside_world
         kind = FolderOfLife if options.turns else SimulatedFolder
-        self.folder = kind(cluster.disk_of(name)) if needed else None
+        self.folder: SimulatedFolder | None = kind(cluster.disk_of(name)) if needed else None
         if self.folder is not None and cluster.forked is not None:
             self.folder.path = None  # outputs of a dry run are kept in memory
         sinks = cluster.workload.sinks(self)
@@ -150,9 +182,16 @@ class RuntimeParticipantLife(ParticipantLife):
             durability="turn" if options.turns else "epoch",
         )
         self.machine = ParticipantMachine(ParticipantId(name))
-        self.hosts = []
+        self.hosts: Sequence[AgentHost] = []
         self.scheduler = cast("TurnScheduler", NoScheduler())
-        self.control = cast("Any", dialer)
+
+    @property
+    def defers_markers(self) -> bool:
+        """Whether this process registers as a build that needs no marker on an idle channel."""
+        options = self.cluster.options
+        if options.markers == "mixed":
+            return bool(stream(options.seed, f"build:{self.name}:{self.number}").chance(2, 3))
+        return options.markers == "in-use"
 
     def _taker(self, kind: str) -> Callable[[str], Agent]:
         def take(name: str) -> Agent:
@@ -212,7 +251,7 @@ class RuntimeParticipantLife(ParticipantLife):
 
     def die(self) -> None:
         """See `Process`."""
-        killed = self.alive and not self.drivers.over
+        killed = self.alive and not self.cluster.over
         super().die()
         self.loop.drop()
         if isinstance(self.folder, FolderOfLife):
@@ -220,8 +259,43 @@ class RuntimeParticipantLife(ParticipantLife):
                 self.loop.threads.die(self.folder.disk)
             self.folder.dead = True
 
+    def end(self, reason: str) -> None:
+        """This process ends. A supervisor starts the next one."""
+        if self.alive:
+            self.ended = reason
+            self.note("Ended", reason)
+            self.cluster.participant_ended(self)
+
+    def note(self, what: str, detail: str) -> None:
+        """Into the trace."""
+        self.cluster.trace.note(self.now, self.name, what, detail)
+
+    def probe_cut(self) -> None:
+        """The local state is recorded now. Count it as a probe if it is a rare one."""
+        probe = self.cluster.probes.hit
+        for host in self.hosts:
+            if host.turn is not None:
+                probe("cut.inside_turn")
+            if len(host.unhandled()) >= _LONG:
+                probe("cut.long_mailbox")
+
+    def probe_channels(self, effect: ChannelsRecorded) -> None:
+        """The channel states are recorded."""
+        probe = self.cluster.probes.hit
+        if sum(1 for channel in effect.channels if channel.items) >= 2:
+            probe("cut.two_channels_in_flight")
+        if any(len(channel.items) >= _MANY for channel in effect.channels):
+            probe("cut.long_channel")
+
+    # --- from outside -------------------------------------------------------------------------------------------------
+
+    @property
+    def in_flight_bytes(self) -> int:
+        """Bytes in flight, for the limit on outside input."""
+        return self.machine.outgoing_bytes + self.machine.unrouted_bytes + self.scheduler.mailbox_bytes
+
     def ingest(self, agent: str, message: object) -> Overloaded | Refused | None:
-        """See `ParticipantLife`: the product's own."""
+        """As `Participant.ingest_nowait`; returns why the input is refused, or None."""
         with self.loop.entered():
             try:
                 self.participant.ingest_nowait(agent, message)
@@ -231,7 +305,7 @@ class RuntimeParticipantLife(ParticipantLife):
         return None
 
     def run(self, work: Coroutine[Any, Any, None], *, name: str) -> None:
-        """See `ParticipantLife`."""
+        """Run code of somebody who uses this participant, in its event loop."""
         self.loop.create_task(work, name=name).add_done_callback(self._user_ended)
 
     def _user_ended(self, task: asyncio.Future[None]) -> None:
@@ -240,36 +314,36 @@ class RuntimeParticipantLife(ParticipantLife):
             self.loop.fail(error)
 
     async def give(self, agent: str, message: object, token: str) -> Taken:
-        """See `ParticipantLife`: the product's own."""
+        """As `Participant.ingest`."""
         return await self.participant.ingest(agent, message, token=token)
 
     async def say(self, token: str, value: object) -> str:
-        """See `ParticipantLife`: the product's own."""
+        """As `Participant.answer`."""
         return (await self.participant.answer(token, value)).value
 
     @property
     def input_comes(self) -> bool:
-        """See `ParticipantLife`: the product's own."""
+        """Whether input is on its way from a log to the agents."""
         return self.member and self.driver is not None and self.driver.input.busy
 
     def parked_steps(self) -> list[str]:
-        """See `ParticipantLife`: the product's own."""
+        """Tokens of steps for which turns wait."""
         if not self.member:
             return []
         return [parked.token for parked in self.participant.parked]
 
     async def settle(self, token: str, settlement: Settlement) -> Entry:
-        """See `ParticipantLife`: the product's own."""
+        """As `Participant.settle`."""
         return await self.participant.settle(token, settlement)
 
     async def consult(self, what: ConsultRequest) -> Consulted:
-        """See `ParticipantLife`: the product's own."""
+        """Answer an operator's request that came over the coordinators."""
         asked = Consult(session=int(self.machine.session), request=1, what=what)
         assert self.driver is not None, "whoever is asked has begun"
         return await self.driver.operator_answers.answer(asked)
 
     def open_questions(self) -> list[tuple[str, str]]:
-        """See `ParticipantLife`: the product's own."""
+        """Open questions: token, and order."""
         if not self.member:
             return []
         return [(question.token, str(question.question["order"])) for question in self.participant.questions()]
@@ -281,7 +355,7 @@ class RuntimeParticipantLife(ParticipantLife):
         self.loop.call_soon(self._wire.frame_received, frame)
 
     def order_comes_late(self, message: ToParticipant) -> None:
-        """See `ParticipantLife`."""
+        """An order for an earlier process of this participant arrives here, as from a queue."""
         assert self.driver is not None, "it has had orders before"
         self.loop.call_soon(self.driver.coordinators.control_received, message)
 

@@ -1,4 +1,4 @@
-"""A stranger that has a participant's token and breaks the rules of the control connection. The hub must close this connection alone."""
+"""A client that has a participant's token and breaks the rules of the control connection. The hub must close this connection alone."""
 
 from __future__ import annotations
 
@@ -9,21 +9,22 @@ from simulations.world.event_queue import Process
 from simulations.world.prng import stream
 
 if TYPE_CHECKING:
-    from simulations.drivers.cluster import RuntimeCluster
-    from simulations.nodes.control import ControlLine
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.lines import ControlLine
+    from simulations.cluster.sockets import ClientSocket
 
 _NO_SESSION = 1_000_000
 
 
-class Stranger(Process):
+class BadClient(Process):
     """One connection to the leader: the client of the line, and the process behind it."""
 
-    def __init__(self, cluster: RuntimeCluster, name: str, number: int) -> None:
+    def __init__(self, cluster: SimulatedCluster, name: str, number: int) -> None:
         super().__init__(cluster.world, stream(cluster.options.seed, f"stranger:{name}:{number}"), name)
         self.cluster = cluster
         self.control_random = self.random
         self.life = self
-        self.sockets: dict[int, object] = {}
+        self.sockets: dict[int, ClientSocket] = {}
 
     def begin(self) -> bool:
         """Connect, send something or nothing, and never read; returns whether there was a leader."""

@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from protocol.errors import StoreError
-from simulations.drivers.loop import Killed
+from simulations.cluster.loop import Killed
 from simulations.storage.object_store import DiedInPut
 from simulations.world.event_queue import SECOND
 from simulations.world.prng import stream
@@ -15,13 +15,13 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from protocol.ports import PutResult
-    from simulations.drivers.cluster import RuntimeCluster
+    from simulations.cluster.cluster import SimulatedCluster
 
 
 class ProcessStore:
     """An `ObjectStore`. The thread that calls has waited already."""
 
-    def __init__(self, cluster: RuntimeCluster, name: str, life: int) -> None:
+    def __init__(self, cluster: SimulatedCluster, name: str, life: int) -> None:
         self._cluster = cluster
         self._name = name
         self.rotten: list[str] = []

@@ -1,0 +1,4 @@
+"""A cluster of the product's own participants and coordinators, with their asyncio drivers, in the simulated world.
+
+Everything below the drivers is simulated: the event loop, threads, sockets, clocks, the transport, the store and the replicated log.
+"""

@@ -1,0 +1,723 @@
+"""A whole simulated cluster, and the methods by which faults change it.
+
+Participants that have ended start again after a while, as under a supervisor. A coordinator that has crashed starts with a snapshot of its
+ledger that is some entries old.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import ExitStack, contextmanager
+from typing import TYPE_CHECKING, Any, Final, Literal
+
+from participant.agents.host import AgentHost
+from protocol.channels.frames import FrameCodec
+from protocol.control.messages import Registered, Restore, StartEpoch, TopologyChanged
+from protocol.epochs.digests import manifest_key, snapshot_key
+from protocol.ids import ClusterIdentity, ClusterName
+from protocol.keys import ClusterKeys
+from protocol.system.failpoints import disarm_failpoints, watch_failpoints
+from protocol.system.uptime import Clocks
+from simulations.cluster.bad_clients import BadClient
+from simulations.cluster.coordinator import CoordinatorLife
+from simulations.cluster.limits import Limits
+from simulations.cluster.lines import ControlLine
+from simulations.cluster.loop import Killed
+from simulations.cluster.participant import ParticipantLife
+from simulations.faults.operators.forking import FORK_NAME, FORK_SECRET
+from simulations.faults.operators.operator import Operator
+from simulations.options import PATIENT_NS
+from simulations.oracles.ghost import GhostLog
+from simulations.oracles.judges import Oracles
+from simulations.oracles.recovery.handovers import Handovers
+from simulations.oracles.recovery.placement import Placements
+from simulations.oracles.stored.durability import check_all_committed
+from simulations.storage.local_disk import LocalDisk
+from simulations.storage.object_store import SimulatedStore
+from simulations.workloads.catalog import workload_of
+from simulations.world.event_queue import MS, SECOND, World
+from simulations.world.network import Network
+from simulations.world.prng import stream
+from simulations.world.probes import Probes
+from simulations.world.replicated_log import ReplicatedLog
+from simulations.world.state_forms import AwaitingForms
+from simulations.world.topologies import names_of, spares_of, targets_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from coordinator.ledger import LedgerState
+    from participant.agents.agent import Agent
+    from participant.agents.failures.policies import DeadLettered
+    from participant.agents.host import Turn
+    from protocol.control.messages import ToParticipant
+    from simulations.cluster.lines import Client
+    from simulations.cluster.loop import DriverLoop
+    from simulations.faults.operators.forking import Forked
+    from simulations.options import Options
+    from simulations.workloads.catalog import MakeWorkload
+    from simulations.world.event_queue import Process
+    from simulations.world.prng import Prng
+    from simulations.world.trace import Trace
+
+SECRET: Final = b"a secret for clusters in simulations"
+WALL_NS: Final = 1_790_000_000 * SECOND
+GIVEN_UP_NS: Final = 8 * SECOND
+"""Time in the healed world until participants are back whose agents an operator gives up."""
+KILLED_TWIN_NS: Final = 3 * SECOND
+QUEUED_ORDERS: Final = 6
+WRONG_REFUSALS: Final = 12
+"""While there are faults, one probe in so many is refused although the process is there."""
+HEALED_START_NS: Final = 100 * MS
+"""Time until participants that are down when the world is healed start again."""
+LOST_MAX: Final = 2
+"""Threads of one process that may hang for ever."""
+_LOGGERS: Final = ("cleancut", "asyncio")
+
+
+class SimulatedCluster:
+    """Participants, coordinators, log, store and network in one world."""
+
+    def __init__(
+        self, options: Options, trace: Trace, make_workload: MakeWorkload = workload_of, forked: Forked | None = None
+    ) -> None:
+        self.options = options
+        self.forked = forked
+        """The origin of this cluster if it is a fork; None: it is none."""
+        self.forks: list[Forked] = []
+        """Forks of this cluster."""
+        self.trace = trace
+        self.world = World(trace, steps_max=options.steps_max)
+        self.probes = Probes()
+        self.name = ClusterName("simulated") if forked is None else FORK_NAME
+        self.secret = SECRET if forked is None else FORK_SECRET
+        self.keys = ClusterKeys.from_secret(self.secret)
+        self.codec = FrameCodec(self.name, self.keys)
+        self.spares = spares_of(options)
+        self.participants = [*names_of(options), *self.spares]
+        chosen = targets_of(options)
+        everyone = options.topology == "mesh"
+        self.targets: dict[str, tuple[str, ...] | None] = {
+            name: None if everyone else chosen[name] for name in self.participants
+        }
+        self.workload = make_workload(options, chosen)
+        self.store = SimulatedStore(self.world, options, self.name, self.probes)
+        self.identity = ClusterIdentity(self.store.identity)
+        if forked is not None:
+            self.store.preload(forked.objects)
+        self.network = Network(self.world, options, self.probes)
+        self.log = ReplicatedLog(self.world, options, self.probes)
+        self.ghost = GhostLog()
+        self.operator = Operator(self)
+        self.placements = Placements(self)
+        self.handovers = Handovers(self)
+        self.oracles = Oracles(self)
+        self.ghost.oracles = self.oracles
+        self.ghost.outputs.cluster = self
+        self.ghost.turns.cluster = self
+        self.workload.connected(self)
+        if forked is not None:
+            forked.plant(self)
+        self.store.put_seen = self.oracles.object_visible
+        self.store.crash = self._crash_in_put
+        own_sinks = self.workload.outside_world and forked is None
+        self.fences = ("store", "receipts") if own_sinks else ("store",)
+        """Names of the stores and sinks that must acknowledge an incarnation before agents are restored."""
+        self.answers: dict[str, dict[str, Any]] = {}
+        self.lives: dict[str, ParticipantLife] = {}
+        self.lines: list[ControlLine] = []
+        self.leaving: set[str] = set()
+        """Participants that were told to leave."""
+        self.frozen: list[ParticipantLife] = []
+        """Frozen processes in whose place another one was started."""
+        self.have_left: dict[str, None] = {}
+        """Participants that have left in order at some time, and have lost their agents by that."""
+        self.absent: dict[str, None] = dict.fromkeys(self.spares)
+        """Participants that are not started again for now."""
+        self.lasting: dict[str, None] = {}
+        """Participants that do not come back in the healed world either."""
+        self.lasting.update(self.absent)
+        self.back_after: dict[str, int] = {}
+        """Participants that are being deployed -> time from their end to their next start."""
+        self.healing = False
+        self.rotten_reads: set[int] = set()
+        """Epochs of which an assembler was given wrong bytes, so it may refuse them."""
+        self.entered: dict[str, int] = {}
+        """Participant -> highest incarnation on its disk."""
+        self._wall_jump: dict[str, int] = {}
+        self.ages: dict[str, dict[str, int]] = {}
+        """Coordinator -> its notes of when things happened (`coordinator.leader.ages`)."""
+        self._life_numbers: dict[str, int] = {}
+        self._dumps: dict[str, tuple[str, int]] = {}
+        self._control_blocks: dict[tuple[str, str], int] = {}
+        self._line_number = 0
+        self._random = stream(options.seed, "cluster")
+        self._disks: dict[str, LocalDisk] = {}
+        self._probe_random = stream(options.seed, "probes")
+        self._queued: dict[str, tuple[int, list[ToParticipant]]] = {}
+        """Participant -> its process, and the last orders that this was given."""
+        self.late_orders = 0
+        """Chances in 1,000 that a participant that registers is given orders for its earlier process."""
+        self._late_random = stream(options.seed, "late orders")
+        self.participant_deaths = 0
+        self.coordinator_deaths = 0
+        self.loops: list[DriverLoop] = []
+        """The event loops of all processes, to be closed at the end of the run."""
+        self.limits = Limits(options.seed, self.name)
+        self.acting: Process | None = None
+        """The process whose code runs now."""
+        self.over = False
+        """The run is over, so no process is killed any more."""
+        self._hanging: dict[str, int] = {}
+        self.lost_threads: dict[tuple[str, int], int] = {}
+        """(process, number of its life) -> threads that hang for ever."""
+        self._parked: list[tuple[str, Callable[[], None]]] = []
+        self._bad_clients = 0
+        self._park_random = stream(options.seed, "hang")
+
+    def boot(self) -> None:
+        """Start everything, each process at another moment."""
+        for name in self.log.names:
+            self.world.after(self._random.below(100 * MS), self._random, self.start_coordinator, name)
+        for name in self.participants:
+            self.world.after(self._random.below(300 * MS), self._random, self.start_participant, name)
+        self.operator.boot()
+
+    # --- whose code runs ----------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def acts(self, process: Process) -> Iterator[None]:
+        """Code of this process runs."""
+        before, self.acting = self.acting, process
+        try:
+            yield
+        finally:
+            self.acting = before
+
+    def _clocks(self) -> Clocks:
+        """The clocks of the machine whose code runs."""
+        return self.clocks("" if self.acting is None else self.acting.name)
+
+    def _passed(self, point: str) -> None:
+        """A driver passes a point of the protocol. The process may be killed there."""
+        process = self.acting
+        if process is None or not process.alive:
+            return
+        self.probes.point(point, process.name)
+        if process.is_gone():
+            raise Killed
+
+    @contextmanager
+    def surroundings(self) -> Iterator[None]:
+        """Change the interpreter as a run needs it, and restore it afterwards."""
+        with ExitStack() as stack:
+            stack.callback(disarm_failpoints)
+            watch_failpoints(self._passed)
+            handler = _TraceHandler(self)
+            for name in _LOGGERS:
+                logger = logging.getLogger(name)
+                stack.callback(_restore, logger, logger.level, logger.propagate, handler)
+                logger.setLevel(logging.INFO if name == "cleancut" else logging.CRITICAL)
+                logger.propagate = False
+                logger.addHandler(handler)
+            self.limits.turn(stack, self._clocks)
+            if self.options.turns:
+                self.limits.turn_logs(stack, self._clocks, quick=self.options.store_ns < 5 * MS)
+            if isinstance(forms := self.workload.forms, AwaitingForms):
+                self._watch_turns(stack, forms)
+            yield
+
+    def _watch_turns(self, stack: ExitStack, forms: AwaitingForms) -> None:
+        """A cut in the middle of a turn must hold the state from before it, so the oracles have to see each turn begin."""
+        begin_turn = AgentHost.begin_turn
+
+        def watched(host: AgentHost, now: int) -> Turn | DeadLettered:
+            envelope = host.mailbox[0][0]
+            who = "" if self.acting is None else self.acting.name
+            self.trace.note(now, who, "Turn", f"{host.id} {envelope.type}", envelope.id)
+            forms.turn_begins(host)
+            return begin_turn(host, now)
+
+        stack.callback(setattr, AgentHost, "begin_turn", begin_turn)
+        AgentHost.begin_turn = watched  # type: ignore[assignment, method-assign]
+
+    def unwind(self) -> None:
+        """Clean up after the run, so that the interpreter does not complain about tasks that were left."""
+        self.acting = None
+        self.over = True
+        for life in [*self.lives.values(), *self.log.lives.values()]:
+            life.die()
+        for loop in self.loops:
+            loop.close()
+
+    # --- participants -------------------------------------------------------------------------------------------------
+
+    def start_participant(self, name: str) -> None:
+        """The next life of a participant."""
+        life = self.lives.get(name)
+        if name in self.absent or (life is not None and life.alive):
+            return
+        number = self._life_numbers[name] = self._life_numbers.get(name, 0) + 1
+        life = self.lives[name] = ParticipantLife(self, name, number, self._agents_of(name))
+        self.trace.note(self.world.now, name, "Started", f"life {number}")
+        life.start()
+
+    def _agents_of(self, name: str) -> list[Agent]:
+        return [] if name in self.spares else self.workload.agents(name)
+
+    def goes_away(self, name: str, *, for_good: bool) -> bool:
+        """A participant dies and is not started again for now; returns whether it could."""
+        here = [each for each in self.participants if each not in self.absent]
+        if name in self.absent or len(here) < 2:
+            return False
+        self.absent[name] = None
+        if for_good:
+            self.lasting[name] = None
+        self.crash_participant(name, 0)
+        return True
+
+    def comes_back(self, name: str) -> None:
+        """Start a participant that was away, or that has never been there."""
+        if name in self.absent and (not self.healing or name not in self.lasting):
+            del self.absent[name]
+            self.start_participant(name)
+
+    def crash_participant(self, name: str, restart_ns: int) -> bool:
+        """Kill a participant; it starts again after a while."""
+        life = self.lives.get(name)
+        if life is None or not life.alive:
+            return False
+        self.trace.note(self.world.now, name, "Crashed", f"again in {restart_ns / 1e6:.0f} ms")
+        self._gone(life, "reset by peer")
+        self.world.after(restart_ns, self._random, self.start_participant, name)
+        return True
+
+    def participant_ended(self, life: ParticipantLife) -> None:
+        """A process has ended by itself."""
+        if life in self.frozen:
+            self.probes.hit("twin.ended")
+            self._over(life, "closed")
+            return
+        if life.ended == "left" and not self.options.deploys:
+            self.have_left[life.name] = None
+        self._gone(life, "closed")
+        back_ns = self.back_after.pop(life.name, 20 * MS + self._random.below(500 * MS))
+        self.world.after(back_ns, self._random, self.start_participant, life.name)
+
+    def _gone(self, life: ParticipantLife, reason: str) -> None:
+        self.participant_deaths += 1
+        self._over(life, reason)
+        if self.disk_of(life.name).stops_with_its_process():
+            self.stop_machine(life.name)
+        self.store.died(life.name)
+
+    def _over(self, life: ParticipantLife, reason: str) -> None:
+        life.die()
+        life.scheduler.stop()
+        self.network.died(life)
+        line = life.dialer.line
+        if line is not None:
+            self.world.after(self.options.latency_ns, self._random, line.cut, reason)
+
+    def freeze_with_twin(self, name: str) -> ParticipantLife | None:
+        """A participant stops, as by SIGSTOP, and its supervisor starts another process in its place.
+
+        Returns:
+            The frozen one; None: there is nobody to freeze.
+        """
+        life = self.lives.get(name)
+        if life is None or not life.alive or life.asleep is not None or not life.ghost.session:
+            return None
+        life.suspend()
+        self.frozen.append(life)
+        del self.lives[name]
+        self.start_participant(name)
+        return life
+
+    def _kill_twin(self, twin: ParticipantLife) -> None:
+        if twin.alive:
+            self.probes.hit("twin.killed")
+            self._over(twin, "reset by peer")
+
+    def stop_machine(self, name: str) -> None:
+        """A participant's machine has ended, with its process and with a frozen earlier one."""
+        for twin in self.frozen:
+            if twin.name == name:
+                self._kill_twin(twin)
+        self.disk_of(name).machine_stopped()
+
+    def orders_seen(self, life: ParticipantLife, message: ToParticipant) -> None:
+        """Keep a message to a process, so that the next one can be given it, as if it had waited in a queue."""
+        name = life.name
+        if isinstance(message, Registered):
+            queued = self._queued.pop(name, None)
+            if queued is not None and queued[0] != life.number and self._late_random.chance(self.late_orders, 1000):
+                self.probes.hit("order.of_dead_session")
+                for order in queued[1]:
+                    self.world.after(self._late_random.below(400 * MS), self._late_random, life.order_comes_late, order)
+        elif isinstance(message, Restore | StartEpoch | TopologyChanged):
+            number, orders = self._queued.get(name, (life.number, []))
+            orders = orders if number == life.number else []
+            self._queued[name] = (life.number, [*orders, message][-QUEUED_ORDERS:])
+
+    # --- coordinators -------------------------------------------------------------------------------------------------
+
+    def start_coordinator(self, name: str) -> None:
+        """The next life of a coordinator."""
+        before = self.log.lives.get(name)
+        if before is not None and before.alive:
+            return
+        number = self._life_numbers[name] = self._life_numbers.get(name, 0) + 1
+        life = CoordinatorLife(self, name, number, self._dumps.get(name))
+        self.trace.note(self.world.now, name, "Started", f"life {number}, {life.applied} entries in its snapshot")
+        self.log.started(life)
+
+    def crash_coordinator(self, name: str, restart_ns: int) -> bool:
+        """Kill a coordinator; it starts again after a while."""
+        life = self.log.lives.get(name)
+        if life is None or not life.alive:
+            return False
+        self.coordinator_deaths += 1
+        if self._random.chance(1, 2):
+            # Its snapshot is some time old. Later entries come from the log again.
+            self._dumps[name] = (life.ledger.dump(), life.applied)
+        self.trace.note(self.world.now, name, "Crashed", f"again in {restart_ns / 1e6:.0f} ms")
+        life.die()
+        self.store.died(name)
+        for line in list(life.lines.values()):
+            self.world.after(self.options.latency_ns, self._random, line.cut, "reset by peer")
+        self.log.look()
+        self.world.after(restart_ns, self._random, self.start_coordinator, name)
+        return True
+
+    def keep_dump(self, name: str, dump: tuple[str, int]) -> None:
+        """A coordinator's snapshot of its ledger, with so many entries, is durable."""
+        self._dumps[name] = dump
+
+    def unstored_part(self, leader: str, random: Prng) -> str:
+        """Key of a local snapshot in the epoch that this leader has just sealed; "" if the epoch may have its manifest already."""
+        life, history = self.log.lives.get(leader), self.oracles.history
+        if life is None or life is not self.log.leader:
+            return ""
+        for record in reversed(life.ledger.epochs.open()):
+            if record.state == "sealed":
+                key = snapshot_key(record.members[random.pick(sorted(record.members))].snapshot)
+                stored = self.store.visible(manifest_key(record.epoch)) is not None
+                return "" if stored or history.states.get(record.epoch) != "sealed" else key
+        return ""
+
+    def _crash_in_put(self, who: str) -> None:
+        """A process has died in the store, between two system calls."""
+        restart = 100 * MS + self._random.below(SECOND)
+        if who in self.targets:
+            self.crash_participant(who, restart)
+        else:
+            self.crash_coordinator(who, restart)
+
+    def power_cut(self, restart_ns: int) -> bool:
+        """The power fails, for a cluster that runs on one machine."""
+        for name in self.participants:
+            self.crash_participant(name, restart_ns)
+            self.stop_machine(name)
+        for name in self.log.names:
+            self.crash_coordinator(name, restart_ns)
+        if not self.store.power_cut():
+            return False
+        check_all_committed(self)
+        return True
+
+    def disk_of(self, name: str) -> LocalDisk:
+        """A participant's own disk, which survives its processes."""
+        disk = self._disks.get(name)
+        if disk is None:
+            disk = self._disks[name] = LocalDisk(name, stream(self.options.seed, f"disk:{name}"), self._taken_over)
+        return disk
+
+    def _taken_over(self, name: str, incarnation: int) -> None:
+        self.entered[name] = max(self.entered.get(name, 0), incarnation)
+
+    # --- control connections ------------------------------------------------------------------------------------------
+
+    def new_line(self, client: Client, coordinator: CoordinatorLife) -> ControlLine:
+        """A connection is made."""
+        self._line_number += 1
+        line = ControlLine(self._line_number, client, coordinator, self.limits.window)
+        self.lines = [each for each in self.lines if each.open]
+        self.lines.append(line)
+        return line
+
+    def control_blocked(self, participant: str, coordinator: str) -> bool:
+        """Whether there is a partition between these two."""
+        blocks = self._control_blocks
+        return bool(blocks) and bool(blocks.get((participant, coordinator)) or blocks.get((participant, "")))
+
+    def address_of(self, participant: str) -> str:
+        """The address that a participant registers with."""
+        return f"ws://{participant}:7000" if self.options.listens else f"memory:{participant}"
+
+    def probe_travel(self) -> int:
+        """How long a probe of an address takes."""
+        return 2 * (self.options.latency_ns + self._probe_random.below(self.options.jitter_ns + 1))
+
+    def found_at(self, coordinator: str, address: str) -> Literal["listens", "refuses", ""]:
+        """The result of a probe of a participant's address now."""
+        name = address.removeprefix("ws://").partition(":")[0]
+        life = self.network.lives.get(name)
+        if self.control_blocked(name, coordinator):
+            self.probes.hit("probe.no_answer")
+            return ""
+        if life is None or not life.alive:
+            self.probes.hit("probe.refused")
+            return "refuses"
+        if not self.healing and self._probe_random.chance(1, WRONG_REFUSALS):
+            self.probes.hit("probe.refused_wrongly")
+            return "refuses"
+        return "listens"
+
+    def block_control(self, participant: str, coordinator: str) -> None:
+        """A partition between a participant and a coordinator ("": all of them)."""
+        key = (participant, coordinator)
+        self._control_blocks[key] = self._control_blocks.get(key, 0) + 1
+
+    def unblock_control(self, participant: str, coordinator: str) -> None:
+        """It is over."""
+        key = (participant, coordinator)
+        self._control_blocks[key] -= 1
+        if not self._control_blocks[key]:
+            del self._control_blocks[key]
+        for line in self.lines:
+            if line.open and not self.control_blocked(line.client.life.name, line.coordinator.name):
+                line.unblocked()
+
+    # --- faults of drivers --------------------------------------------------------------------------------------------
+
+    def hangs(self, name: str) -> bool:
+        """Whether the store hangs for a process."""
+        return bool(self._hanging) and bool(self._hanging.get("") or self._hanging.get(name))
+
+    def drivers_stuck(self, name: str) -> bool:
+        """The store hangs from now on for one process ("": for all)."""
+        self._hanging[name] = self._hanging.get(name, 0) + 1
+        return True
+
+    def drivers_freed(self, name: str) -> None:
+        """The store works again. Calls that had begun continue, at different moments."""
+        self._hanging[name] -= 1
+        if not self._hanging[name]:
+            del self._hanging[name]
+        parked, self._parked = self._parked, []
+        for who, go_on in parked:
+            if self.hangs(who):
+                self._parked.append((who, go_on))
+            elif self._stays_lost(who):
+                self.probes.hit("driver.thread_lost")
+            else:
+                self.world.after(self._park_random.below(200 * MS), self._park_random, go_on)
+
+    def _stays_lost(self, who: str) -> bool:
+        """Whether a thread hangs for ever, as with a mount that is gone. Only a few do, and only in worlds where drivers soon give up."""
+        lives = [self.participant(who), *self.coordinators()]
+        life = next((each for each in lives if each is not None and each.name == who), None)
+        if (self.workload.outside_world or self.options.recovery) and isinstance(life, ParticipantLife):
+            return False  # these threads also write to the process's own disk, and a disk must not hang for ever
+        limits = self.limits
+        if life is None or limits.store_seconds > 4 or limits.store_threads < 6:
+            return False
+        key = (who, life.number)
+        if self.lost_threads.get(key, 0) >= LOST_MAX or not self._park_random.chance(1, 2):
+            return False
+        self.lost_threads[key] = self.lost_threads.get(key, 0) + 1
+        return True
+
+    def park(self, who: str, go_on: Callable[[], None]) -> None:
+        """A thread hangs."""
+        self._parked.append((who, go_on))
+
+    def half_open_control(self, name: str) -> bool:
+        """A participant's control connection carries nothing any more. Each end has to find out by itself."""
+        life = self.participant(name)
+        line = life.dialer.line if life is not None else None
+        if line is None:
+            return False
+        line.dead = True
+        return True
+
+    def bad_client(self, name: str) -> bool:
+        """A client with a participant's token breaks the rules of the control connection."""
+        self._bad_clients += 1
+        return BadClient(self, name, self._bad_clients).begin()
+
+    def stop_in_order(self, name: str) -> bool:
+        """Tell a process to end ("": the leader's). It is started again."""
+        if name not in self.targets:
+            return self._stop_coordinator(name)
+        life = self.participant(name)
+        if life is None or life.main is None:
+            return False
+        life.enter(life.stop)
+        return True
+
+    def deploy(self, name: str, back_ns: int) -> bool:
+        """Tell a participant to hand its agents over, and start it again later; returns whether it could be told."""
+        life = self.participant(name)
+        if life is None or not life.ghost.session or life.deploying or not self.options.deploys:
+            return False
+        self.back_after[name], life.deploying = back_ns, True
+        life.enter(life.leave)
+        return True
+
+    def _stop_coordinator(self, name: str) -> bool:
+        wanted = self.log.lives.get(name) if name else self.log.leader
+        life = next((each for each in self.coordinators() if each is wanted), None)
+        if life is None or life.stopping:
+            return False
+        life.enter(life.stop)
+        return True
+
+    def coordinator_stopped(self, life: CoordinatorLife) -> None:
+        """A process has ended in order. It is started again."""
+        if life.alive:
+            self.crash_coordinator(life.name, 50 * MS + self._park_random.below(SECOND))
+
+    # --- time ---------------------------------------------------------------------------------------------------------
+
+    def wall(self, name: str) -> int:
+        """A machine's wall clock, ns; it may jump."""
+        return WALL_NS + self.world.now + self._wall_jump.get(name, 0)
+
+    def clocks(self, name: str) -> Clocks:
+        """All clocks of a machine: each process has its own, which is up for the whole run."""
+        return Clocks(self.wall(name), 1 + self.world.now, f"boot of {name}")
+
+    def jump_wall(self, name: str, by_ns: int) -> None:
+        """Set a wall clock."""
+        self._wall_jump[name] = self._wall_jump.get(name, 0) + by_ns
+
+    # --- the end of faults --------------------------------------------------------------------------------------------
+
+    def heal(self) -> None:
+        """End all faults, wake everybody, and start everything that is down."""
+        for name in list(self._hanging):
+            while name in self._hanging:
+                self.drivers_freed(name)
+        self.healing = True
+        self.late_orders = 0
+        self.operator.heal()
+        for name in list(self.absent):
+            if name in self.lasting:
+                self.lives.pop(name, None)
+            elif self.operator.gives_up(name):
+                self.world.after(GIVEN_UP_NS, self._random, self.comes_back, name)
+            else:
+                del self.absent[name]
+        self.probes.disarm()
+        for key in list(self._control_blocks):
+            while key in self._control_blocks:
+                self.unblock_control(*key)
+        self.network.heal()
+        self.store.heal()
+        for name in self.log.names:
+            life = self.log.lives.get(name)
+            if life is not None and life.asleep is not None:
+                life.resume()
+        self.log.heal()
+        for twin in self.frozen:
+            if twin.asleep is not None:
+                twin.resume()
+            # If the frozen process still has its session, its successor waits for that. An operator decides.
+            self.world.after(KILLED_TWIN_NS, self._random, self._kill_twin, twin)
+        for name in self.participants:
+            participant = self.lives.get(name)
+            if participant is not None and participant.asleep is not None:
+                participant.resume()
+            if name not in self.absent and (participant is None or not participant.alive):
+                self.world.after(HEALED_START_NS, self._random, self.start_participant, name)
+        for name in self.log.names:
+            coordinator = self.log.lives.get(name)
+            if coordinator is None or not coordinator.alive:
+                self.world.after(HEALED_START_NS, self._random, self.start_coordinator, name)
+
+    def incarnation_on_disk(self, life: ParticipantLife) -> int:
+        """The highest incarnation on a participant's disk."""
+        return self.entered.get(life.name, 0)
+
+    # --- looking ------------------------------------------------------------------------------------------------------
+
+    def coordinators(self) -> list[CoordinatorLife]:
+        """The processes of coordinators that are alive."""
+        found = [self.log.lives.get(name) for name in self.log.names]
+        return [life for life in found if life is not None and life.alive]
+
+    def participant(self, name: str) -> ParticipantLife | None:
+        """The process of a participant that is alive."""
+        life = self.lives.get(name)
+        return life if life is not None and life.alive else None
+
+    def all_members(self) -> bool:
+        """Every participant is a member, with one topology among them, and a leader is at work."""
+        leader = self.log.leader
+        if leader is None or not leader.alive or not leader.machine.leading:
+            return False
+        topology = leader.ledger.state.topology
+        if any(name not in self.lasting for name in self.absent):
+            return False
+        here = len(self.participants) - len(self.absent)
+        if len(topology.members) != here or leader.ledger.participants.topology_is_stale:
+            return False
+        if not leader.ledger.state.incarnation_begun:
+            return False
+        if self.options.deploys and self._deploy_goes_on(leader.ledger.state):
+            return False
+        for member in topology.members:
+            life = self.lives.get(member.id)
+            if life is None or not life.alive or life.machine.session != member.session:
+                return False
+            if life.machine.incarnation != leader.ledger.state.incarnation:
+                return False
+            if life.machine.topology is None or life.machine.topology.version != topology.version:
+                return False
+        return True
+
+    def _deploy_goes_on(self, state: LedgerState) -> bool:
+        """Whether a participant is about to leave, or suspended agents can have a host."""
+        live = [record for record in state.participants.values() if record.live]
+        declared = {agent for record in live for agent in record.declared}
+        taken = 0 < self.options.takeover_ns < PATIENT_NS
+        return any(life.alive and life.deploying for life in self.lives.values()) or any(
+            taken or not declared.isdisjoint(part.agents) for part in state.suspended
+        )
+
+    def idle(self) -> bool:
+        """Nothing is on its way and nobody has anything to do."""
+        if self.options.recovery and not all(life.member for life in self.lives.values()):
+            return False  # a rollback is under way
+        return all(
+            life.alive
+            and not life.machine.leaving  # messages to it are lost with it
+            and not life.scheduler.busy
+            and not life.input_comes
+            and not life.parked_steps()
+            and not life.machine.outgoing_bytes
+            and not life.machine.flush_wanted
+            for life in self.lives.values()
+        )
+
+
+class _TraceHandler(logging.Handler):
+    """Puts log lines of the drivers into the trace."""
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        super().__init__()
+        self._cluster = cluster
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Note a log line."""
+        process = self._cluster.acting
+        if process is not None and process.alive:
+            self._cluster.trace.note(process.now, process.name, f"log {record.levelname}", record.getMessage())
+
+
+def _restore(logger: logging.Logger, level: int, propagate: bool, handler: logging.Handler) -> None:  # noqa: FBT001 - as read
+    logger.setLevel(level)
+    logger.propagate = propagate
+    logger.removeHandler(handler)
