@@ -10,8 +10,6 @@ from simulations.real.bench.catalog import MODULES, USUAL, module_of, run_benchm
 from simulations.real.bench.command import bench
 from simulations.real.bench.measure import Row, Settings, row_of
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(autouse=True)
 def _in_a_folder_of_its_own(tmp_path, monkeypatch):

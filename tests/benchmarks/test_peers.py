@@ -97,14 +97,12 @@ def test_a_program_that_skips_messages_or_snapshots_gets_no_figure():
         latency_of("it", [5.0] * 5000, [0.5], LOAD)
 
 
-@pytest.mark.slow
 async def test_the_programs_for_cleancut_do_their_work():
     assert (await measure_load(python_program("folder_load"), Load(0.2, warm_up=0, rate=500, interval_ms=100))).p99 > 0
     async with mesh(python_program("local_mesh"), 3, 1) as snapshot:
         assert await snapshot() > 0
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.skipif("PEERS_PYTHON" not in os.environ, reason="set PEERS_PYTHON to a Python that has the peers")
 def test_all_peers_do_their_work():

@@ -12,7 +12,7 @@ import pytest
 from participant.runtime.control.watchdog import GIL_HELD, is_stopped
 from tests.cli_cluster import CliCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.timeout(180)
 
 PROGRAM = Path(__file__).with_name("busy_process.py")
 LONGER_THAN_A_LEASE = 3.5

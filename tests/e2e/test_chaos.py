@@ -10,7 +10,7 @@ import pytest
 from simulations.chaos import SECONDS
 from tests.e2e.real_cluster import ROOT
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(SECONDS + 300)]
+pytestmark = pytest.mark.timeout(SECONDS + 300)
 
 
 def test_whatever_is_killed_or_frozen_nothing_is_lost_and_nothing_happens_twice(tmp_path):

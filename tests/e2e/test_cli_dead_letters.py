@@ -9,7 +9,7 @@ from tests.e2e.test_cli_effects import cleancut
 from tests.integration.coordinators import until
 from tests.operator_world import shop
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.timeout(180)
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ from tests.cli_cluster import ENVIRONMENT, ROOT
 from tests.integration.coordinators import until
 from tests.operator_world import Ask, Buyer, Order, Shop, log_turns, shop
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.timeout(180)
 
 
 class Ended:

@@ -9,7 +9,7 @@ import pytest
 
 from tests.cli_cluster import ROOT, CliCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.timeout(180)
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from tests.e2e.odd_agents import ALARM_SECONDS
 from tests.e2e.real_cluster import real_cluster, until
 from tests.prerequisites import program
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.timeout(180)
 
 HOUR_NS = 3_600_000_000_000
 

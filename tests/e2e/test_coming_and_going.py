@@ -22,8 +22,6 @@ from tests.integration.coordinators import until
 from tests.prerequisites import program
 from tests.redis_server import RedisServer
 
-pytestmark = pytest.mark.slow
-
 
 async def test_a_signal_makes_a_participant_leave_however_its_program_is_written(tmp_path):
     async with services(tmp_path) as running:

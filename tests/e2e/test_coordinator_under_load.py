@@ -13,7 +13,7 @@ from tests.e2e.real_cluster import real_cluster, until
 IDLE_COUNT = 1_100
 """More than the usual limit of open files."""
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.timeout(240)
 
 
 @contextlib.contextmanager

@@ -14,7 +14,7 @@ import pytest
 from tests.conformance.cos418_runner import OTHERS, script_file
 from tests.prerequisites import program, small_disk
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.timeout(180)
 
 
 def demo_command(*arguments: str) -> list[str]:

@@ -14,7 +14,7 @@ from tests.doc_pages import ROOT, Block, blocks, commands, pages, program, same_
 from tests.doc_shell import SHOP, Shell
 from tests.prerequisites import program as installed
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 NOT_RUN = "options"
 """Marks blocks for other machines and for what takes long: only their options are checked."""

@@ -14,7 +14,7 @@ import pytest
 from coordinator.cli.root import run
 from tests.doc_pages import ROOT
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 SMALL_MODELS = """
 import os, zlib

@@ -12,7 +12,7 @@ import pytest
 from simulations.real.demo import summary
 from tests.e2e.real_cluster import ROOT, OddSpec, RealCluster, cleancut, real_cluster, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.timeout(240)
 
 POLICY = {"recovery": "auto", "kind": "manual", "pause_ms": 0}
 

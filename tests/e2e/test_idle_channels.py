@@ -7,7 +7,7 @@ import pytest
 
 from tests.e2e.real_cluster import real_cluster, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.timeout(240)
 
 
 async def test_idle_channels_get_markers_only_when_the_leader_is_lost(tmp_path):

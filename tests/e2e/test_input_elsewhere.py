@@ -9,7 +9,7 @@ from simulations.real.demo import summary
 from tests.e2e.real_cluster import cleancut, real_cluster, until
 from tests.e2e.test_recovery import kill, recovered
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 FIRST_HOST = "bank-3"
 AGENT = "notebook/main"

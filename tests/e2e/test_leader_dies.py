@@ -9,7 +9,7 @@ import pytest_asyncio
 
 from tests.e2e.real_cluster import real_cluster, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(240), pytest.mark.asyncio(loop_scope="module")]
+pytestmark = [pytest.mark.timeout(240), pytest.mark.asyncio(loop_scope="module")]
 
 STEPS = {
     "start.applied": "the trigger is logged, no order has left",

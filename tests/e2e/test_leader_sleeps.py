@@ -10,7 +10,7 @@ import pytest
 from protocol.errors import SnapshotError
 from tests.e2e.real_cluster import MANUAL, RealCluster, real_cluster, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.timeout(240)
 
 
 async def test_leader_that_sleeps_after_all_reports_wakes_up_deposed(tmp_path):

@@ -9,7 +9,7 @@ import pytest
 
 from tests.e2e.real_cluster import real_cluster, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.timeout(120)
 
 AUTO = {"recovery": "auto", "takeover_after_ms": 0, "max_rollbacks": 0}
 

@@ -12,7 +12,7 @@ from coordinator.cli.root import run
 from protocol.limits import LEASE_NS
 from simulations.real.demo.ports import free_ports
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.timeout(180)
 
 PROGRAM = str(Path(__file__).with_name("folder_program.py"))
 

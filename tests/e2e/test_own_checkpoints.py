@@ -11,7 +11,7 @@ from protocol.errors import ConfigError
 from protocol.system.failpoints import EXIT_CODE, PERMISSION, VARIABLE
 from tests.e2e.test_one_folder import cleancut, lines, start, until  # noqa: F401 - fixtures
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.timeout(180)
 
 PROGRAM = str(Path(__file__).with_name("checkpoint_program.py"))
 NO_EPOCH = "snapshot.before_put=sleep:600000"

@@ -11,7 +11,7 @@ import pytest_asyncio
 from tests.e2e.process import EXIT_ENDED
 from tests.e2e.real_cluster import real_cluster, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(240), pytest.mark.asyncio(loop_scope="module")]
+pytestmark = [pytest.mark.timeout(240), pytest.mark.asyncio(loop_scope="module")]
 
 VICTIM = "bank-2"
 LEASE_MS = 2_000

@@ -11,7 +11,7 @@ from participant import Agent, Participant, handler
 from participant.sinks import MemorySink
 from tests.e2e.real_cluster import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.timeout(180)
 
 
 @dataclass

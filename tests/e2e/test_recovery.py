@@ -13,7 +13,7 @@ from protocol.epochs.digests import fence_key
 from tests.e2e.process import EXIT_ENDED
 from tests.e2e.real_cluster import cleancut, real_cluster, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.asyncio(loop_scope="module")]
+pytestmark = [pytest.mark.timeout(300), pytest.mark.asyncio(loop_scope="module")]
 
 VICTIM = "bank-2"
 LEASE_MS = 2_000

@@ -14,7 +14,7 @@ from tests.e2e.process import OddSpec
 from tests.e2e.real_cluster import cleancut, real_cluster, until
 from tests.e2e.test_recovery import kill, recovered
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 AUTO = {"recovery": "auto", "takeover_after_ms": 0, "max_rollbacks": 0}
 

@@ -13,7 +13,7 @@ from tests.e2e.process import EXIT_ENDED
 from tests.e2e.real_cluster import cleancut, cleancut_command, real_cluster, until
 from tests.e2e.test_recovery import kill, recovered, status
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.asyncio(loop_scope="module")]
+pytestmark = [pytest.mark.timeout(300), pytest.mark.asyncio(loop_scope="module")]
 
 VICTIM, OTHER = "bank-2", "bank-3"
 LEASE_MS = 2_000

@@ -7,7 +7,7 @@ from simulations.real.demo import summary
 from tests.e2e.real_cluster import cleancut, real_cluster, until
 from tests.e2e.test_recovery import kill
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.timeout(180)
 
 
 async def test_accounts_come_back_under_other_names_with_their_money(tmp_path):

@@ -12,7 +12,7 @@ from tests.e2e import real_cluster as real
 from tests.e2e.test_one_folder import cleancut, lines, start, until  # noqa: F401 - fixtures
 from tests.prerequisites import small_disk
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.timeout(240)
 # ruff: noqa: F811
 
 FEW = "--keep-last 3 --keep-hourly 0 --keep-daily 0"

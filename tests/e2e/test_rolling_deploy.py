@@ -17,7 +17,7 @@ import pytest
 from tests.e2e.services import PATIENCE, ended, services
 from tests.integration.coordinators import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 COUNT = int(os.environ.get("DEPLOY_PARTICIPANTS", "3"))
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.e2e.test_one_folder import cleancut, start  # noqa: F401 - fixtures
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.timeout(180)
 
 PROGRAM = str(Path(__file__).with_name("restless_program.py"))
 

@@ -8,7 +8,7 @@ from coordinator.cli.root import run
 from tests.e2e.test_long_history import PROGRAM
 from tests.e2e.test_one_folder import cleancut, start, until  # noqa: F401 - fixtures
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.timeout(180)
 
 HURRIED = f"""
 import runpy

@@ -10,7 +10,7 @@ from protocol.epochs.digests import manifest_key, snapshot_key
 from protocol.epochs.tombstones import decode_tombstone
 from tests.e2e.real_cluster import cleancut, real_cluster, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(240), pytest.mark.asyncio(loop_scope="module")]
+pytestmark = [pytest.mark.timeout(240), pytest.mark.asyncio(loop_scope="module")]
 
 POINTS = {
     # Long enough to spoil a file that the leader has read for the last time.

@@ -12,7 +12,7 @@ from simulations.real.demo.ports import free_ports
 from tests.e2e.test_one_folder import cleancut, lines, start, until
 
 __all__ = ["cleancut", "start"]
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.timeout(180)
 
 VAULT = str(Path(__file__).with_name("vault_program.py"))
 CANARY = "canary7f3a9c"

@@ -13,9 +13,9 @@ from simulations.real.demo.ports import free_ports
 from tests.e2e.real_cluster import cleancut, cleancut_command
 from tests.e2e.services import PATIENCE, ended, services
 from tests.integration.coordinators import until
-from tests.integration.test_on_demand import NAMES, Customer, Note
+from tests.integration.in_process.test_on_demand import NAMES, Customer, Note
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 
 @pytest.mark.parametrize("durability", ["epoch", "turn"])

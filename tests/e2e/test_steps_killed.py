@@ -62,7 +62,6 @@ def server(tmp_path: Path) -> Iterator[RedisServer]:
     server.stop()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("point", "mode"), DEATHS)
 def test_a_process_that_dies_in_a_step_charges_once_or_asks(tmp_path: Path, point: str, mode: str):
     """A3: before the claim is durable, after it, after the call, after the result. Never 2, never silent."""
@@ -79,7 +78,6 @@ def test_a_process_that_dies_in_a_step_charges_once_or_asks(tmp_path: Path, poin
     assert found["parked"] == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("point", ["effect.claimed", "effect.called"])
 def test_the_same_with_the_ledger_in_redis(tmp_path: Path, server: RedisServer, point: str):
     dies(tmp_path, "resolve", server.url, point)
@@ -89,7 +87,6 @@ def test_the_same_with_the_ledger_in_redis(tmp_path: Path, server: RedisServer, 
     assert (found["charges"], found["parked"]) == (1, [])
 
 
-@pytest.mark.slow
 def test_the_frozen_twin_is_refused_and_ends_with_a_clear_error(tmp_path: Path):
     """A8: suspended inside a step; its successor finds out what became of it and goes on; the twin wakes up."""
     hangs = tmp_path / "hangs"

@@ -7,7 +7,7 @@ import pytest
 from tests.e2e.real_cluster import real_cluster, until
 from tests.prerequisites import small_disk
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.timeout(180)
 
 
 def fill(disk):

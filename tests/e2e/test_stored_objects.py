@@ -20,7 +20,7 @@ from protocol.offline.verify import verify_epoch
 from protocol.storage import open_store
 from tests.e2e.real_cluster import cleancut, real_cluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180), pytest.mark.asyncio(loop_scope="module")]
+pytestmark = [pytest.mark.timeout(180), pytest.mark.asyncio(loop_scope="module")]
 
 CORRUPT = 4
 

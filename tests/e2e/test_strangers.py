@@ -22,7 +22,7 @@ from protocol.limits import FRAME_BYTES_MAX
 from simulations.real.demo.ports import free_ports
 from tests.e2e.real_cluster import real_cluster, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120), pytest.mark.asyncio(loop_scope="module")]
+pytestmark = [pytest.mark.timeout(120), pytest.mark.asyncio(loop_scope="module")]
 
 TARGET = "bank-2"
 MALLORY = "mallory"

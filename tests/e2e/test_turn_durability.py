@@ -11,7 +11,7 @@ from tests.e2e.process import EXIT_ENDED
 from tests.e2e.real_cluster import cleancut, real_cluster, until
 from tests.e2e.test_recovery import AUTO, LEASE_MS, incarnation_of, kill, recovered
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.asyncio(loop_scope="module")]
+pytestmark = [pytest.mark.timeout(300), pytest.mark.asyncio(loop_scope="module")]
 
 VICTIM = "bank-2"
 POINTS = dict.fromkeys(

@@ -51,7 +51,6 @@ def recovered(folder: Path) -> tuple[int, int]:
     return logger.position, found.turns
 
 
-@pytest.mark.slow
 def test_what_was_acknowledged_is_there_after_kill_9_again_and_again(tmp_path: Path):
     before = 0
     for session in range(1, 4):
@@ -68,7 +67,6 @@ def test_what_was_acknowledged_is_there_after_kill_9_again_and_again(tmp_path: P
     assert len(list((tmp_path / "p1" / "turns").iterdir())) > 3, "it has gone on in new segments meanwhile"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("point", POINTS)
 def test_a_death_at_any_point_of_a_write_loses_nothing_acknowledged(tmp_path: Path, point: str):
     process = started(tmp_path, 1, CLEANCUT_ALLOW_FAILPOINTS="1", CLEANCUT_FAILPOINTS=f"{point}=exit@2")
@@ -85,7 +83,6 @@ def test_a_death_at_any_point_of_a_write_loses_nothing_acknowledged(tmp_path: Pa
     assert recovered(tmp_path)[0] >= last
 
 
-@pytest.mark.slow
 def test_a_twin_that_slept_acknowledges_nothing_and_is_not_read(tmp_path: Path):
     """Suspended in the middle; its successor takes the folder over and goes on; it wakes up, and is told to stop."""
     twin = started(tmp_path, 1)

@@ -10,7 +10,7 @@ from protocol.offline.reader import EpochReader
 from simulations.real.demo import summary
 from tests.e2e.real_cluster import real_cluster, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(240), pytest.mark.asyncio(loop_scope="module")]
+pytestmark = [pytest.mark.timeout(240), pytest.mark.asyncio(loop_scope="module")]
 
 ODD = {
     "bank-1": [("picky", "main")],

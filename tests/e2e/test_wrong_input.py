@@ -14,7 +14,7 @@ from protocol.system.failpoints import PERMISSION, VARIABLE
 from tests.e2e.process import EXIT_ENDED
 from tests.e2e.real_cluster import real_cluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120), pytest.mark.asyncio(loop_scope="module")]
+pytestmark = [pytest.mark.timeout(120), pytest.mark.asyncio(loop_scope="module")]
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

@@ -13,7 +13,6 @@ from tests.prerequisites import leave_out
 if TYPE_CHECKING:
     from pathlib import Path
 
-pytestmark = pytest.mark.slow
 
 # Wall clock, of seconds of CPU: other tests may have both cores.
 SEARCH_S = 240

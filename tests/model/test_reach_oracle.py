@@ -27,7 +27,6 @@ def judge(history=HISTORY, cut=CUT, final=FINAL, initial=None, channels=None):
     )
 
 
-@pytest.mark.slow
 def test_every_snapshot_of_the_algorithm_is_reachable_and_most_have_messages_in_flight():
     in_flight = 0
     for seed in range(SEEDS):
@@ -37,7 +36,6 @@ def test_every_snapshot_of_the_algorithm_is_reachable_and_most_have_messages_in_
     assert in_flight > SEEDS // 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("bug", TokenWorld.BUGS)
 def test_a_planted_bug_is_found_in_more_than_a_third_of_the_runs(bug):
     verdicts = [TokenWorld(seed, participants=2 + seed % 4, bug=bug).run() for seed in range(SEEDS)]

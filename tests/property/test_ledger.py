@@ -2,7 +2,6 @@
 
 import json
 
-import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -150,7 +149,6 @@ class Watch:
         assert state.ended_through == min((e.epoch for e in ledger.epochs.open()), default=state.epoch + 1) - 1
 
 
-@pytest.mark.slow
 @settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(
     st.lists(st.tuples(commands(), TERMS, st.booleans(), st.integers(0, 30)), max_size=60),
@@ -194,7 +192,6 @@ def test_replicas_agree_and_invariants_hold_for_any_interleaving_and_repetition(
     assert second.state.session == first.state.session
 
 
-@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(st.one_of(st.text(), st.recursive(st.none() | st.integers() | st.text(), st.lists).map(json.dumps), st.binary()))
 def test_apply_never_raises_and_refuses_what_is_not_a_command(text):
@@ -204,7 +201,6 @@ def test_apply_never_raises_and_refuses_what_is_not_a_command(text):
     assert ledger.dump() == before
 
 
-@pytest.mark.slow
 @settings(max_examples=80, deadline=None)
 @given(st.data())
 def test_command_with_any_field_replaced_never_raises_and_never_half_applies(data):
@@ -228,7 +224,6 @@ def test_command_with_any_field_replaced_never_raises_and_never_half_applies(dat
     assert copy.digest() == ledger.digest()
 
 
-@pytest.mark.slow
 def test_scripts_reach_committed_epochs():
     """The strategy above is worth something only if guided runs get to the end of epochs."""
     reached = set()

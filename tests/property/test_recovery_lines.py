@@ -26,8 +26,6 @@ from simulations.small.strategies.oracle import Oracle
 from simulations.small.strategies.traffic import workload
 from simulations.world.violations import Violation
 
-pytestmark = pytest.mark.slow
-
 ALL = range(3)
 MOVES = st.lists(
     st.sampled_from(list(product(["checkpoint", "send", "pass", "take"], ALL, ALL))), min_size=12, max_size=36

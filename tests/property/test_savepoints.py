@@ -23,7 +23,6 @@ STEPS = st.one_of(
 )
 
 
-@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(st.lists(STEPS, max_size=40))
 def test_a_name_is_what_was_said_last_and_its_epoch_stays(steps):

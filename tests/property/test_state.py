@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 
 import msgspec
-import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, initialize, invariant, rule
@@ -173,7 +172,7 @@ class States(RuleBasedStateMachine):
 
 
 States.TestCase.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)
-TestStates = pytest.mark.slow(States.TestCase)
+TestStates = States.TestCase
 
 PLAIN = st.recursive(
     st.none() | st.booleans() | NUMBERS | st.floats(allow_nan=False) | st.text() | st.binary(),
@@ -190,14 +189,12 @@ ODD = st.one_of(
 )
 
 
-@pytest.mark.slow
 @given(PLAIN)
 def test_plain_data_is_saved_as_it_is(plain):
     schema = Schema(object)
     assert schema.decode(schema.encode(plain, "", "x")) == plain
 
 
-@pytest.mark.slow
 @given(st.recursive(ODD, lambda inner: st.lists(inner | PLAIN, min_size=1, max_size=3), max_leaves=5))
 def test_data_with_an_odd_part_is_refused_or_equal_to_its_copy(odd):
     schema = Schema(object)

@@ -119,7 +119,6 @@ def play(seed: int) -> World:
     return world
 
 
-@pytest.mark.slow
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", SEEDS)
 def test_epochs_go_on_after_any_trouble(seed):
@@ -142,7 +141,6 @@ def test_epochs_go_on_after_any_trouble(seed):
             assert record.abort.cause
 
 
-@pytest.mark.slow
 @pytest.mark.simulation
 def test_same_seed_gives_the_same_log_whatever_the_hash_seed():
     code = (

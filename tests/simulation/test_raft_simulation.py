@@ -19,7 +19,7 @@ ROOT = Path(__file__).parents[2]
 SEEDS = range(10)
 """Kept small: the default test run spends about 25 s of CPU here."""
 
-pytestmark = [pytest.mark.slow, pytest.mark.simulation, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.simulation, pytest.mark.timeout(180)]
 
 
 def outcomes(kind: str, seeds: range = SEEDS) -> list[Outcome]:

@@ -8,7 +8,7 @@ import pytest
 from simulations.mutants.planted import MUTANTS, Patcher, on, planted
 from simulations.sweeps.seeds import run_seed
 
-pytestmark = [pytest.mark.slow, pytest.mark.simulation, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 CAUGHT_BY = {
     "checkpoint-without-unacknowledged": {"I6"},

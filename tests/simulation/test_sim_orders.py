@@ -18,7 +18,7 @@ from simulations.world.prng import stream
 from simulations.world.trace import Trace
 from simulations.world.violations import Violation
 
-pytestmark = [pytest.mark.slow, pytest.mark.simulation, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 
 def world(seed: int, *faults: Fault, **changes) -> Run:

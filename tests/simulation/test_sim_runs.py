@@ -16,7 +16,7 @@ from tests.simulation.hash_seeds import run_under_two_hash_seeds
 
 REGRESS = sorted((Path(__file__).parent / "regress").glob("*.json"))
 
-pytestmark = [pytest.mark.slow, pytest.mark.simulation, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 
 @pytest.mark.parametrize("seed", range(16))

@@ -18,7 +18,7 @@ from simulations.sweeps.seeds import run_seed, run_seed_of_drivers
 from simulations.world.event_queue import MS, SECOND
 from tests.simulation.hash_seeds import run_under_two_hash_seeds
 
-pytestmark = [pytest.mark.slow, pytest.mark.simulation, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 
 @pytest.mark.parametrize("seed", [2, 3, 4, 6, 16, 17])

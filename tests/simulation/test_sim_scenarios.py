@@ -4,7 +4,7 @@ import pytest
 
 from simulations.faults.scenarios.catalog import SCENARIOS, play
 
-pytestmark = [pytest.mark.slow, pytest.mark.simulation, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 
 @pytest.mark.parametrize("name", sorted(SCENARIOS))

@@ -16,7 +16,7 @@ from simulations.sweeps import pool, progress
 from simulations.sweeps.pool import run_here
 from simulations.sweeps.seeds import LOST, Totals, run_seed
 
-pytestmark = [pytest.mark.slow, pytest.mark.simulation, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 
 # --- in the processes -----------------------------------------------------------------------------------------------------

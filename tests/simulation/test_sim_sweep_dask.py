@@ -18,7 +18,7 @@ from tests.simulation.frozen_tree import copy_of_packages
 WAIT_SECONDS = 60
 SEEDS = "0..3"
 
-pytestmark = [pytest.mark.slow, pytest.mark.simulation, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 
 @pytest.fixture(scope="module")

@@ -18,7 +18,7 @@ from simulations.options import decode_run, encode_run
 from simulations.users.location import Calls
 from tests.simulation.frozen_tree import copy_of_packages
 
-pytestmark = [pytest.mark.slow, pytest.mark.simulation, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 TESTS = '''
 """The bug: an account that begins again after a crash has its first money again, and forgets what it had sent."""

@@ -24,7 +24,7 @@ from tests.simulation.hash_seeds import run_under_two_hash_seeds
 
 ROOT = Path(__file__).parents[2]
 
-pytestmark = [pytest.mark.slow, pytest.mark.simulation, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.simulation, pytest.mark.timeout(120)]
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,7 @@ from participant import Agent, Context, handler, value
 from protocol.errors import ConfigError
 from simulations import simulate
 
-pytestmark = [pytest.mark.slow, pytest.mark.simulation, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 PATIENCE = 12
 

@@ -18,7 +18,7 @@ from simulations.options import Options, Run
 from simulations.run import run
 from simulations.world.event_queue import MS, SECOND
 
-pytestmark = [pytest.mark.slow, pytest.mark.simulation, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 REACHED = {
     "conversation": {"cut.inside_turn", "input.approved", "cut.message_in_flight"},

@@ -19,7 +19,7 @@ from simulations.small.strategies.traffic import WORKLOADS, Flow, Member, Traffi
 from simulations.small.strategies.world import World
 from simulations.world.prng import stream
 
-pytestmark = [pytest.mark.slow, pytest.mark.simulation]
+pytestmark = pytest.mark.simulation
 
 DOCS = Path(__file__).parents[2] / "docs"
 FREE = Costs(network=0, cut=0, store=0, sync=0, restart=2, replay=0, encoded_per_second=1e18, stored_per_second=1e18)

@@ -17,7 +17,7 @@ from simulations.small.strategies.from_store import observe
 from simulations.small.strategies.machines.catalog import STRATEGIES
 from simulations.small.strategies.runs import Comparison, run_seed
 
-pytestmark = [pytest.mark.slow, pytest.mark.simulation, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 QUICK = ("strategies", "--seeds", "0..1", "--mtbf", "10s")
 

@@ -5,7 +5,7 @@ import pytest
 from protocol.epochs.walk import walk_epoch
 from tests.e2e.real_cluster import real_cluster, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.timeout(240)
 
 
 async def test_a_bucket_ends_with_the_kept_epochs_and_nothing_else(url, proxy, tmp_path):

@@ -8,7 +8,7 @@ import pytest
 
 from tests.prerequisites import ROOT, leave_out, program
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 
 def crashes(folder, *arguments):

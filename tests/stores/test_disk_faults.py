@@ -12,7 +12,7 @@ from tests.e2e.real_cluster import cleancut, real_cluster, until
 from tests.e2e.test_store_trouble import fill, turns
 from tests.prerequisites import program, small_disk
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 
 @contextmanager

@@ -28,7 +28,7 @@ from tests.prerequisites import program as program_path
 from tests.prerequisites import small_disk
 from tests.stores.test_disk_faults import no_inodes, no_space, rest
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.timeout(180)
 # ruff: noqa: F811
 
 

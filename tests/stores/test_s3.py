@@ -20,7 +20,7 @@ from tests.e2e.real_cluster import RealCluster, real_cluster
 from tests.s3_server import FAULTS, SECRET, faulty_proxy, variables
 from tests.stores.shelves import CLUSTER, Book, Shelf, contents, damage
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.timeout(180)
 
 
 @pytest.fixture

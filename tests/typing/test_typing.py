@@ -7,7 +7,6 @@ import pytest
 EXAMPLES = sorted(path for path in Path(__file__).parent.glob("*.py") if not path.name.startswith("test_"))
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(180)
 def test_the_examples_of_the_public_api_type_check_and_their_mistakes_do_not(tmp_path):
     from mypy import api

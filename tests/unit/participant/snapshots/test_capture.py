@@ -268,7 +268,6 @@ def test_deleted_keys_do_not_come_back():
     assert content(world.restored(Store("main"), snapshot).agent) == content(agent)
 
 
-@pytest.mark.slow
 def test_overlays_are_merged_and_a_field_is_written_anew_when_much_has_changed():
     """Many epochs of small changes: the number of segments stays bounded, and so do the bytes per epoch."""
     world, agent = store(fill)
@@ -443,7 +442,6 @@ def test_a_step_is_small_and_so_is_the_cut():
     assert written > 500_000
 
 
-@pytest.mark.slow
 def test_memory_for_an_epoch_is_a_small_part_of_the_state():
     """Packs are given away while encoding goes on."""
     agents = [Store(f"s{n}") for n in range(20)]
@@ -492,7 +490,6 @@ def test_a_long_run_of_aborted_epochs_is_not_remembered_one_by_one(encoded: bool
     assert world.new_bytes < 10_000
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(25))
 def test_what_is_kept_of_the_past_is_enough_whatever_epochs_do(seed: int):
     """Epochs that overlap, commit, abort before or after they are encoded, in any order, against whole copies."""

@@ -59,7 +59,6 @@ def test_people_see_type_and_shape_and_post_lists():
     assert Schema(Passage).decode_json(b'{"vector": [1, 2.5]}').vector.tolist() == [1, 2.5]
 
 
-@pytest.mark.slow
 def test_a_program_without_arrays_does_not_import_numpy():
     program = "import sys; from participant import *; value(dict, default={1: 2}); assert 'numpy' not in sys.modules"
     subprocess.run([sys.executable, "-c", program], check=True)
@@ -87,7 +86,6 @@ def test_saving_allocates_only_the_result_and_comparing_nothing():
     assert stored == msgspec.msgpack.encode(arrays.written(array))
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_tensors_come_back_and_are_safetensors():
     torch = pytest.importorskip("torch", reason="torch is too large for the lock file: pip install torch")

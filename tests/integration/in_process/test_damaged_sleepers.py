@@ -1,0 +1,49 @@
+"""Restores notice damage in the packs of sleeping agents."""
+
+import pytest
+
+from protocol.errors import ObjectCorrupt, Refused
+from protocol.offline.reader import EpochReader
+from protocol.restore.damage import check_epoch, way_back
+from tests.integration.fleet import until
+from tests.integration.in_process.test_sleep import ANN, BOB, inn  # noqa: F401 - a fixture
+
+
+def damage(store, word):
+    for key in list(store.list("packs/")):
+        store.replace(key, store.get(key, size_max=1 << 20).replace(word, word.upper()))
+
+
+def check(store, epoch, *, has_time=True):
+    return check_epoch(store, EpochReader.open(store, epoch.number), lambda: has_time)
+
+
+async def test_without_time_the_newest_packs_are_read_and_the_way_back_is_named(inn):  # noqa: F811
+    epochs = []
+    for number in range(9):
+        await inn.do(f"guest/{number}", f"word{number}")
+        epochs.append(await inn.epoch())
+    assert check(inn.store, epochs[-1], has_time=False) == ({}, 5)
+    damage(inn.store, b"word6")
+    with pytest.raises(ObjectCorrupt, match="guest/6") as raised:
+        check(inn.store, epochs[-1], has_time=False)
+    assert way_back(str(raised.value)) == epochs[5].number
+    with pytest.raises(Refused, match="guest/6"):
+        await inn.restore(epochs[-1])
+
+
+@pytest.mark.parametrize("older", ["none", "too old"])
+async def test_damage_that_no_recent_epoch_is_free_of_stops_only_its_agent(inn, older, monkeypatch):  # noqa: F811
+    if older == "too old":
+        await inn.epoch()
+        await inn.advance(1)
+        monkeypatch.setattr("protocol.restore.damage.SLEEPERS_FALLBACK_NS_MAX", 0)
+    await inn.do(ANN, "a")
+    await inn.do(BOB, "fragile")
+    epoch = await inn.epoch()
+    damage(inn.store, b"fragile")
+    assert [*check(inn.store, epoch).agents] == [BOB]
+    await inn.restart(epoch=True)
+    await until(lambda: [alert.agent for alert in inn.host._running().waker.alerts()] == [BOB])
+    await inn.do(ANN, "b")
+    assert inn[ANN].did == ["a", "b"]

@@ -1,0 +1,289 @@
+"""Agents that begin on demand, and shards that move between their hosts, with both durabilities."""
+
+import asyncio
+from collections import Counter
+
+import msgspec
+import pytest
+
+from participant import Agent, Context, DeadLetter, Participant, handler, value
+from participant.effects.backend import MemoryEffects
+from participant.sinks import MemorySink
+from participant.testing import Cluster
+from protocol.errors import ConfigError, Refused, UnknownAgent
+from protocol.offline.verify import verify_all
+from protocol.shards import SHARDS, shard_of
+from tests.integration.fleet import KEYS, until
+from tests.integration.in_process.test_handover import World
+
+NAMES = [f"customer/{number}@example.com" for number in range(24)]
+LOW = next(name for name in NAMES if shard_of(name) < SHARDS // 4)
+"""A host gives its lowest shards away first."""
+CHARGED = Counter()
+
+
+class Note(msgspec.Struct, frozen=True):
+    number: int
+    how: str = ""
+    to: str = ""
+
+
+async def charge(agent: str, number: int) -> int:
+    CHARGED[agent, number] += 1
+    return number
+
+
+class Customer(Agent, kind="customer"):
+    failure = DeadLetter()
+    notes = value(list[int], default=[])
+    starts = value(int, default=0)
+
+    async def on_start(self, ctx: Context) -> None:
+        self.starts += 1
+
+    @handler
+    async def on_note(self, ctx: Context, note: Note) -> int:
+        match note.how:
+            case "pass":
+                ctx.send(note.to, Note(note.number, "charge"))
+                return 0
+            case "later":
+                ctx.after(0.5, Note(note.number))
+                return 0
+            case "call":
+                return await ctx.call(note.to, Note(note.number))
+            case "charge":
+                await ctx.step(charge, self.id, note.number)
+            case "keyed":
+                await ctx.step(charge, self.id, 0, key="once")
+            case "ask":
+                await ctx.ask("sure?", answer=bool)
+            case "emit":
+                ctx.emit("out", note.number)
+            case "fail":
+                raise ValueError("a bug")
+        self.notes = [*self.notes, note.number]
+        return len(self.notes)
+
+
+class Picky(Customer, kind="customer"):
+    def __init__(self, name):
+        super().__init__(str(int(name)))
+
+
+class Hosts(World):
+    async def host(self, name, *agents, hosts=(Customer,), **options):
+        # `notes` sees only agents in memory.
+        return await self.start(name, *agents, hosts=hosts, **{"idle_after": None, **options})
+
+    def notes(self):
+        agents = [agent for each in self.participants.values() for agent in each.agents if isinstance(agent, Customer)]
+        return {agent.id: agent.notes for agent in agents if agent.starts == 1}
+
+    async def have(self, notes):
+        await until(lambda: self.notes() == notes)
+
+    async def balanced(self):
+        await asyncio.wait_for(self.coordinator.wait_balanced(), 20)
+        return {each.id: each.shards.count("customer") for each in self.coordinator.ledger.state.topology.members}
+
+    async def crash(self, name):
+        await self.kill(name)
+        self.coordinator.lose(name)
+
+
+@pytest.fixture(params=["epoch", "turn"])
+async def world(request, tmp_path):
+    CHARGED.clear()
+    async with Hosts("memory", tmp_path) as made:
+        made.folder, made.durability = tmp_path, request.param
+        yield made
+
+
+async def test_joins_and_leaves_under_load_lose_and_double_nothing_and_keep_the_order(world):
+    await world.host("a")
+    door, rounds, over = await world.start("door", messages=[Note]), [], asyncio.Event()
+
+    async def write():
+        while not over.is_set():
+            rounds.append(len(rounds))
+            pairs = zip(NAMES, reversed(NAMES), strict=True)
+            await asyncio.gather(*(door.ingest(name, Note(rounds[-1], "pass", to)) for name, to in pairs))
+            await asyncio.sleep(0.02)
+
+    writing = asyncio.create_task(write())
+    await until(lambda: len(rounds) > 2)
+    await world.host("b")
+    assert await world.balanced() == {"a": 512, "b": 512, "door": 0}
+    await world.host("c")
+    await world.balanced()
+    await world.leave("a", drain=False)
+    assert await world.balanced() == {"b": 512, "c": 512, "door": 0}
+    over.set()
+    await writing
+    await world.have(dict.fromkeys(NAMES, rounds))
+    assert set(CHARGED.values()) == {1}
+    assert world.coordinator.ledger.state.incarnation == 1
+    reader = world.reader(await world.coordinator.epoch())
+    assert reader.agents() == tuple(sorted(NAMES))
+    assert "example.com" not in world.coordinator.ledger.dump() + repr(reader.manifest)
+    assert all(report.ok for report in verify_all(world.store, KEYS))
+
+
+async def test_timers_questions_dead_letters_and_tokens_move_with_their_shard(world):
+    effects, sink = MemoryEffects(), MemorySink("out")
+    first = await world.host("a", effects=effects, sinks=[sink])
+    for number, how in enumerate(("emit", "fail", "later", "ask")):
+        await first.ingest(LOW, Note(number, how), token=how)
+    await until(first.questions)
+    await world.coordinator.epoch()
+    await world.idle()
+    second = await world.host("b", effects=effects, sinks=[sink])
+    await world.balanced()
+    assert not first.agents
+    assert [letter.agent for letter in second.dead_letters] == [LOW]
+    assert (await second.ingest(LOW, Note(0, "emit"), token="emit")).duplicate
+    await second.answer(second.questions()[0].token, value=True)
+    await until(lambda: sorted(world.notes()[LOW]) == [0, 2, 3])
+
+
+async def test_a_shard_that_needs_its_hosts_own_effect_ledger_stays_and_waits_for_it(world):
+    first = await world.host("a")
+    await first.call(LOW, Note(1, "keyed"))
+    second = await world.host("b")
+    await world.balanced()
+    await world.leave("a")
+    await until(lambda: world.coordinator.ledger.state.suspended_shards().count("customer") == 1)
+    await second.ingest(LOW, Note(2, "keyed"))
+    await world.host("a")
+    await world.have({LOW: [1, 2]})
+    assert CHARGED.total() == 1
+
+
+async def test_an_agent_that_no_epoch_holds_doubts_its_steps_at_another_host(world):
+    await world.host("a")
+    door = await world.start("door", messages=[Note])
+    epoch = await world.coordinator.epoch()
+    await door.ingest(LOW, Note(1, "charge"))
+    await world.have({LOW: [1]})
+    await world.crash("a")
+    second = await world.host("b", wait=False)
+    await world.coordinator.wait_registered("b", "door")
+    await world.coordinator.roll_back(epoch)
+    await until(lambda: second.parked)
+    assert CHARGED.total() == 1
+
+
+async def test_a_rollback_needs_a_host_for_the_kind_unless_it_is_given_up(world):
+    await (await world.host("a")).call(LOW, Note(1))
+    await world.start("door")
+    epoch = await world.coordinator.epoch()
+    await world.crash("a")
+    with pytest.raises(Refused, match=r"customer/\* \(on a before\)"):
+        await world.coordinator.roll_back(epoch)
+    assert (await world.coordinator.restore(epoch, "gone", (), allow_unclaimed=True))["ok"]
+    assert await (await world.host("b")).call(LOW, Note(2)) == 1
+
+
+async def test_declared_agents_keep_their_state_when_their_kind_begins_on_demand(world):
+    await (await world.start("a", Customer(LOW))).call(LOW, Note(1))
+    await world.leave("a")
+    again = await world.host("a")
+    for name in (LOW, "customer/new"):
+        await again.ingest(name, Note(2))
+    await world.have({LOW: [1, 2], "customer/new": [2]})
+    late = await world.start("late", Customer("new"), wait=False)
+    with pytest.raises(Refused, match="customer/new may exist already"):
+        await late.wait_member()
+    late._lifetime.failure = None
+
+
+async def test_an_agent_that_cannot_be_made_holds_up_nobody_and_keeps_its_messages(world):
+    first = await world.host("a", hosts=[Picky])
+    await first.ingest(LOW, Note(1))
+    assert await first.call("customer/7", Note(2)) == 1
+    assert "invalid literal" in first.retrying[0].reason
+    await world.leave("a")
+    await world.host("a")
+    await world.have({LOW: [1], "customer/7": [2]})
+
+
+async def test_a_taker_begins_what_nobody_declares_and_a_late_participant_runs_without_it(world, monkeypatch):
+    monkeypatch.setattr("coordinator.leader.undeclared.UNDECLARED_NS", 0)
+    monkeypatch.setattr("participant.runtime.alerts.MISSING_AGENT_NS", 0)
+    taker = await world.start("a", takes=[Customer])
+    await taker.ingest(LOW, Note(1, "charge"))
+    await world.have({LOW: [1]})
+    late = await world.start("late", Customer(LOW), Customer("other"))
+    await late.ingest(LOW, Note(2))
+    await world.have({LOW: [1, 2], "customer/other": []})
+    await world.leave("a")
+    await until(lambda: len(late.agents) == 2)
+    await world.have({LOW: [1, 2], "customer/other": []})
+
+
+async def test_agents_that_have_ended_with_their_host_begin_as_new_ones(world):
+    class Paying(Customer, kind="customer"):
+        async def on_start(self, ctx: Context) -> None:
+            await ctx.step(charge, self.id, 0)
+
+    for _ in range(2):
+        assert await (await world.host("a", hosts=[Paying])).call(LOW, Note(1)) == 1
+        await world.leave("a", keep_agents=False)
+    assert CHARGED.total() == 2
+
+
+async def test_shards_go_back_if_the_new_host_cannot_load_them(world):
+    class WithoutMigration(Customer, kind="customer", state_version=2):
+        pass
+
+    first = await world.host("a")
+    await first.call(LOW, Note(1))
+    await world.host("b", hosts=[WithoutMigration])
+    await until(lambda: world.coordinator.ledger.state.participants["a"].resumed)
+    await first.ingest(LOW, Note(2))
+    await world.have({LOW: [1, 2]})
+
+
+async def test_a_function_can_make_the_agents(world):
+    await world.host("a", hosts={Customer: lambda name: Customer(name)})  # noqa: PLW0108 - not the class
+    await (await world.start("door")).ingest(LOW, Note(1))
+    await world.have({LOW: [1]})
+
+
+@pytest.mark.parametrize("durability", ["epoch", "turn"])
+async def test_a_test_cluster_hosts_a_kind_over_crashes(tmp_path, durability):
+    async with Cluster([], [], hosts=[Customer], local=str(tmp_path), durability=durability) as cluster:
+        with pytest.raises(UnknownAgent, match="has not begun"):
+            cluster[LOW]
+        assert await cluster.call("customer/caller", Note(0, "call", LOW)) == 1
+        epoch = await cluster.epoch()
+        assert epoch.state(LOW)["notes"] == [0]
+        for name in NAMES:
+            await cluster.send(name, Note(1))
+        await cluster.idle()
+        assert {cluster.participant_of(name).id for name in NAMES} == {"p1", "p2"}
+        await cluster.crash("p2")
+        await (cluster.resume() if durability == "turn" else cluster.restore(epoch))
+        await cluster.idle()
+        assert {name: cluster[name].notes for name in NAMES} == {name: [1] for name in NAMES} | {LOW: [0, 1]}
+        assert {cluster[name].starts for name in NAMES} == {1}
+
+
+async def test_one_folder_keeps_its_agents(tmp_path):
+    for number in (1, 2):
+        async with Participant(hosts=[Customer], folder=tmp_path / "shop") as shop:
+            assert await shop.call("customer/安", Note(number)) == number
+
+
+class Needy(Agent):
+    def __init__(self, name, database):
+        super().__init__(name)
+
+
+@pytest.mark.parametrize(
+    ("hosts", "why"), [(Customer, "no list"), (["customer"], "no agent class"), ([Needy], "from its name alone")]
+)
+def test_what_cannot_be_hosted_is_refused_at_once(tmp_path, hosts, why):
+    with pytest.raises(ConfigError, match=why):
+        Participant(hosts=hosts, folder=tmp_path)

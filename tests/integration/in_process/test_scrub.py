@@ -1,0 +1,160 @@
+"""A participant finds damage in the objects that its epochs go on naming, and writes their content anew."""
+
+import asyncio
+
+import pytest
+
+from participant.testing import Cluster
+from protocol.epochs.digests import PACKS_PREFIX, SNAPSHOTS_PREFIX, snapshot_key
+from protocol.epochs.walk import walk_epoch
+from protocol.limits import SCRUB_BYTES, SCRUB_REQUEST_BYTES
+from protocol.offline.verify import verify_epoch
+from protocol.storage import MemoryStore
+from tests.integration.fleet import until
+from tests.integration.in_process.test_sleep import ANN, BOB, Do, inn  # noqa: F401 - a fixture
+from tests.integration.in_process.test_small_epochs import Add, Book, Edit, Remind, library, written
+
+DAMAGES = {
+    "flipped": lambda store, key, data: store.replace(key, data[:9] + bytes([data[9] ^ 1]) + data[10:]),
+    "cut short": lambda store, key, data: store.replace(key, data[:-1]),
+    "gone": lambda store, key, data: store.delete(key),
+}
+
+
+def damage(store, key, how="flipped"):
+    DAMAGES[how](store, key, store.get(key, size_max=1 << 30))
+
+
+def packs(store, epoch):
+    return sorted({each.key for each in walk_epoch(store, epoch.number) if each.key.startswith(PACKS_PREFIX)})
+
+
+async def scrub(cluster, seconds=61):
+    before = cluster.statistics()["scrub_rounds"]
+    await cluster.advance(seconds)
+    await cluster.epoch()
+    await until(lambda: cluster.statistics()["scrub_rounds"] == before + len(cluster.participants))
+
+
+async def next_is_whole(cluster):
+    return verify_epoch(cluster.store, (await cluster.epoch()).number, None).ok
+
+
+@pytest.mark.parametrize("how", DAMAGES)
+@pytest.mark.parametrize("durability", ["epoch", "turn"])
+async def test_state_timers_replies_and_tokens_of_a_damaged_pack_are_written_anew(how, durability, tmp_path, caplog):
+    async with library(1, 3, pages=100, local=str(tmp_path), durability=durability) as cluster:
+        await cluster.send("book/0-1", Remind(1000))
+        await cluster.call("book/0-0", Add(), token="once")
+        pages, keys = dict(cluster["book/0-2"].pages), packs(cluster.store, await cluster.epoch())
+        for key in keys:
+            damage(cluster.store, key, how)
+        assert not await next_is_whole(cluster)
+        await scrub(cluster)
+        assert any(key in caplog.text for key in keys)
+        assert await next_is_whole(cluster)
+        assert len(await written(cluster)) == 1, "it is written anew once"
+        await cluster.restore(await cluster.epoch())
+        assert await cluster.call("book/0-0", Add(), token="once") == 1
+        await cluster.advance(1000)
+        assert (cluster["book/0-1"].count, dict(cluster["book/0-2"].pages)) == (1, pages)
+
+
+async def test_only_what_was_hit_is_written_anew_and_the_participant_asks_for_the_epoch():
+    async with library(1, 10, pages=100) as cluster:
+        first = packs(cluster.store, await cluster.epoch())
+        await cluster.send("book/0-0", Edit("a"))
+        await cluster.idle()
+        (key,) = {*packs(cluster.store, await cluster.epoch())} - {*first}
+        damage(cluster.store, key)
+        cluster.store.sizes = []
+        await scrub(cluster)
+        await cluster.committed(4)
+        assert verify_epoch(cluster.store, 4, None).ok
+        assert sum(cluster.store.sizes) < 110_000
+
+
+async def test_a_damaged_older_layer_is_found_and_later_epochs_do_without_it(caplog):
+    async with library(1, 50) as cluster:
+        key = snapshot_key((await cluster.epoch()).manifest.members[0].snapshot)
+        await cluster.send("book/0-0", Add())
+        await written(cluster)
+        cluster.store.replace(key, b"rot")
+        assert [each.key for each in verify_epoch(cluster.store, 2, None).findings] == [key]
+        await scrub(cluster)
+        assert key in caplog.text
+        assert await next_is_whole(cluster)
+
+
+@pytest.mark.parametrize("prefix", [PACKS_PREFIX, SNAPSHOTS_PREFIX])
+async def test_a_cluster_at_rest_is_scrubbed_every_ten_minutes(prefix):
+    async with library(1, 3, pages=100) as cluster:
+        await cluster.epoch()
+        (key,) = cluster.store.list(prefix)
+        damage(cluster.store, key)
+        (link,) = (each._running().coordinators for each in cluster.participants.values())
+        await cluster.advance(590)
+        link.heartbeat_message()
+        assert cluster.statistics()["scrub_rounds"] == 0
+        assert not any(task.get_name() == "scrub" for task in asyncio.all_tasks())
+        await cluster.advance(11)
+        await until(lambda: cluster.statistics()["scrub_rounds"] == 1)
+        await cluster.committed(2)
+        assert verify_epoch(cluster.store, 2, None).ok
+
+
+class ReadStore(MemoryStore):
+    def __init__(self):
+        super().__init__("test")
+        self.read = []
+
+    def get(self, key, **options):
+        if key.startswith(PACKS_PREFIX):
+            self.read.append(key)
+        return super().get(key, **options)
+
+
+async def test_a_round_reads_a_few_packs_and_the_rounds_come_to_all():
+    each_round = SCRUB_BYTES // SCRUB_REQUEST_BYTES
+    async with Cluster([Book("a", 400)], store=ReadStore()) as cluster:
+        for number in range(2 * each_round):
+            await cluster.send("book/a", Edit(str(number)))
+            await cluster.idle()
+            epoch = await cluster.epoch()
+        assert cluster.store.read == []
+        for rounds in (1, 2):
+            await scrub(cluster, 70)
+            assert len(cluster.store.read) == len({*cluster.store.read}) <= rounds * each_round
+        await scrub(cluster, 70)
+        assert sorted({*cluster.store.read}) == packs(cluster.store, epoch)
+
+
+async def test_a_sleeping_agent_that_is_hit_is_named_and_its_neighbour_sleeps_on(inn, caplog):  # noqa: F811
+    await inn.do(ANN, "fragile")
+    await inn.do(BOB, "b")
+    await inn.night()
+    await scrub(inn)
+    whole = {key: inn.store.get(key, size_max=1 << 20) for key in inn.store.list(PACKS_PREFIX)}
+    for key, data in whole.items():
+        inn.store.replace(key, data.replace(b"fragile", b"FRAGILE"))
+    await scrub(inn)
+    await inn.idle()
+    (alert,) = inn.host._running().alerts.collect().listed
+    assert (alert.kind, alert.agent, inn.statistics()["agents_asleep"]) == ("cannot-wake", ANN, 1)
+    assert f"such as {ANN}" in caplog.text
+    for key, data in whole.items():
+        inn.store.replace(key, data)
+    await inn.advance(6)
+    assert await inn.call(ANN, Do("c")) == ["fragile", "c"]
+
+
+async def test_an_agent_does_not_fall_asleep_into_a_pack_that_is_known_to_be_damaged(inn):  # noqa: F811
+    await inn.do(ANN, "a")
+    (key,) = packs(inn.store, await inn.epoch())
+    driver = inn.host._running()
+    assert driver.epoch_writer.capturer.avoid("b3:" + key.rpartition("/")[2], [ANN])
+    damage(inn.store, key, "gone")
+    assert not driver.epoch_writer.capturer.rest(driver.scheduler.host_of(ANN))
+    await inn.night()
+    assert inn.awake() == set()
+    assert await inn.call(ANN, Do("b")) == ["a", "b"]

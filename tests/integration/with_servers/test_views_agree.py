@@ -1,0 +1,126 @@
+"""What operators see of real coordinators: the verdict, the log, large state, and secrets that differ."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import signal
+
+import pytest
+
+from participant import Agent, Context, Participant, keyed, value
+from protocol.keys import ClusterKeys, read_secret
+from tests.integration.coordinators import CLUSTER, Scripted, cluster, until
+from tests.integration.with_servers.test_alerts import cleancut, metrics
+
+
+async def committed(made, at):
+    async def ask():
+        return (await made.call("POST", "/v1/epochs", {"wait": True, "reason": "a test"}, at=at))[0] == 201
+
+    await until(ask, "an epoch")
+
+
+async def problems(made, at):
+    return {each["name"]: each["detail"] for each in (await made.get("/v1/status", at))["problems"]}
+
+
+async def test_all_views_of_all_coordinators_name_a_lost_participant_and_a_lost_quorum(tmp_path):
+    async with cluster(tmp_path, 3) as made:
+        leader = await made.leader()
+        follower = next(each for each in made.coordinators if each is not leader)
+        await made.call("PUT", "/v1/policy", {"recovery": "auto", "takeover_after_ms": 600_000.0}, at=leader)
+
+        async def says(name, words):
+            return words in (await problems(made, follower)).get(name, "")
+
+        async with Scripted(made, "p1"):
+            async with Scripted(made, "p2"):
+                await committed(made, follower)
+            await until(lambda: says("recovery", ", until 2"), "recovery waits")
+            for at in made.coordinators:
+                found, text = await problems(made, at), await metrics(made, at)
+                checks = (await made.get("/v1/doctor", at))["checks"]
+                assert [each["name"] for each in checks if not each["ok"]] == list(found)
+                assert found["participants"] == "1 of 2 up; down: p2"
+                for line in (
+                    f"problems {len(found)}",
+                    "participants_up 1",
+                    "participants_expected 2",
+                    "questions_open 0",
+                ):
+                    assert f"\ncleancut_{line}\n" in text
+                names, helps = zip(*re.findall(r"# HELP (\S+) (.*)", text), strict=True)
+                assert len(set(names)) == len(set(helps)) == len(names)
+                recovery = (await made.get("/v1/status", at))["recovery"]
+                assert recovery["until_ms"] - recovery["since_ms"] == pytest.approx(600_000, abs=20_000)
+        await made.call("POST", "/v1/epochs/1/restore", {}, at=leader, role="viewer")
+        log = leader.text()
+        assert re.search(rf"POST /v1/epochs .*a test.* by operator from \S+ through {follower.name}: done 201", log)
+        assert "POST /v1/epochs/1/restore by viewer from 127.0.0.1: refused 403 wrong-role" in log
+        assert re.findall(r" epoch-\w+", log) == [" epoch-committed"]
+
+        await asyncio.gather(*(each.end(signal.SIGKILL) for each in made.coordinators if each is not follower))
+        await until(lambda: says("leader", "no quorum: 2 of 3"), "the quorum is gone")
+        text = await metrics(made, follower)
+        assert "cleancut_quorum 0" in text
+        assert "cleancut_participants_up" not in text
+
+
+async def test_a_coordinator_with_another_secret_ends_whether_it_starts_last_or_first(tmp_path):
+    async with cluster(tmp_path, 3) as made:
+        odd, *others = made.coordinators
+        await odd.end()
+        (tmp_path / "mine").touch(0o600)
+        (tmp_path / "mine").write_text(made.secret_file.read_text(), encoding="utf-8-sig")
+        odd.variables = {"CLEANCUT_SECRET_FILE": str(tmp_path / "mine")}
+        await odd.start()
+        assert await asyncio.wait_for(odd.process.wait(), 20) == 2
+        assert "another secret than c2, c3; the secret file here begins with a byte order mark" in odd.text()
+
+        await asyncio.gather(*(each.end() for each in others))
+        await odd.start()
+        await asyncio.gather(*(each.start() for each in others))
+        assert await asyncio.wait_for(odd.process.wait(), 20) == 2
+        assert all(each.ready and each.running for each in others)
+
+
+class Index(Agent, kind="index"):
+    words = keyed(int, str)
+    none = keyed(int, str)
+    last = value(list[int], default=[])
+
+    async def on_start(self, ctx: Context) -> None:
+        self.last = [1, 2, 3]
+        for number in range(3_000):
+            self.words[number] = "你好" * 20
+        self._filled = True
+
+
+async def test_large_state_comes_in_pages_and_a_changed_secret_is_told_from_damage(tmp_path):
+    async with cluster(tmp_path) as made:
+        at, index = await made.leader(), Index("a")
+        where = {"coordinators": [at.http], "store": made.store_url, "secret_file": str(made.secret_file)}
+        async with Participant(index, id="p1", cluster=CLUSTER, **where):
+            await until(lambda: hasattr(index, "_filled"), "it has its state")
+            await committed(made, at)
+        path = "/v1/epochs/1/state?agent=index/a"
+        page = await made.get(f"{path}&offset=2&limit=1")
+        assert page["keyed"] == {"words": [[2, "你好" * 20]], "none": []}
+        assert (page["fields"]["last"], page["counts"]["words"], page["more"]) == ([3], 3_000, True)
+        status, refusal, _ = await made.call("GET", f"{path}&field=word")
+        assert (status, "words" in refusal["error"]["message"]) == (400, True)
+        state = "epoch", "state", "1", "index/a"
+        assert '3000 keys, 1 shown\n    2999: "你好' in (await cleancut(made, at, *state, "--key", "2999"))[1]
+        offline = json.loads((await cleancut(made, at, *state, "--json", "--store", made.store_url))[1])
+        assert offline == await made.get(path)
+        assert len(offline["fields"]["words"]["pairs"]) == 3_000
+
+        await at.end()
+        made.secret_file.write_text("ab" * 16 + "cd" * 16)
+        made.keys = ClusterKeys.from_secret(read_secret(made.secret_file))
+        await at.start()
+        await until(lambda: "was signed with another secret" in at.text(), "the log says it")
+        code, text = await cleancut(made, at, "epoch", "verify", "1")
+        assert (code, "is the one that was sealed, and was signed with another secret" in text) == (4, True)
