@@ -179,7 +179,7 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     checkpoint_bytes: int = 0
     """With `turns`: the participants' ``own_checkpoints``."""
     markers: Literal["all", "in-use", "mixed"] = "all"
-    """Which channels get a marker at the cut. ``mixed``: some processes register as a build that needs all."""
+    """Which channels get a marker at the cut. ``mixed``: some processes mark all."""
     namesake: bool = False
     """With `orders`: when the run is over, another cluster of the same name has orders charged at the same bank."""
     refuse: bool = False

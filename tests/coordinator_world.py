@@ -218,9 +218,6 @@ class FakeParticipant:
     """A firewall between the coordinators and its machine refuses all connections."""
     probes: list[str] = field(default_factory=list)
     """Results of the leader's probes of its address, in order."""
-    handovers: bool = True
-    identities: bool = True
-    """Its build is not older than clusters' identities."""
     dry_run: bool | None = None
     """Whether its store is of a fork in dry-run; None: as the cluster's."""
     restores: bool = True
@@ -268,8 +265,6 @@ class FakeParticipant:
                 durability=self.durability,
                 resumes=self.resumes,
                 dry_run=self.dry_run if self.dry_run is not None else self.world.fork is not None,
-                identities=self.identities,
-                handovers=self.handovers,
             )
         )
 
@@ -318,7 +313,7 @@ class FakeParticipant:
         match message:
             case Registered():
                 self.session = message.session
-                self.identity = "" if message.ancestry is None else message.ancestry.identity
+                self.identity = message.ancestry.identity
             case TopologyChanged():
                 self.topologies[message.version] = message
                 self._begin(message)

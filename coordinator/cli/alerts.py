@@ -13,7 +13,7 @@ SHOWN_MAX: Final = 10
 def alerts_line(alerts: Any) -> str:  # noqa: ANN401 - JSON
     """All alerts in one line."""
     if not isinstance(alerts, dict):
-        return "not known: no leader answers, or it has an older build"
+        return "not known: no leader answers"
     return str(field(alerts, "summary") or "none")
 
 

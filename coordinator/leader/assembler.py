@@ -10,6 +10,7 @@ leader makes the same bytes, whatever the order in which the reports came (I8). 
   and another counted twice, the sums are right.
 
 Of format 2 only heads are read, so the work does not grow with the agents. The manifest has format 2 if any local snapshot has.
+Participants write no other, but an epoch of format 1 may be open in a stored ledger. If it is sealed, it needs the same bytes again.
 
 A driver runs `assemble_from_store` in a thread. It reads, decodes and checks. The machine decides on retries and deadlines.
 

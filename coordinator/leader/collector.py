@@ -141,8 +141,6 @@ class Collector:
         context = self._context
         if context.proposals.busy("retain"):
             context.refuse(event.request, "busy", "another change of retention is on its way")
-        elif older := self._older_build():
-            context.refuse(event.request, "older-build", older)
         else:
             context.propose(("retain",), RetainCommand(rules=event.rules), request=event.request)
 
@@ -239,14 +237,6 @@ class Collector:
         states = {record.state for record in self._context.ledger.epochs.open() if record.epoch <= through}
         return STARTED in states or (SEALED in states and not self._stuck())
 
-    def _older_build(self) -> str:
-        """Older builds write packs without the epoch's number, so they may need a deleted key again."""
-        context = self._context
-        for each in () if context.ledger.state.identity else context.ledger.participants.all():
-            if each.live and not context.knows_handovers.get(each.session):
-                return f"{each.id} runs an older version of Cleancut, or is not connected: upgrade it first"
-        return ""
-
     def _mark(self, round_: _Round, listed: Listed, now: Instant) -> None:
         ledger, asked = self._context.ledger, round_.asked
         state = ledger.state
@@ -254,10 +244,6 @@ class Collector:
         if refusal := self._choose(round_, rules, listed):
             self._round = None
             self._context.refuse(asked.request, "still-kept", refusal)
-            return
-        if not asked.dry_run and (older := self._older_build()):
-            round_.failures.append(older)
-            self._finish(round_, now)
             return
         going = frozenset(round_.going)
         kept = [record for record in ledger.retirement.kept() if record.epoch not in going]

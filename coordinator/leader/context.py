@@ -9,10 +9,9 @@ from coordinator.leader.events import Answer, CloseConnection, Send
 from coordinator.leader.leases import Leases
 from coordinator.leader.proposals import Proposals
 from coordinator.ledger import AbortCommand, MarkLostCommand, RollbackCommand
-from protocol.ids import has_free_name
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable
 
     from coordinator.leader.ages import Spacing
     from coordinator.leader.events import Effect
@@ -32,8 +31,6 @@ class LeaderContext:
         self.leases = Leases(lease_ns)
         self.term = 0
         """Of this leader; 0 while it does not lead."""
-        self.knows_handovers: dict[int, bool] = {}
-        """Sessions that have registered with this leader -> `Register.handovers`."""
         self.out: list[Effect] = []
         self.before_abort: Callable[[], None] = lambda: None
         """Proposes what belongs into the records of open epochs. Called ahead of each command that may abort one."""
@@ -49,12 +46,6 @@ class LeaderContext:
         if isinstance(command, AbortCommand | MarkLostCommand | RollbackCommand):
             self.before_abort()
         self.out.extend(self.proposals.put(slot, command, term=self.term, request=request, spacing=spacing))
-
-    @property
-    def layered(self) -> bool:
-        """Whether epochs have format 2. With an identity, or with retention, a cluster admits no process that is too old for it."""
-        state = self.ledger.state
-        return bool(state.identity) or (state.retention is not None and all(self.knows_handovers.values()))
 
     def send(self, session: int, message: ToParticipant) -> None:
         """Send to a session, if it is connected. If not, it is told everything when it registers again."""
@@ -77,12 +68,3 @@ class LeaderContext:
     def refuse(self, request: str, code: str, text: str) -> None:
         """Answer a request with a refusal."""
         self.answer(request, ok=False, code=code, sentence=text)
-
-    def too_early_for(self, agents: Iterable[str], *, but: str = "") -> str:
-        """Why these agents cannot exist yet: an older participant could not read an epoch that names them. "": they can."""
-        free = None if self.ledger.state.identity else next(filter(has_free_name, agents), None)
-        if free is not None:
-            for each in self.ledger.state.participants.values():
-                if each.live and each.id != but and not self.knows_handovers.get(each.session, True):
-                    return f"upgrade {each.id} first: its older version of Cleancut refuses a name such as {free}"
-        return ""

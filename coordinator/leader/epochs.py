@@ -127,7 +127,7 @@ class Epochs:
             in_flight=message.in_flight,
             timings={word(phase): ns for phase, ns in sorted(message.timings.items())},
             waited_ns=notes.elapsed_ns(now),
-            base=message.base if context.ledger.state.collects else msgspec.UNSET,
+            base=message.base,
         )
         try:
             # The ledger refuses a batch as a whole, so one bad report would cost the others theirs.
@@ -361,7 +361,6 @@ class Epochs:
                 topology=record.topology,
                 deadline_ns=max(1, notes.deadline - now),
                 started_at=record.started_at,
-                layered=self._context.layered,
                 defer_markers=defer,
                 triggers=self._context.ledger.policy.triggers,
             ),
@@ -400,7 +399,7 @@ class Epochs:
         if context.proposals.busy("seal", str(record.epoch)) or context.proposals.busy("abort", str(record.epoch)):
             return
         reports = notes.reports.for_seal(record)
-        if reports is None or (reports and not self._seal_carries_reports):
+        if reports is None:
             return
         notes.seal_asked_at = now
         context.propose(
@@ -523,17 +522,12 @@ class Epochs:
         )
         return True
 
-    @property
-    def _seal_carries_reports(self) -> bool:
-        """The log of a cluster that collects has an entry before which older coordinators stop. So none of them runs."""
-        return self._context.ledger.state.collects
-
     def _propose_due_reports(self, notes: EpochNotes, now: Instant) -> None:
         """Propose reports that cannot wait for the seal. While a batch is on its way, the next one gathers."""
         context, due = self._context, notes.reports.due_at
         if due is None or context.proposals.busy("reports") or context.proposals.busy("seal", str(notes.epoch)):
             return
-        if now >= due or (notes.reports.complete and not self._seal_carries_reports):
+        if now >= due:
             context.propose(("reports",), ReportsCommand(reports=notes.reports.batch()))
 
     def _propose_all_reports(self) -> None:

@@ -27,7 +27,7 @@ from coordinator.ledger.commands import (
 from coordinator.ledger.handovers import share_of
 from coordinator.ledger.records import MEMBER
 from coordinator.ledger.shards import share_of_shards
-from protocol.control.messages import Left, Resume
+from protocol.control.messages import Resume
 from protocol.epochs.suspension import SuspendedPart
 from protocol.ids import Instant
 from protocol.limits import COMMAND_BYTES_MAX, RESUME_RETRY_NS
@@ -195,27 +195,18 @@ class Handovers:
 
     def _propose_suspensions(self) -> None:
         context = self._context
-        live = [record for record in context.ledger.participants.all() if record.live]
-        if any(record.session not in context.knows_handovers for record in live):
-            return  # it has not registered with this leader yet
-        older = next((record.id for record in live if not context.knows_handovers[record.session]), "")
         for session, asked in list(self._asked.items()):
             if context.proposals.busy("suspend", str(session)) or context.proposals.full:
                 continue
             del self._asked[session]
-            if older:
-                # It would go on sending to the agents, and these messages would be lost.
-                why = f"{older} has an older version of Cleancut"
-                context.send(session, Left(term=context.term, session=session, no_handover=why))
-            else:
-                command = SuspendCommand(
-                    session=session,
-                    incarnation=asked.incarnation,
-                    holds_messages=asked.holds_messages,
-                    need_ledger=_fitting(asked.need_ledger),
-                    bound=self._own(session, asked.bound),
-                )
-                context.propose(("suspend", str(session)), command)
+            command = SuspendCommand(
+                session=session,
+                incarnation=asked.incarnation,
+                holds_messages=asked.holds_messages,
+                need_ledger=_fitting(asked.need_ledger),
+                bound=self._own(session, asked.bound),
+            )
+            context.propose(("suspend", str(session)), command)
 
     def _propose_releases(self) -> None:
         context = self._context

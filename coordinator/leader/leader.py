@@ -69,7 +69,6 @@ from coordinator.leader.handovers import Handovers
 from coordinator.leader.members import Members
 from coordinator.leader.rollbacks import Rollbacks
 from coordinator.leader.schedule import Schedule
-from coordinator.leader.undeclared import reports_missing
 from coordinator.ledger import (
     ConfigureCommand,
     EpochRecord,
@@ -86,6 +85,7 @@ from coordinator.ledger.commands import RetainCommand, sentence
 from coordinator.ledger.records import SEALED, STARTED
 from coordinator.policy import PolicySettings, earliest_start, is_struggling
 from coordinator.retention import Retention
+from protocol.control.alerts import MISSING_AGENT
 from protocol.control.messages import (
     Activity,
     EpochFailed,
@@ -251,7 +251,7 @@ class Leader:
         message = event.message
         if not self._active or not isinstance(message, Heartbeat | EpochProgress):
             return False
-        if isinstance(message, Heartbeat) and reports_missing(message.alerts):
+        if isinstance(message, Heartbeat) and MISSING_AGENT in message.alerts.totals:
             return False
         lease = self._context.leases.lease_of(event.connection)
         if lease is None or lease.session != message.session:
@@ -517,7 +517,7 @@ class Leader:
         match message:
             case Heartbeat():
                 self.collector.bases[lease.session] = message.base
-                if message.alerts is not None and reports_missing(message.alerts):
+                if MISSING_AGENT in message.alerts.totals:
                     self._handovers.missing(message.alerts, now)
                 self._epochs.heartbeat(lease.session, message.open_epochs)
             case Activity():

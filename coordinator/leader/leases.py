@@ -42,8 +42,8 @@ class Lease:
     """It became a member with the current topology version, and this leader saw that."""
     grace_ns: int = 0
     """Time on top of the lease, until it is heard."""
-    defers_markers: bool = False
-    """As in its `Register`. False until it has registered with this leader."""
+    met: bool = False
+    """It has registered with this leader."""
 
     def heard(self, now: Instant) -> None:
         """A message of it has arrived."""
@@ -117,7 +117,7 @@ class Leases:
         replaced = lease.connection
         if replaced is not None:
             self._session_of[replaced] = None
-        lease.connection = connection
+        lease.connection, lease.met = connection, True
         lease.gone_at = None
         lease.heard(now)
         self._session_of[connection] = session

@@ -14,9 +14,9 @@ if TYPE_CHECKING:
 
 
 def begin(context: LeaderContext, record: EpochRecord) -> MarkedChannels | None:
-    """None if a member may need a marker on each channel: its build is older, or this leader has not met it."""
+    """None if this leader has not met a member. When that one registers, it marks all its channels anyway."""
     leases = (context.leases.lease(member.session) for member in record.members.values())
-    able = all(lease is not None and lease.defers_markers for lease in leases)
+    able = all(lease is not None and lease.met for lease in leases)
     return MarkedChannels(record.members) if able else None
 
 

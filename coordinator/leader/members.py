@@ -31,7 +31,6 @@ from coordinator.ledger import (
 from coordinator.ledger.commands import agents_that_fit, command_bytes, sentence, word
 from coordinator.ledger.records import JOINING, LEFT
 from protocol.control.messages import (
-    PROTOCOL_VERSION,
     Fenced,
     Left,
     Register,
@@ -40,6 +39,7 @@ from protocol.control.messages import (
     StreamBroken,
     TopologyChanged,
 )
+from protocol.control.same_version import PROTOCOL_VERSION, other_version
 from protocol.errors import IllegalName
 from protocol.ids import Instant, agent_id, check_name, participant_id
 from protocol.limits import (
@@ -51,7 +51,6 @@ from protocol.limits import (
     SUSPECT_NS,
     TOPOLOGY_ACCEPT_NS,
 )
-from protocol.shards import whole_kind
 from protocol.snapshot.topology import check_targets
 
 if TYPE_CHECKING:
@@ -68,12 +67,6 @@ if TYPE_CHECKING:
 
 _HEAD_BYTES = 256
 """The most that id, term and numbers add to the measured size of a command."""
-
-
-_OLDER = (
-    "has a version of Cleancut that is older than this cluster, and its work would not be known again after an upgrade: start it with the "
-    "coordinators' version"
-)
 
 
 class Members:
@@ -105,8 +98,6 @@ class Members:
         """When the changes that wait go into the next topology; None: none waits. The pause lets changes come together."""
         self._members: dict[str, int] = {}
         """Participant -> session in the newest topology that this leader saw. It shows who is new in the next one."""
-        self._dismissable: set[int] = set()
-        """Sessions without agents whose build sends its input again by itself. An older build needs a rollback for that."""
         self._epoch_first: tuple[int, Instant] = (0, Instant(0))
         """Participants without agents wait until this epoch has started, or until this instant."""
 
@@ -125,7 +116,6 @@ class Members:
     def end(self) -> None:
         """Leadership is over."""
         self._waiting.clear()
-        self._dismissable.clear()
         self._proposed.clear()
         self._before.clear()
         self._prober.clear()
@@ -159,8 +149,6 @@ class Members:
                 self._refuse(connection, str(result["code"]), str(result["sentence"]))
             return
         session = int(result["session"])
-        self._context.knows_handovers[session] = message.handovers
-        self._note_build(session, message)
         if there:
             yield from self._attach(message, session, connection, now, before)
         else:
@@ -172,12 +160,6 @@ class Members:
         for connection, message in list(self._waiting.items()):
             if message.participant in self._proposed:
                 continue  # another process of this name is being registered: its outcome decides
-            state = context.ledger.state
-            needs_new = state.hands_over or state.free_names or state.retention is not None
-            if (state.identity and not message.identities) or (needs_new and not message.handovers):
-                del self._waiting[connection]
-                self._refuse(connection, "wrong-version", f"{message.participant} {_OLDER}")
-                continue
             known = context.ledger.state.participants.get(message.participant)
             if known is not None and known.state == LEFT and known.hands_over and known.boot_id == message.boot_id:
                 del self._waiting[connection]
@@ -189,17 +171,9 @@ class Members:
                 and message.incarnation <= context.ledger.state.incarnation
             ):
                 del self._waiting[connection]
-                self._note_build(known.session, message)
-                context.knows_handovers[known.session] = message.handovers
                 yield from self._attach(message, known.session, connection, now)
                 continue
             if known is not None and self._is_replaced(known, message, now):
-                continue
-            if problem := context.too_early_for(
-                (*message.agents, *map(whole_kind, message.hosts)), but=message.participant
-            ):
-                del self._waiting[connection]
-                self._refuse(connection, "bad-name", problem)
                 continue
             epoch, until = self._epoch_first
             if not message.agents and not message.hosts and context.ledger.state.epoch < epoch and now < until:
@@ -211,10 +185,6 @@ class Members:
             self._before[message.participant] = "" if known is None else known.boot_id
             self._propose_next_part(message, 0)
 
-    def _note_build(self, session: int, message: Register) -> None:
-        if message.identities and not message.agents:
-            self._dismissable.add(session)
-
     def epoch_first(self, now: Instant) -> None:
         """Let the next epoch start before another participant without agents registers."""
         self._epoch_first = (self._context.ledger.state.epoch + 1, Instant(now + EPOCH_FIRST_NS))
@@ -223,8 +193,8 @@ class Members:
         """It declares an agent of another member, which is lost or is about to be."""
         context = self._context
         participants = context.ledger.participants
-        if context.ledger.policy.recovery == "off" or not message.identities:
-            return False  # beside an older participant there may be older coordinators, which do not know the command
+        if context.ledger.policy.recovery == "off":
+            return False
         hosts = {participants.host_of(agent) for agent in message.agents} - {message.participant}
         records = context.ledger.state.participants
         if any(host and context.proposals.busy("mark-lost", str(records[host].session)) for host in hosts):
@@ -279,7 +249,9 @@ class Members:
         """Code and sentence of a refusal that needs no decision of the ledger; None: the message is well formed."""
         cluster = self._context.ledger.state.cluster
         if message.protocol != PROTOCOL_VERSION:
-            return "wrong-version", f"protocol version {message.protocol}; this coordinator speaks {PROTOCOL_VERSION}"
+            return "wrong-version", other_version(
+                f"participant {message.participant[:64]!a}", message.protocol, "the coordinator"
+            )
         if message.cluster != cluster:
             return "wrong-cluster", f"this is cluster {cluster}, not {ascii(message.cluster)[:80]}"
         origin = self._context.ledger.state.origin
@@ -344,8 +316,6 @@ class Members:
     ) -> Iterator[int]:
         context, participant = self._context, message.participant
         replaced = context.leases.attach(participant, session, connection, now)
-        if (lease := context.leases.lease(session)) is not None:
-            lease.defers_markers = message.defers_markers
         if replaced is not None:
             context.close(replaced, "superseded by a new connection of this session")
         state = context.ledger.state
@@ -364,8 +334,6 @@ class Members:
                 line=0 if record is None else record.line,
                 ancestry=context.ledger.lineage.ancestry,
                 before=before,
-                handovers=True,
-                layered=context.layered,
                 triggers=context.ledger.policy.triggers,
                 returns=record is not None and record.lost_as_member and not record.line,
             ),
@@ -429,8 +397,9 @@ class Members:
             return  # `look_for_silent` finds it again
         epoch, waiting, count = self._where(lease.participant, now)
         record = context.ledger.participants.by_session(lease.session)
-        new_build = bool(context.ledger.state.identity) or lease.session in self._dismissable
-        dismissed = new_build and record is not None and record.agentless
+        # The ledger of a cluster without an identity may hold sessions from before an upgrade. Their input needs a rollback.
+        sends_again = lease.met or bool(context.ledger.state.identity)
+        dismissed = sends_again and record is not None and record.agentless
         context.propose(
             ("mark-lost", str(lease.session)),
             (DismissCommand if dismissed else MarkLostCommand)(
@@ -461,7 +430,6 @@ class Members:
         """The ledger has ended a session in order."""
         self._context.send(session, Left(term=self._context.term, session=session))
         self._context.leases.forget(session)
-        self._dismissable.discard(session)
         self._prober.forget(session)
 
     def left_at_once(self, session: int) -> None:
@@ -474,7 +442,6 @@ class Members:
         """Tell a session that it has ended, and hang up."""
         self._context.send(session, Fenced(term=self._context.term, session=session, reason=sentence(reason)))
         connection = self._context.leases.forget(session)
-        self._dismissable.discard(session)
         self._prober.forget(session)
         if connection is not None:
             self._context.close(connection, "fenced")
@@ -521,8 +488,6 @@ class Members:
         newcomers = [session for name, session in sorted(sessions.items()) if self._members.get(name) != session]
         self._members = sessions
         self._told = topology.version
-        known = context.knows_handovers
-        context.knows_handovers = {each: knows for each, knows in known.items() if context.leases.lease(each)}
         self._settled_at = None
         context.leases.topology_set(topology, newcomers, now)
         for member in topology.members:

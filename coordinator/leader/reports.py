@@ -7,8 +7,7 @@ Reports get an entry of their own
 
 * after `REPORT_WAIT_NS`, so that all coordinators show whom a slow epoch waits for;
 * when they fill an entry;
-* ahead of an entry that may abort their epoch, so that its record says who had reported;
-* when all are in, if older coordinators may run. Those cannot apply a seal with reports.
+* ahead of an entry that may abort their epoch, so that its record says who had reported.
 
 Reports that wait are lost with their leader. The next one orders these members again, and they repeat their reports.
 """

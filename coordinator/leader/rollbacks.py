@@ -383,7 +383,7 @@ class Rollbacks:
         renames = dict(request.renames)
         hosted = {agent for each in self._ledger.participants.all() if each.live for agent in each.agents}
         shards = placed_shards(self._ledger.state)
-        problem = rename_problem(renames, agents, hosted, shards) or self._context.too_early_for(renames.values())
+        problem = rename_problem(renames, agents, hosted, shards)
         if problem:
             self._give_up("bad-map", problem)
             return None

@@ -1,7 +1,7 @@
 """When the policy wants the next epoch, and why.
 
 Under ``event`` and ``adaptive`` members report their activity. An epoch is left out only if each of them has said that
-nothing has happened since the newest committed one. So a lost report, a new leader or an older build can only cause
+nothing has happened since the newest committed one. So a lost report or a new leader can only cause
 an epoch too many.
 """
 

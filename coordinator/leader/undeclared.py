@@ -19,11 +19,6 @@ if TYPE_CHECKING:
     from protocol.ids import Instant
 
 
-def reports_missing(alerts: Alerts | None) -> bool:
-    """Whether a heartbeat names agents that nobody hosts."""
-    return alerts is not None and MISSING_AGENT in alerts.totals
-
-
 class Undeclared:
     """What one leader has heard of such agents."""
 
@@ -40,8 +35,6 @@ class Undeclared:
         taken = {kind for record in live for kind in record.kinds}.difference(state.sharded)
         names = [name for name in names if name.partition("/")[0] in taken and AGENT_PATTERN.fullmatch(name)]
         if not names or not context.ledger.policy.takeover_after_ns:
-            return []
-        if not all(context.knows_handovers.get(record.session) for record in live):
             return []
         found = undeclared(state, context.ledger.lineage, names)
         return [name for name in found if now >= self._since.setdefault(name.partition("/")[0], now) + UNDECLARED_NS]

@@ -327,7 +327,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     waited_ns: Count = 0
     """Monotonic, since the start of the epoch, as the leader that took it measured."""
     base: Count | msgspec.UnsetType = msgspec.UNSET
-    """See `protocol.control.messages.Heartbeat.base`. Unset while older coordinators may run, which refuse it."""
+    """See `protocol.control.messages.Heartbeat.base`. Stored entries may lack it."""
 
 
 class ReportsCommand(CommandBase, frozen=True, kw_only=True, tag="reports"):
@@ -376,7 +376,7 @@ class SealCommand(CommandBase, frozen=True, kw_only=True, tag="seal"):
     previous: Annotated[str, msgspec.Meta(pattern=r"\A(b3:[0-9a-f]{64})?\Z")] = ""
     """Manifest of the epoch sealed before; part of the manifest's bytes."""
     reports: Annotated[tuple[Report, ...], msgspec.Meta(min_length=1)] | msgspec.UnsetType = msgspec.UNSET
-    """Those that the ledger lacks. They count only if the epoch is sealed. Unset while older coordinators may run."""
+    """Those that the ledger lacks. They count only if the epoch is sealed."""
     took_ns: Count = 0
     phases: Timings = {}
 

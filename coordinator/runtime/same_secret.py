@@ -1,7 +1,7 @@
 """Finds out at its start whether a coordinator has the secret of the others.
 
 Raft needs only certificates. So a coordinator with another secret could lead, and would then refuse every participant. It asks the
-API of each other one with its own viewer's token, which older builds answer too.
+API of each other one with its own viewer's token.
 """
 
 from __future__ import annotations

@@ -76,8 +76,6 @@ class Cuts:
         self._recording_bytes_max = recording_bytes_max
         self._snapshot = self._new_snapshot_machine(0)
         self._epochs = LocalEpochs()
-        self.layered = False
-        """The leader has said that local snapshots have format 2."""
         self._positions = ChannelPositions()
         self._may_defer = False
         """What the last start order on this connection said. It also counts for an epoch whose marker comes before its order."""
@@ -141,7 +139,6 @@ class Cuts:
             have = 0 if topology is None else topology.version
             self._report_failure(epoch, "order", f"{me} is in topology {have}, the epoch in {message.topology}", out)
             return
-        self.layered = message.layered
         deadline = now + message.deadline_ns
         if message.defer_markers:
             self._may_defer = True
@@ -334,11 +331,10 @@ class Cuts:
         streams = self._streams
         me, topology = streams.participant, streams.topology
         assert topology is not None, "a cut before membership"
-        outgoing, received = self._positions.cut(layered=self.layered)
-        self._epochs.begin(epoch, now=now, deadline=deadline, layered=self.layered, positions=received)
+        outgoing, received = self._positions.cut()
+        self._epochs.begin(epoch, now=now, deadline=deadline, positions=received)
         member = topology.member(me)
         return RecordLocal(
-            layered=self.layered,
             may_repeat=member is not None and not member.leaving,
             epoch=epoch,
             session=streams.session,

@@ -31,7 +31,6 @@ class _Part:
         "deadline_ns",
         "encoded",
         "hashers",
-        "layered",
         "report",
         "started_at",
     )
@@ -43,7 +42,6 @@ class _Part:
         self.closed = not self.channels
         """No channel is open."""
         self.encoded = False
-        self.layered = False
         self.started_at: int | None = None
         """None: the start order has not come."""
         self.report: LocalReport | None = None
@@ -66,18 +64,9 @@ class LocalEpochs:
         """Whether there is a part of this epoch."""
         return epoch in self._parts
 
-    def begin(
-        self,
-        epoch: Epoch,
-        *,
-        now: Instant,
-        deadline: int,
-        positions: Received,
-        layered: bool = False,
-    ) -> None:
+    def begin(self, epoch: Epoch, *, now: Instant, deadline: int, positions: Received) -> None:
         """Begin a part, with the positions of the incoming channels at the cut."""
         self._parts[epoch] = _Part(now, deadline, positions)
-        self._parts[epoch].layered = layered
         self._failures.pop(epoch, None)
         self._find_next()
 
@@ -97,24 +86,24 @@ class LocalEpochs:
             digest=continued_digest(hasher, effect.items, skipped=max(0, base - number)),
             items=effect.items,
             base=base,
-            last=last if part.layered else None,
+            last=last,
         )
 
     def complete(self, epoch: Epoch) -> list[ChannelsRecorded]:
-        """All channels are closed. The recorded items move into the effect. In format 2 it waits for the start order."""
+        """All channels are closed. The recorded items move into the effect. It waits for the start order."""
         part = self._parts[epoch]
         part.closed, part.hashers = True, {}
-        if part.layered and part.started_at is None:
+        if part.started_at is None:
             return []
         channels, part.channels = tuple(part.channels.values()), {}
-        return [ChannelsRecorded(epoch=epoch, channels=channels, started_at=part.started_at or 0)]
+        return [ChannelsRecorded(epoch=epoch, channels=channels, started_at=part.started_at)]
 
     def ordered(self, epoch: Epoch, deadline: int, started_at: int) -> list[ChannelsRecorded]:
         """Take the coordinator's order. It may come later than the markers."""
         part = self._parts.get(epoch)
         if part is None:
             return []
-        waited = part.layered and part.started_at is None and part.closed
+        waited = part.started_at is None and part.closed
         part.deadline, part.started_at = deadline, started_at
         self._find_next()
         return self.complete(epoch) if waited else []

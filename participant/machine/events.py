@@ -262,8 +262,6 @@ class RecordLocal(Plain, frozen=True, kw_only=True):
     """Outside input with tokens that the agents here have received, in encoded blocks."""
     deadline: int
     """Instant at which this participant gives its part up."""
-    layered: bool = False
-    """The local snapshot has format 2."""
     may_repeat: bool = True
     """An earlier local snapshot may be reported again. The last one of a participant that leaves is its epoch's own."""
 
@@ -431,9 +429,6 @@ class ChangeShards(Plain, frozen=True, kw_only=True):
 
 class EndSuspended(Plain, frozen=True, kw_only=True):
     """The answer to `SuspendRequested`: the participant ends."""
-
-    no_handover: str = ""
-    """See `protocol.control.messages.Left`."""
 
 
 class EndParticipant(Plain, frozen=True, kw_only=True):

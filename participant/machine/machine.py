@@ -177,7 +177,6 @@ class ParticipantMachine:
         self._release: ReleaseRequested | None = None
         """Shards that are stopped here, until they have left."""
         self._handed_over = False
-        self._leader_hands_over = False
         self._returns = False
         self._arrivals = Arrivals(self._router)
         self._timer_at = NEVER
@@ -250,7 +249,7 @@ class ParticipantMachine:
     def returning(self) -> bool:
         """Whether the agents may repeat work of an earlier process of this participant."""
         order = self._gate.order
-        return order.returns is not False if self.restoring and order is not None else self._returns
+        return order.returns if self.restoring and order is not None else self._returns
 
     @property
     def open_epochs(self) -> tuple[Epoch, ...]:
@@ -505,7 +504,7 @@ class ParticipantMachine:
                     self._arrivals.ordered(message, out)
             case Left() if self.suspending:
                 self._handed_over = True
-                out.append(EndSuspended(no_handover=message.no_handover))
+                out.append(EndSuspended())
             case Left():
                 self._left(now, out)
             case Fenced():
@@ -534,7 +533,7 @@ class ParticipantMachine:
             resumed = (
                 self._resumption is not None
                 and self.line == self._resumption.line
-                and self._resumes_in == ("" if message.ancestry is None else message.ancestry.identity)
+                and self._resumes_in == message.ancestry.identity
             )
             unrouted, inputs, shards = list(self._router.unrouted), self._router.inputs, self._router.shards
             self.ancestry = message.ancestry
@@ -553,9 +552,7 @@ class ParticipantMachine:
         out += [SendControl(message=broken) for broken in self._streams.broken.values()]
         if self.leaving:
             out.append(SendControl(message=Leave(session=self.session)))
-        self._leader_hands_over = message.handovers
         self._ask_to_release(out)
-        self._cuts.layered = message.layered
         if self.suspending:
             self._ask_to_suspend(out)
 
@@ -570,9 +567,6 @@ class ParticipantMachine:
             out.append(SendControl(message=asked))
 
     def _ask_to_suspend(self, out: list[Effect]) -> None:
-        if not self._leader_hands_over:
-            out.append(EndSuspended(no_handover="the leader has an older version of Cleancut"))
-            return
         # An order that was answered may still bring messages.
         holds = bool(self._router.unrouted) or self._arrivals.order is not None
         asked = Suspend(

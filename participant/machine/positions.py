@@ -41,9 +41,8 @@ class ChannelPositions:
         self.incoming = tuple(peer.incoming for peer, _ in self._receiving)
         self._markers: dict[ChannelId, tuple[int, int]] = {}
         """The newest run of markers on each channel: the number before the first, and that of the last."""
-        self._layered: bool | None = None
-        self._sent_at: list[int] = []
-        self._received_at: list[int] = []
+        self._sent_at = [-1] * len(self._sending)
+        self._received_at = [-1] * len(self._receiving)
         self._sent: dict[ParticipantId, OutgoingCut] = {}
         self._received = Received({}, {})
 
@@ -62,11 +61,8 @@ class ChannelPositions:
         before, newest = self._markers.get(channel, (0, 0))
         return before if before <= position <= newest else position
 
-    def cut(self, *, layered: bool) -> tuple[tuple[OutgoingCut, ...], Received]:
+    def cut(self) -> tuple[tuple[OutgoingCut, ...], Received]:
         """All ends now. Messages that wait get their numbers first."""
-        if layered != self._layered:
-            self._layered = layered
-            self._sent_at, self._received_at = [-1] * len(self._sending), [-1] * len(self._receiving)
         return self._cut_outgoing(), self._cut_incoming()
 
     def _cut_outgoing(self) -> tuple[OutgoingCut, ...]:
@@ -75,7 +71,7 @@ class ChannelPositions:
                 peer.number_waiting()
                 self._sent_at[index] = end.sent
                 number, digest, ended = end.cut_position
-                last = self.last(peer.outgoing, number) if self._layered else UNSET
+                last = self.last(peer.outgoing, number)
                 self._sent[peer.id] = OutgoingCut(target=peer.id, sent=number, digest=digest, ended=ended, last=last)
         return tuple(self._sent.values())
 
@@ -86,7 +82,7 @@ class ChannelPositions:
                 continue
             self._received_at[index] = end.received
             number, digest, _ = end.cut_position
-            last = self.last(peer.incoming, number) if self._layered else None
+            last = self.last(peer.incoming, number)
             hashers[peer.id] = end.hasher()
             row = IncomingCut(
                 source=peer.id,
@@ -96,7 +92,7 @@ class ChannelPositions:
                 items=0,
                 messages=0,
                 base=end.base or UNSET,
-                last=UNSET if last is None else last,
+                last=last,
             )
             channels[peer.id] = RecordedChannel(
                 source=peer.id,

@@ -140,7 +140,7 @@ def _timers(agent: FrozenAgent) -> Iterator[bytes]:
         yield b"\x92" + ENCODER.encode(max(0, due - agent.origin)) + data
 
 
-def describe(written: WrittenAgent, *, layered: bool) -> Generator[None, None, AgentSnapshot]:
+def describe(written: WrittenAgent) -> Generator[None, None, AgentSnapshot]:
     """The agent's part of the local snapshot, once all packs are finished. Yields after each small step."""
     host, agent = written.host, written.frozen
     fields = []
@@ -183,8 +183,8 @@ def describe(written: WrittenAgent, *, layered: bool) -> Generator[None, None, A
         replies=tuple(chunk.ref() for chunks in written.replies.values() for chunk in chunks),
         was=host.lineage if host.lineage != host.id else "",
         ledgers=agent.ledgers,
-        timers_at=agent.origin if layered else None,
-        next_timer=max(0, agent.timers[0][0] - (agent.origin or 0)) if agent.timers and layered else 0,
+        timers_at=agent.origin,
+        next_timer=max(0, agent.timers[0][0] - (agent.origin or 0)) if agent.timers else 0,
         **lists,
     )
 

@@ -21,10 +21,9 @@ Rules:
 from __future__ import annotations
 
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 import msgspec
-from msgspec.structs import replace
 
 from participant.snapshots.agents import IDLE, describe, freeze_agent, record_of, write_agent
 from participant.snapshots.lists import array_chunks, block_chunks, joined_chunks
@@ -32,10 +31,9 @@ from participant.snapshots.objects import Objects, still_holds, write_objects
 from participant.snapshots.packing import PRODUCTION, Chunk, ChunkWriter, EncodingLimits, Pack
 from participant.snapshots.table import ALONE_BYTES, GONE, Record, Table
 from protocol.channels.items import message_count
-from protocol.epochs.digests import digest
-from protocol.epochs.documents import agent_refs, local_snapshot_steps
+from protocol.epochs.documents import agent_refs
 from protocol.epochs.layers import TOKENS, Head, decode_record, names_digest, placed_by_name
-from protocol.epochs.manifest import FORMAT_VERSION, LAYERED, IncomingCut, LocalSnapshot
+from protocol.epochs.manifest import LAYERED, IncomingCut, LocalSnapshot
 from protocol.errors import LocalProtocolError
 
 if TYPE_CHECKING:
@@ -60,7 +58,6 @@ class _Base(NamedTuple):
     tokens: dict[bytes, tuple[Chunk, ...]] = {}  # noqa: RUF012 - never changed
     unrouted: tuple[Chunk, ...] = ()
     head: Head | None = None
-    """None in format 1."""
     name: str = ""
     """Digest of the object with that head."""
 
@@ -100,8 +97,8 @@ class Capturer:
         self._given: dict[str, Record] = {}
         """Records for those of them that have no host."""
         self._origin = 0
-        """Driver time from which timers count. In format 2 it stays, so that their chunks do."""
-        self._layered = False
+        """Driver time from which timers count. The first cut sets it. It stays, so that their chunks do."""
+        self._has_cut = False
         self.doubted = ""
         """An object that no further epoch may name: it is damaged, or it was reported again for an epoch that failed."""
         self.damaged_packs: set[str] = set()
@@ -116,7 +113,6 @@ class Capturer:
         now: int,
         input_position: int = 0,
         input_tokens: Sequence[bytes] = (),
-        layered: bool = False,
         tracked: bool = False,
     ) -> Frozen:
         """Take the cut. Nothing may run between the decision to cut and this call.
@@ -129,18 +125,17 @@ class Capturer:
             input_position: Position in the input log of the newest input that has entered.
             input_tokens: Outside input with tokens that the agents have received, in encoded blocks. A block that has
                 not changed has the same bytes as in the epoch before.
-            layered: Write format 2.
             tracked: `CutClock.touched` has each agent that got a message since the last cut. Else all are looked at.
         """
         if epoch in self._frozen:
             raise LocalProtocolError(f"epoch {epoch} was frozen before")
         self._list(hosts if isinstance(hosts, list) else list(hosts))
         generation = self.clock.cut()
-        if not (layered and self._layered):
-            self._origin, self._layered, tracked = now, layered, False
+        if not self._has_cut:
+            self._origin, self._has_cut, tracked = now, True, False
         self._dirty.update(dict.fromkeys(self.clock.touched if tracked else self._hosts, generation))
         self.clock.touched.clear()
-        frozen = self._frozen[epoch] = Frozen(self, epoch, (self._since, generation), self._base, now, layered=layered)
+        frozen = self._frozen[epoch] = Frozen(self, epoch, (self._since, generation), self._base, now)
         frozen.unrouted = tuple(unrouted)
         frozen.input_position = input_position
         frozen.input_tokens = tuple(input_tokens)
@@ -211,11 +206,6 @@ class Capturer:
         self.clock.marks = tuple(sorted(marks))
 
     @property
-    def layered(self) -> bool:
-        """Whether the last cut was in format 2."""
-        return self._layered
-
-    @property
     def state_bytes(self) -> int:
         """Of the last committed epoch."""
         return self._base.table.state_bytes
@@ -275,8 +265,6 @@ class Capturer:
             return False
         if self._base.table.get(host.id).names(self.damaged_packs):
             return False
-        if saved.frozen.origin is not None and not self._base.table.get(host.id).timed:
-            return False  # in format 1 its timers count from each cut anew
         self._let_go(host.id)
         return True
 
@@ -307,9 +295,7 @@ class Capturer:
 class Frozen:
     """One participant's part of one epoch, from the cut to the local snapshot."""
 
-    def __init__(
-        self, capturer: Capturer, epoch: int, cuts: tuple[int, int], base: _Base, now: int, *, layered: bool
-    ) -> None:
+    def __init__(self, capturer: Capturer, epoch: int, cuts: tuple[int, int], base: _Base, now: int) -> None:
         self.epoch = epoch
         self.since, self.generation = cuts
         """Numbers on the participant's clock: of the base's cut, and of this one."""
@@ -335,7 +321,6 @@ class Frozen:
         self.input_tokens: tuple[bytes, ...] = ()
         self.unrouted: tuple[bytes, ...] = ()
         self._capturer = capturer
-        self._layered = layered
         self._now = now
         self._hosts: dict[str, AgentHost] = {}
         self._before: dict[str, WrittenAgent] = {}
@@ -407,14 +392,11 @@ class Frozen:
         yield from self._packs()
         self._writer.forget()
         for agent, written in self.saved.items():
-            self.change(agent, record_of((yield from describe(written, layered=self._layered))))
+            self.change(agent, record_of((yield from describe(written))))
             yield None
         tokens = self.token_refs()
         self.change(TOKENS, Record(msgspec.msgpack.encode(tokens)) if tokens else GONE)
         table = yield from self._base.table.changed(self._changes, self.epoch, doubted=self._capturer.doubted)
-        if not self._layered and any(layer.name for layer in table.layers):
-            # This epoch does not name the objects of these layers, so the next one must not build on them.
-            table = table._replace(layers=((yield from table.flat()),))
         self.result = self.result._replace(table=table)
         self.state_bytes = table.state_bytes
         self.finished = True
@@ -451,7 +433,7 @@ class Frozen:
             for channel in sorted(channels, key=attrgetter("source"))
         )
         return LocalSnapshot(
-            format=LAYERED if self._layered else FORMAT_VERSION,
+            format=LAYERED,
             cluster=cluster,
             participant=participant,
             incarnation=incarnation,
@@ -474,10 +456,6 @@ class Frozen:
     def objects(self, head: LocalSnapshot, *, may_repeat: bool = True) -> Generator[None, None, Objects]:
         """The objects of the local snapshot with this head. Yields after each small step."""
         base, table = self._base, self.result.table
-        if not self._layered:
-            data = yield from local_snapshot_steps((yield from self._whole(head)))
-            self.new_bytes += len(data)
-            return Objects(name := digest(data), {name: data})
         sound = base.name != self._capturer.doubted and not base.shares(self._capturer.damaged_packs)
         same = may_repeat and sound and table is base.table
         if same and base.head is not None and still_holds(base.head.snapshot, head, timed=table.timed > 0):
@@ -491,10 +469,6 @@ class Frozen:
         self.result = self.result._replace(head=stored, name=objects.name)
         self.new_bytes += sum(map(len, objects.new.values()))
         return objects
-
-    def local_snapshot(self, **facts: Any) -> LocalSnapshot:  # noqa: ANN401 - as `head`
-        """The whole local snapshot at once."""
-        return at_once(self._whole(self.head(**facts)))
 
     def agent_snapshots(self) -> tuple[AgentSnapshot, ...]:
         """The agents' part, sorted by id. Call this after `channel_slices` has finished."""
@@ -531,9 +505,6 @@ class Frozen:
             self.saved[host.id] = written
             if any(cell.shape == "keyed" for cell in host.state.cells.values()):
                 self.with_history.append(host)
-
-    def _whole(self, head: LocalSnapshot) -> Generator[None, None, LocalSnapshot]:
-        return replace(head, agents=(yield from self._described()), input_tokens=self.token_refs() or msgspec.UNSET)
 
     def _described(self) -> Generator[None, None, tuple[AgentSnapshot, ...]]:
         assert self.finished, "every chunk's pack must be known"

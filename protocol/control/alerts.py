@@ -50,7 +50,7 @@ KINDS: Final = (
     MISSING_AGENT,
     RETRYING,
 )
-"""The kinds that this build knows, the most urgent first. A newer build may send others."""
+"""All kinds, the most urgent first."""
 
 
 class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -1,7 +1,7 @@
 """What crosses the control connection between a participant and the coordinators.
 
 Control messages are msgpack maps with a ``type`` tag, one for each WebSocket message. Unknown fields are ignored and missing
-ones take their default, so old and new builds understand each other. An unknown tag is a `MalformedFrame`.
+ones take their default. Both ends speak the same version (`protocol.control.same_version`). An unknown tag is a `MalformedFrame`.
 
 An order from a coordinator carries its term, the incarnation, and the session that it is for. A participant obeys the highest term that
 it has seen, and ignores orders for another session (R1).
@@ -19,6 +19,7 @@ from protocol.channels.resumption import Resumption
 from protocol.control.alerts import Alerts
 from protocol.control.operator_requests import ConsultRequest, ReadReply
 from protocol.control.restarts import Restart
+from protocol.control.same_version import PROTOCOL_VERSION
 from protocol.control.triggers import Triggers
 from protocol.epochs.suspension import SuspendedPart
 from protocol.errors import MalformedFrame, printable
@@ -27,8 +28,6 @@ from protocol.members import Member
 from protocol.restore.ancestry import Ancestry
 from protocol.restore.plan import AgentCode, Outside
 from protocol.shards import NO_SHARDS, Shards, Stay
-
-PROTOCOL_VERSION = 1
 
 _T = TypeVar("_T")
 
@@ -63,26 +62,14 @@ class Register(Control, frozen=True, kw_only=True, tag="register"):
     """Highest incarnation entered by any life of this participant, 0: none."""
     kinds: tuple[str, ...] = ()
     """Kinds of agents that it can take from others."""
-    takes_input: bool = False
-    """It understands `Ingest`, `Inspect` and `Consult`."""
-    answers_calls: bool = False
-    """It understands `Ingest.call` and `ReadReply`."""
-    keeps_letters: bool = False
-    """It understands a `Consult` about dead letters and stopped agents."""
     dry_run: bool = False
     """Its store belongs to a fork (`protocol.restore.forks`), so it does no steps and writes to no sink."""
     durability: str = "epoch"
     """Its setting. The cluster's policy must say the same."""
     resumes: Resumption | None = None
     """It wants to continue from its log of turns; None: it has no log, or cannot read it."""
-    identities: bool = False
-    """It derives ids and tokens from the cluster's identity. Older builds derive them from its name."""
-    handovers: bool = False
-    """It holds its messages for members that leave, and understands `Resume`."""
     hosts: tuple[str, ...] = ()
     """Kinds whose agents it begins on demand."""
-    defers_markers: bool = False
-    """It understands `AwaitMarkers`."""
 
 
 class WaitingAgent(msgspec.Struct, frozen=True, kw_only=True):
@@ -107,10 +94,10 @@ class Heartbeat(Control, frozen=True, kw_only=True, tag="heartbeat"):
     waiting_count: int = 0
     questions: int = 0
     """Open ones."""
-    alerts: Alerts | None = None
-    """For people, as `waiting`. None: the participant has an older build, which does not send them."""
+    alerts: Alerts = Alerts()
+    """For people, as `waiting`."""
     restart: Restart | msgspec.UnsetType = msgspec.UNSET
-    """For people. Unset: turns are not logged, or the build is older."""
+    """For people. Unset: turns are not logged."""
 
 
 class Activity(Control, frozen=True, kw_only=True, tag="activity"):
@@ -321,14 +308,9 @@ class Registered(Control, frozen=True, kw_only=True, tag="registered"):
     """The cluster's durability: ``epoch`` or ``turn``."""
     line: int = 0
     """The line that the session belongs to (`protocol.channels.resumption`); 0: it begins one."""
-    ancestry: Ancestry | None = None
-    """The incarnation's ancestry; None: the coordinator has an older build, which does not send it."""
+    ancestry: Ancestry = Ancestry(incarnation=1)
     before: str = ""
     """Boot id of the last process that had registered under this id before; "": there was none, or this leader does not know."""
-    handovers: bool = False
-    """The leader understands `Suspend`."""
-    layered: bool = False
-    """Local snapshots are to have format 2."""
     returns: bool = False
     """An earlier process has run the agents. If this one joins without a rollback, they begin again with the same ids."""
     triggers: Triggers | None = None
@@ -388,14 +370,11 @@ class Restore(Control, frozen=True, kw_only=True, tag="restore"):
     """Its members, with the agents placed on each."""
     renames: tuple[tuple[str, str], ...] = ()
     """Agents that come back under another name, as (name in the epoch, name from now on); see `protocol.restore.renames`."""
-    ancestry: Ancestry | None = None
-    """The incarnation's ancestry; None: the coordinator has an older build, which does not send it."""
+    ancestry: Ancestry = Ancestry(incarnation=1)
     elsewhere: dict[str, tuple[str, ...]] = {}
     """Participant -> agents that have run there since the epoch, and that are placed on this one now (`protocol.restore.former_hosts`)."""
-    returns: bool | None = None
-    """Whether an earlier process of this participant was lost, so that its agents may have run before; None: the coordinator has
-    an older build, which does not send it."""
-
+    returns: bool = False
+    """An earlier process of this participant was lost, so its agents may have run before."""
     suspended: tuple[SuspendedPart, ...] = ()
     """What stays suspended in this incarnation."""
     ages: dict[int, int] = {}
@@ -474,8 +453,6 @@ class StartEpoch(Control, frozen=True, kw_only=True, tag="start-epoch"):
     """From receipt; a participant gives up by itself after this long without news."""
     started_at: int = 0
     """`Manifest.started_at`."""
-    layered: bool = False
-    """As in `Registered`."""
     triggers: Triggers | None = None
     """As in `Registered`. A change of the policy comes with the next epoch."""
     defer_markers: bool = False
@@ -539,8 +516,6 @@ class Left(Control, frozen=True, kw_only=True, tag="left"):
 
     term: int
     session: int
-    no_handover: str = ""
-    """Why `Suspend` cannot be served. The participant is still a member then, and its end counts as a loss."""
 
 
 class Fenced(Control, frozen=True, kw_only=True, tag="fenced"):

@@ -136,7 +136,7 @@ class ListAgents(msgspec.Struct, frozen=True, kw_only=True, tag="list-agents"):
 
 
 class ReadReply(msgspec.Struct, frozen=True, kw_only=True, tag="read-reply"):
-    """How a call from outside stands. Only for participants that say `Register.answers_calls`."""
+    """How a call from outside stands."""
 
     agent: str = ""
     message: bytes = b""
@@ -148,7 +148,6 @@ class ReadReply(msgspec.Struct, frozen=True, kw_only=True, tag="read-reply"):
 
 
 FailureRequest: TypeAlias = ListLetters | DecideLetters | ResumeAgent | ForgetAgent
-"""Only for participants that say `Register.keeps_letters`: an older one would close its connection."""
 ConsultRequest: TypeAlias = (
     ListEffects | SettleEffect | ListQuestions | AnswerQuestion | ReadHistory | ListAgents | FailureRequest
 )

@@ -90,7 +90,7 @@ def identity_of(ancestry: Ancestry | None, name: str) -> ClusterIdentity:
     """A cluster's identity, from which its ids and tokens are derived.
 
     Args:
-        ancestry: Of any of its incarnations; None: a coordinator of an older build does not say.
+        ancestry: Of any of its incarnations; None: it is not known yet.
         name: The cluster's name. It takes the identity's place if the cluster has none.
     """
     return ClusterIdentity((ancestry and ancestry.identity) or name)

@@ -63,7 +63,6 @@ class BadClient(Process):
             boot_id="0" * 32,
             session=_NO_SESSION,
             incarnation=1,
-            identities=True,
         )
         return encode_control(message)
 

@@ -15,7 +15,7 @@ from participant.events import EpochAborted, EpochCommitted
 from participant.machine.machine import ParticipantMachine
 from participant.runtime.control.connection import ControlClient, ControlListener
 from participant.runtime.participant import Participant
-from protocol.control.messages import Consult
+from protocol.control.messages import Consult, StartEpoch
 from protocol.errors import Overloaded, Refused, SnapshotError
 from protocol.ids import Instant, ParticipantId
 from simulations.cluster.lines import SimulatedDialer
@@ -89,12 +89,14 @@ class NoScheduler:
         """Nothing runs."""
 
 
-class _OlderClient(ControlClient):
-    """Registers as a build that needs a marker on each channel."""
+class _AllMarkersClient(ControlClient):
+    """Its start orders say to mark all channels, as those of a new leader do."""
 
     async def start(self, sink: ControlListener) -> None:
-        register = sink.register_message
-        sink.register_message = lambda: replace(register(), defers_markers=False)  # type: ignore[method-assign]
+        received = sink.control_received
+        sink.control_received = lambda message: received(  # type: ignore[method-assign]
+            replace(message, defer_markers=False) if isinstance(message, StartEpoch) else message
+        )
         await super().start(sink)
 
 
@@ -143,7 +145,7 @@ class ParticipantLife(Process):
         dialer = self.dialer = SimulatedDialer(cluster, self)
         first = self.control_random.below(options.coordinators)
         names = cluster.log.names[first:] + cluster.log.names[:first]
-        client = ControlClient if self.defers_markers else _OlderClient
+        client = ControlClient if self.defers_markers else _AllMarkersClient
         control = client(coordinators=[f"{each}:1" for each in names], token="", dialer=dialer)
         self.takes = cluster.workload.kinds if options.takeover_ns else ()
         needed = options.recovery or cluster.workload.outside_world

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from coordinator.leader import markers
 from participant.machine.cuts import Cuts
 from participant.machine.positions import ChannelPositions
 from participant.machine.router import Router
@@ -52,11 +51,6 @@ def overlap_forgets(patcher: Patcher) -> None:
     patcher.method(
         SnapshotMachine, "_defer", lambda defer: lambda self, *given: self._deferred.clear() or defer(self, *given)
     )
-
-
-def any_build(patcher: Patcher) -> None:
-    """The leader does not ask whether all members know the rule."""
-    patcher.method(markers, "begin", lambda _: lambda context, record: MarkedChannels(record.members))
 
 
 def unlogged(patcher: Patcher) -> None:

@@ -576,9 +576,6 @@ MUTANTS: Final[dict[str, Mutant]] = {
         overlaps=True,
         markers="in-use",
     ),
-    "deferred-for-any-build": Mutant(
-        what="markers are deferred beside an older build", patch=at_markers.any_build, markers="mixed"
-    ),
     "deferred-unlogged": Mutant(
         what="a turn is logged before the marker ahead of its message",
         patch=at_markers.unlogged,

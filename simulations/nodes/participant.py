@@ -11,6 +11,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
+from msgspec.structs import replace
+
 from participant.agents.context import encode_envelope
 from participant.agents.host import AgentHost
 from participant.agents.messages import MessageRegistry
@@ -45,7 +47,7 @@ from participant.machine.events import (
 from participant.machine.machine import ParticipantMachine
 from participant.machine.peers import ChannelLimits
 from participant.state.fields import CutClock
-from protocol.control.messages import LocalReport, Register, Restored
+from protocol.control.messages import LocalReport, Register, Restored, StartEpoch
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.errors import Overloaded, Refused, WireError
 from protocol.ids import AgentId, Instant, ParticipantId
@@ -346,7 +348,7 @@ class ParticipantLife(Process):
 
     @property
     def defers_markers(self) -> bool:
-        """Whether this process registers as a build that needs no marker on an idle channel."""
+        """Whether this process gets start orders as they are. If not, they say to mark all channels, as a new leader's do."""
         options = self.cluster.options
         if options.markers == "mixed":
             return bool(stream(options.seed, f"build:{self.name}:{self.number}").chance(2, 3))
@@ -366,8 +368,6 @@ class ParticipantLife(Process):
             dry_run=self.cluster.forked is not None,
             session=self.machine.session,
             incarnation=self.machine.entered,
-            identities=True,
-            defers_markers=self.defers_markers,
         )
 
     def order_comes_late(self, message: ToParticipant) -> None:
@@ -376,6 +376,8 @@ class ParticipantLife(Process):
 
     def control_received(self, message: ToParticipant) -> None:
         """An answer or order has arrived."""
+        if isinstance(message, StartEpoch) and not self.defers_markers:
+            message = replace(message, defer_markers=False)
         self.cluster.orders_seen(self, message)
         event = ControlArrived(message=message)
         effects = self.machine.step(event, Instant(self.now))

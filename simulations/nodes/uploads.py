@@ -96,7 +96,6 @@ class Uploads:
             unrouted=record.unrouted,
             input_tokens=record.inputs,
             now=life.now,
-            layered=record.layered,
         )
         part = self._parts[record.epoch] = _Part(record, frozen, life.now)
         part.timings["record"] = 1

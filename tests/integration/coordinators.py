@@ -24,8 +24,11 @@ from coordinator.certificates import make_certificates
 from protocol.channels.fifo import digest_text
 from protocol.control.messages import (
     AbortEpoch,
+    Consult,
     EpochCommitted,
     Heartbeat,
+    Ingest,
+    Inspect,
     LocalReport,
     Register,
     Registered,
@@ -34,7 +37,7 @@ from protocol.control.messages import (
     ToParticipant,
     TopologyAccepted,
     TopologyChanged,
-    decode_to_participant,
+    decode_from_coordinator,
     encode_control,
 )
 from protocol.epochs.digests import digest, snapshot_key
@@ -397,14 +400,16 @@ class Scripted:
                     agents=self.agents,
                     session=self.session,
                     address="memory:",
-                    identities=True,
                 )
             )
             beat = asyncio.create_task(self._beat())
             try:
                 async for received in socket:
                     if received.type is aiohttp.WSMsgType.BINARY:
-                        await self._take(decode_to_participant(received.data))
+                        message = decode_from_coordinator(received.data)
+                        if isinstance(message, Ingest | Inspect | Consult):
+                            return  # it hangs up, so nobody waits for an answer
+                        await self._take(message)
             finally:
                 beat.cancel()
 

@@ -47,9 +47,9 @@ class World(AgentWorld):
         super().put(message, target)
         self.hosts[target].touch()
 
-    def cut(self, *, layered=True):
+    def cut(self):
         self.number += 1
-        return self.capturer.freeze(self.number, self.hosts.values(), now=0, layered=layered, tracked=True)
+        return self.capturer.freeze(self.number, self.hosts.values(), now=0, tracked=True)
 
     def finish(self, frozen):
         self.drive(frozen.slices())
@@ -83,6 +83,8 @@ def disturb(world, resting, chance):
         world.add(name)
     elif draw < 0.02:
         del world.hosts[name]
+        if name not in world.capturer._hosts:  # no cut has seen it awake, so the runtime says that it is gone
+            world.capturer.remove(name)
     elif draw < 0.3 and world.capturer.rest(world.hosts[name]):
         resting[name] = seen(world.hosts.pop(name))
     elif world.hosts[name].mailbox:
@@ -101,7 +103,7 @@ def test_each_snapshot_holds_its_cut_and_names_only_what_its_base_names_or_it_wr
             disturb(world, resting, chance)
         elif len(cuts) < 1 + seed % 3:
             expected = resting | {name: seen(host) for name, host in world.hosts.items()}
-            cuts.append((world.cut(layered=chance.random() > 0.02), expected, named))
+            cuts.append((world.cut(), expected, named))
         else:
             frozen, expected, of_base = cuts.pop(0)
             older = set(world.packs)

@@ -14,7 +14,7 @@ STEPS = {
     "trigger logged": lambda w: w.state_of(2) == "started",
     "orders sent": lambda w: ("ordered", "b", 2) in w.happened,
     "k of n reports": lambda w: w.state_of(2) == "started" and 0 < w.epoch(2).reported_count < len(NAMES),
-    "all reports": lambda w: w.state_of(2) == "started" and w.epoch(2).complete,
+    "all reports": lambda w: w.state_of(2) == "started" and w.leader.machine._epochs.with_reports(w.epoch(2)).complete,
     "assembled": lambda w: ("assembled", 2, "CutAssembled") in w.happened,
     "sealed": lambda w: w.state_of(2) == "sealed",
     "manifest written": lambda w: ("stored", 2) in w.happened,
@@ -139,6 +139,10 @@ def test_any_command_refused_lost_unanswered_or_doubled_is_applied_once(kind, fa
     world.fates[kind] = fate
     if kind == "abort":
         world.participants["b"].fails = "no space left"
+    late = world.participants["b"]
+    if kind == "reports":  # they get an entry of their own only while a member is late
+        late.reports = False
+        world.later(500 * MS, lambda: late.say(late.report(1)))
     world.trigger()
     world.run(3)
     assert not world.fates, "the fault fired"

@@ -110,8 +110,8 @@ def _suspended(part: SuspendedPart, trouble: str) -> Alert:
 def alert_checks(document: dict[str, Any] | None) -> list[dict[str, Any]]:
     """The doctor's checks: one that fails for each kind of alert, and one for what is not known."""
     if document is None:
-        detail = "not known: no leader answers, or it has an older build"
-        return [_failed("alerts", detail, "see that a quorum of coordinators runs, and finish their upgrade")]
+        detail = "not known: no leader answers"
+        return [_failed("alerts", detail, "see that a quorum of coordinators runs")]
     checks = []
     for kind, total in document["totals"].items():
         if not total:

@@ -1,7 +1,4 @@
-"""Judges the cluster by its status. `status`, `doctor`, the metrics and the page all show this one verdict.
-
-The status may come from a leader with an older build, which lacks some keys.
-"""
+"""Judges the cluster by its status. `status`, `doctor`, the metrics and the page all show this one verdict."""
 
 from __future__ import annotations
 

@@ -295,9 +295,6 @@ class Operations:
 
         Returns:
             The settings of the policy and the rules of retention, as they are now.
-
-        Refusals:
-            older-build: Retention cannot begin while a participant runs an older version.
         """
         if not self._service.leads:
             return await self._service.forward.pass_on(request)

@@ -376,7 +376,7 @@ class OperatorRequests:
                 ANSWER_SECONDS_MAX,
             )
         except NotAsked as error:
-            message = f"{record.id} has no connection at the moment, or is of an older build"
+            message = f"{record.id} has no connection at the moment"
             raise ApiError(error.status, error.code, message, error.hint, headers=error.headers) from None
         except Unanswered as error:
             hint = "whether it was done is not known; the same may be said again"

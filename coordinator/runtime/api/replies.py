@@ -160,7 +160,7 @@ class ReplyRequests:
                     raise _no_reply()
                 raise ApiError(404, "no-input", f"no agent has an input with the token {token[:80]!a}", "post it again")
             if asyncio.get_running_loop().time() >= end or not self._service.leads:
-                text = "a participant that may have this input is away, starts, or has an older build"
+                text = "a participant that may have this input is away or starts"
                 raise ApiError(503, "not-found-yet", text, "try again", headers={"Retry-After": "1"})
             await asyncio.sleep(PAUSE_SECONDS)
 

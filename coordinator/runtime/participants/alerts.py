@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 LISTED_MAX: Final = 100
 """Alerts of one kind that the cluster's status names. It names as many participants whose alerts are not known."""
 KINDS_MAX: Final = 16
-"""Kinds that are taken from one heartbeat. There is room for those of newer builds."""
+"""Kinds that are taken from one heartbeat."""
 
 
 class Words(NamedTuple):
@@ -96,7 +96,7 @@ _WORDS: Final = {
 
 
 def words_of(kind: str) -> Words:
-    """The words for a kind, also for one that only a newer build knows."""
+    """The words for a kind, also for an unknown one."""
     return _WORDS.get(kind) or Words(kind, kind, "see the log of {participant}")
 
 

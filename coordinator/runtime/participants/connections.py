@@ -37,7 +37,6 @@ from protocol.control.messages import (
     decode_from_participant,
     encode_control,
 )
-from protocol.control.operator_requests import FailureRequest, ReadReply
 from protocol.errors import MalformedFrame
 from protocol.lazy import LazyModule
 from protocol.limits import CONTROL_BYTES_MAX, MIB, PARTICIPANTS_MAX
@@ -96,7 +95,7 @@ class Connection:
 
     __slots__ = (
         "_allowance", "_closing", "_last", "_news", "_waiting", "alerts", "bound_to", "id", "participant", "restart",
-        "session", "silence", "understands_asks", "understands_calls", "understands_letters", "waiting_bytes",
+        "session", "silence", "waiting_bytes",
     )  # fmt: skip
 
     def __init__(self, number: int, now: float, *, bound_to: str = "") -> None:
@@ -114,10 +113,6 @@ class Connection:
         """That of its newest heartbeat."""
         self.silence: asyncio.Timeout | None = None
         """The time limit for its next message, while that is waited for."""
-        self.understands_calls = False
-        self.understands_asks = False
-        self.understands_letters = False
-        """It understands `Ingest`, `Inspect` and `Consult`."""
         self.waiting_bytes = 0
         self._waiting: deque[bytes] = deque()
         self._news = asyncio.Event()
@@ -270,14 +265,9 @@ class ParticipantHub:
         return found is not None and self.send(found.id, message)
 
     def ask(self, session: int, message: Ingest | Inspect | Consult) -> bool:
-        """Ask a session something. False: it has no connection, or does not understand it."""
+        """Ask a session something. False: it has no connection."""
         found = self._by_session.get(session)
-        if found is None or not found.understands_asks or found.closing is not None:
-            return False
-        what = getattr(message, "what", None)
-        if (isinstance(what, ReadReply) or getattr(message, "call", False)) and not found.understands_calls:
-            return False
-        if isinstance(what, FailureRequest) and not found.understands_letters:
+        if found is None or found.closing is not None:
             return False
         found.put(encode_control(message))
         return True
@@ -517,10 +507,8 @@ class ParticipantHub:
         self._listener.message_arrived(connection.id, message)
         return connection.closing is None
 
-    def _take_alerts(self, connection: Connection, alerts: Alerts | None) -> None:
-        if alerts is None:
-            connection.alerts = "older build"
-        elif alerts != connection.alerts:
+    def _take_alerts(self, connection: Connection, alerts: Alerts) -> None:
+        if alerts != connection.alerts:
             connection.alerts = bounded(alerts)
             self._tell_alerts(connection.participant, connection.session)
 
@@ -533,9 +521,6 @@ class ParticipantHub:
             self.send(connection.id, RegisterRefused(code="wrong-token", sentence=text))
             return False
         connection.participant = message.participant or "?"
-        connection.understands_asks = message.takes_input
-        connection.understands_calls = message.answers_calls
-        connection.understands_letters = message.keeps_letters
         self._listener.message_arrived(connection.id, message)
         return connection.closing is None
 

@@ -24,13 +24,13 @@ WAITING_MAX: Final = 2_048
 
 
 class NotAsked(ApiError):
-    """The participant has no connection, or an older build. Nothing happened."""
+    """The participant has no connection. Nothing happened."""
 
     def __init__(self) -> None:
         super().__init__(
             503,
             "not-connected",
-            "the participant has no connection at the moment, or is of an older build",
+            "the participant has no connection at the moment",
             "try again in a second",
             headers={"Retry-After": "1"},
         )

@@ -9,14 +9,15 @@ from typing import TYPE_CHECKING, Protocol
 from coordinator.runtime.raft.messages import (
     ALIVE_FRAME,
     LENGTH,
-    PROTOCOL_VERSION,
     Hello,
     decode_hello,
     encode_frame,
     frame_length,
 )
 from coordinator.runtime.raft.tls import explained, peer_name, validity
-from protocol.errors import MalformedFrame, RemoteProtocolError, SnapshotError, UnsupportedVersion
+from protocol.control.same_version import PROTOCOL_VERSION, other_version
+from protocol.errors import MalformedFrame, RemoteProtocolError, SnapshotError
+from protocol.ids import coordinator_id
 from protocol.limits import RAFT_SEND_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -125,7 +126,8 @@ class Connection(asyncio.Protocol):
             if self.peer is None and self._certified and (exc is None or isinstance(exc, ConnectionError)):
                 self._reason = (
                     f"{self._certified!a} hung up after it saw the certificate of {self._owner.id}; "
-                    "do its settings have this name at this address, and this cluster?"
+                    "do its settings have this name at this address, and this cluster, "
+                    "and has it the same version of Cleancut?"
                 )
             elif exc is not None:
                 self._reason = explained(exc)
@@ -168,18 +170,27 @@ class Connection(asyncio.Protocol):
         )
         self.write(encode_frame(hello))
 
+    def _refuse_version(self, version: int) -> None:
+        """Answer the hello and end in order, so that the peer can tell its operator the reason, too."""
+        assert self._transport is not None
+        assert self._certified is not None
+        peer = coordinator_id(self._certified)
+        if self._dialled is None:
+            self._say_hello(peer)
+        self._reason = other_version(f"coordinator {peer}", version, self._owner.id)
+        self._transport.close()
+
     def _greeted(self, body: bytes) -> None:
         hello = decode_hello(body)
         if hello.version != PROTOCOL_VERSION:
-            raise UnsupportedVersion(f"protocol version {hello.version}, this build speaks {PROTOCOL_VERSION}")
+            self._refuse_version(hello.version)
+            return
         if hello.cluster != self._owner.cluster:
             raise MalformedFrame(f"the peer belongs to cluster {hello.cluster[:80]!a}")
         if hello.source != self._certified or hello.target != self._owner.id:
             raise RemoteProtocolError(
                 f"{self._certified!a} claims to be {hello.source[:80]!a} and to want {hello.target[:80]!a}"
             )
-        from protocol.ids import coordinator_id
-
         self.peer = coordinator_id(hello.source)
         self.peer_rejoining = hello.rejoining
         if self._dialled is None:

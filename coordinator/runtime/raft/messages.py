@@ -16,7 +16,6 @@ from coordinator.runtime.raft.commands import check_entry
 from protocol.errors import LimitExceeded, MalformedFrame
 from protocol.limits import RAFT_FRAME_BYTES_MAX, RAFT_HELLO_BYTES_MAX
 
-PROTOCOL_VERSION: Final = 1
 LENGTH: Final = struct.Struct(">I")
 ALIVE_FRAME: Final = LENGTH.pack(0)
 

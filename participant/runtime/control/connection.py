@@ -35,6 +35,7 @@ from protocol.control.messages import (
     decode_from_coordinator,
     encode_control,
 )
+from protocol.control.same_version import WAY_OUT
 from protocol.errors import ConfigError, FencedError, MalformedFrame, Refused, SnapshotError
 from protocol.limits import CONTROL_BYTES_MAX, CONTROL_WAITING_MAX, HEARTBEAT_NS, LEASE_NS, RECONNECT_NS
 from protocol.system.failpoints import armed, fp
@@ -407,6 +408,8 @@ class ControlClient:
                 return answer.leader.rstrip("/")
             case "full":
                 raise ConnectionRefusedError(answer.sentence)
+            case "wrong-version" if WAY_OUT not in answer.sentence:  # a coordinator of version 1 names no way out
+                raise Refused(answer.code, f"this participant speaks {answer.sentence}: {WAY_OUT}")
             case "fenced":
                 raise FencedError(answer.sentence)
             case "id-taken":

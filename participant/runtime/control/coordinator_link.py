@@ -95,15 +95,9 @@ class CoordinatorLink:
             incarnation=machine.entered,
             kinds=tuple(sorted(program.factories)),
             hosts=program.hosted,
-            takes_input=True,
-            keeps_letters=True,
-            answers_calls=True,
             dry_run=driver.dry_run,
             durability=config.durability,
             resumes=machine.resumption if not machine.session else None,
-            identities=True,
-            handovers=True,
-            defers_markers=True,
         )
 
     def heartbeat_message(self) -> Heartbeat | None:

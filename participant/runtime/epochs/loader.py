@@ -311,7 +311,7 @@ class EpochLoader:
         for host in fresh:
             # The epoch may be older than the agent, and the agent may have been renamed since. It does the same work
             # again, so it needs the positions of its first name.
-            host.descend(host.id if order.ancestry is None else order.ancestry.first_name(host.id))
+            host.descend(order.ancestry.first_name(host.id))
             self._note_stays(host, order)
             self._fresh(host, self._clock.now())
             state.fresh(host.id)

@@ -162,7 +162,6 @@ class EpochWriter(Part):
             now=began,
             input_position=input_position,
             input_tokens=record.inputs,
-            layered=record.layered,
             tracked=True,
         )
         part = self._parts[record.epoch] = _Part(record, frozen, began)

@@ -169,15 +169,13 @@ class Departure:
                     await self._news.wait()
         return False
 
-    def end(self, effect: EndSuspended) -> None:
+    def end(self, _effect: EndSuspended) -> None:
         """The coordinators have answered, so the participant ends."""
         self.over = True
-        self._driver.tasks.spawn(self._end(effect.no_handover), name="end in order")
+        self._driver.tasks.spawn(self._end(), name="end in order")
 
-    async def _end(self, no_handover: str) -> None:
+    async def _end(self) -> None:
         driver = self._driver
-        if no_handover:
-            log.warning("%s cannot hand its agents over, and is recovered as after a crash: %s", driver.id, no_handover)
-        elif driver.turn_log is not None:
+        if driver.turn_log is not None:
             await driver.turn_log.left()
         driver.end(None)

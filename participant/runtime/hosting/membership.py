@@ -99,7 +99,7 @@ class Membership:
         """Agents of this participant that stay here under an order. With renames, another agent may get one of their names."""
         driver = self._driver
         mine = next((frozenset(each.agents) for each in order.members if each.id == driver.id), frozenset[str]())
-        first_name = str if order.ancestry is None else order.ancestry.first_name
+        first_name = order.ancestry.first_name
         shards = next((each.shards for each in order.members if each.id == driver.id), NO_SHARDS)
         return frozenset(
             host.id

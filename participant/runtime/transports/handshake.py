@@ -20,13 +20,13 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from blake3 import blake3
 
+from protocol.control.same_version import PROTOCOL_VERSION, other_version
 from protocol.errors import ForgedFrame, IllegalName, MalformedFrame, UnsupportedVersion
 from protocol.ids import ChannelId, ParticipantId, participant_id
 
 if TYPE_CHECKING:
     from protocol.keys import ClusterKeys
 
-HANDSHAKE_VERSION: Final = 1
 NONCE_BYTES: Final = 16
 MAC_BYTES: Final = 16
 HANDSHAKE_BYTES_MAX: Final = 1024
@@ -58,7 +58,7 @@ _challenge = msgspec.msgpack.Decoder(Challenge)
 
 def encode_hello(*, cluster: str, source: str, target: str, nonce: bytes) -> bytes:
     """The dialer's first message."""
-    return _encoder.encode(Hello(HANDSHAKE_VERSION, cluster, source, target, nonce))
+    return _encoder.encode(Hello(PROTOCOL_VERSION, cluster, source, target, nonce))
 
 
 def open_hello(data: bytes, *, cluster: str, me: str) -> ParticipantId:
@@ -66,7 +66,7 @@ def open_hello(data: bytes, *, cluster: str, me: str) -> ParticipantId:
 
     Raises:
         MalformedFrame: It is no hello, or is meant for another cluster or participant.
-        UnsupportedVersion: It comes from a later version.
+        UnsupportedVersion: It speaks another protocol version.
     """
     if len(data) > HANDSHAKE_BYTES_MAX:
         raise MalformedFrame(f"hello of {len(data)} bytes")
@@ -75,8 +75,8 @@ def open_hello(data: bytes, *, cluster: str, me: str) -> ParticipantId:
         source = participant_id(hello.source)
     except (msgspec.MsgspecError, UnicodeDecodeError, IllegalName) as error:
         raise MalformedFrame(f"hello: {error}") from None
-    if hello.version != HANDSHAKE_VERSION:
-        raise UnsupportedVersion(f"handshake version {hello.version}; this build speaks {HANDSHAKE_VERSION}")
+    if hello.version != PROTOCOL_VERSION:
+        raise UnsupportedVersion(other_version(f"participant {source}", hello.version, me))
     if hello.cluster != cluster:
         raise MalformedFrame("hello of another cluster")
     if hello.target != me or source == me:

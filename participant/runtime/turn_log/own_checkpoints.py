@@ -136,7 +136,6 @@ class OwnCheckpoints(Part):
             unrouted=[data for _, data in machine.router.unrouted],
             now=now,
             input_tokens=machine.router.inputs.blocks(),
-            layered=capturer.layered,
             tracked=True,
         )
         streams = machine.streams_now()

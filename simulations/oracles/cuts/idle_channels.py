@@ -1,6 +1,6 @@
 """I60: the leader calls a channel idle only if its sender has recorded, and all that was sent before has arrived.
 
-This is judged when the word arrives, so also in epochs that never commit. An older build gets no such word.
+This is judged when the word arrives, so also in epochs that never commit.
 """
 
 from __future__ import annotations
@@ -16,8 +16,6 @@ if TYPE_CHECKING:
 
 def check_idle(life: ParticipantLife, word: AwaitMarkers) -> None:
     """Judge what a participant is told."""
-    if not life.defers_markers:
-        raise Violation("I60", f"{life.name} has an older build, and is sent {word!r}")
     cuts, topology = life.cluster.ghost.cuts, life.machine.topology
     own = cuts.get((word.session, word.epoch))
     if own is None or topology is None or own.topology != topology.version or life.ghost.superseded:

@@ -50,11 +50,7 @@ class SoloControl:
         """Register the participant at once. It is alone in the topology."""
         self._sink = sink
         register = sink.register_message()
-        self._say(
-            Registered(
-                term=1, session=1, incarnation=1, lease_ns=DEADLINE_NS, newest_epoch=0, aborted_through=0, layered=True
-            )
-        )
+        self._say(Registered(term=1, session=1, incarnation=1, lease_ns=DEADLINE_NS, newest_epoch=0, aborted_through=0))
         member = Member(
             id=register.participant, session=1, address=register.address, agents=register.agents, targets=None
         )
@@ -82,11 +78,7 @@ class SoloControl:
         """Start an epoch. The participant takes the cut in a later turn of the loop, not inside this call."""
         self._newest += 1
         report = self._waiting[self._newest] = asyncio.get_running_loop().create_future()
-        self._say(
-            StartEpoch(
-                term=1, session=1, incarnation=1, epoch=self._newest, topology=1, deadline_ns=DEADLINE_NS, layered=True
-            )
-        )
+        self._say(StartEpoch(term=1, session=1, incarnation=1, epoch=self._newest, topology=1, deadline_ns=DEADLINE_NS))
         return report
 
     def abort(self) -> None:

@@ -7,7 +7,6 @@ import msgspec
 import pytest
 
 from participant import Agent, Context, Participant, Stop, handler, migration, value
-from participant.runtime.control.coordinator_link import CoordinatorLink
 from participant.sinks import MemorySink
 from protocol.errors import Refused
 from protocol.ids import cluster_name
@@ -361,18 +360,6 @@ async def test_a_fork_has_the_suspended_agents(world):
     make_fork(world.store, epoch, KEYS, target, cluster_name("fork"), KEYS, identity="")
     assert EpochReader.open(target, epoch).state("book/a").fields["notes"] == [1]
     assert [report.findings for report in verify_all(target, KEYS)] == [()]
-
-
-async def test_beside_an_older_participant_the_end_counts_as_a_crash_and_says_so(world, monkeypatch, caplog):
-    register = CoordinatorLink.register_message
-    with monkeypatch.context() as patch:
-        patch.setattr(
-            CoordinatorLink, "register_message", lambda self: msgspec.structs.replace(register(self), handovers=False)
-        )
-        await world.start("old", Book("old"))
-    await world.leave("a")
-    assert "recovered as after a crash: old has an older version" in caplog.text
-    assert (world.state.participants["a"].state, world.state.suspended) == ("member", ())
 
 
 async def test_without_an_epoch_the_wait_ends_and_says_what_follows(world):

@@ -10,7 +10,7 @@ from participant import Agent, Context, DeadLetter, Retry, Stop, handler
 from participant.agents.failures.policies import Backoff
 from participant.runtime.alerts import retry_alerts
 from participant.testing import Cluster
-from tests.integration.coordinators import Scripted, until
+from tests.integration.coordinators import until
 from tests.integration.with_servers.test_targets import Archive, Clerk, Forward, Note
 from tests.operator_world import shop
 
@@ -113,8 +113,6 @@ async def test_each_coordinator_shows_alerts_until_their_causes_are_gone(tmp_pat
             checks = (await made.get("/v1/doctor", at=follower))["checks"]
             return any(each["name"] == "alerts" and not each["ok"] and words in each["detail"] for each in checks)
 
-        async with Scripted(made, "old"):
-            await until(lambda: check_says("old (older build)"), "a heartbeat without alerts does not count")
         for each in made.coordinators:
             if each is not follower:
                 await each.end()

@@ -255,15 +255,15 @@ def anext_of(events: Any, name: str) -> Any:
 
 
 async def test_who_does_not_answer_is_named_and_what_it_may_know_is_not_said_to_be_unknown(tmp_path) -> None:
-    async with shop(tmp_path) as world, Scripted(world.made, "old", ("buyer/old",)):
+    async with shop(tmp_path) as world, Scripted(world.made, "mute", ("buyer/mute",)):
         one = await world.join("p1", Buyer("a"))
         await world.join("p2", Buyer("b"))
         await one.ingest("buyer/a", Order("o1"))
         (row,) = await world.in_doubt()
         _, found = await world.call("GET", "/v1/effects")
-        assert found["asked"] == ["old", "p1", "p2"]
-        assert [each["participant"] for each in found["unanswered"]] == ["old"]
-        assert "older build" in found["unanswered"][0]["why"]
+        assert found["asked"] == ["mute", "p1", "p2"]
+        assert [each["participant"] for each in found["unanswered"]] == ["mute"]
+        assert "connection" in found["unanswered"][0]["why"]
         await world.crash("p1")
 
         async def lost() -> bool:

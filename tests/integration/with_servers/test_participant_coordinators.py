@@ -12,7 +12,8 @@ import pytest
 
 from participant import EpochCommitted, Lost, Participant
 from participant.runtime.control import connection as control
-from protocol.control.messages import Fenced, Heartbeat, Register, Registered, encode_control
+from protocol.control.messages import Fenced, Heartbeat, Register, Registered, RegisterRefused, encode_control
+from protocol.control.same_version import WAY_OUT, other_version
 from protocol.errors import ConfigError, FencedError, Refused
 from protocol.offline.reader import EpochReader
 from protocol.storage import open_store
@@ -171,7 +172,7 @@ class Sink:
         self.session = 0
 
     def register_message(self) -> Register:
-        return Register(cluster=CLUSTER, participant="a", boot_id="0" * 32, session=self.session, identities=True)
+        return Register(cluster=CLUSTER, participant="a", boot_id="0" * 32, session=self.session)
 
     def heartbeat_message(self) -> Heartbeat | None:
         return Heartbeat(session=self.session) if self.session else None
@@ -238,6 +239,17 @@ async def test_a_coordinator_that_talks_nonsense_is_left_and_tried_again(tmp_pat
     assert len(sink.lost) == 1
     assert client.statistics()["malformed"] == 3
     assert len(heard) == 7
+
+
+@pytest.mark.parametrize(
+    "said",
+    ["protocol version 2; this coordinator speaks 1", other_version("participant 'a'", 3, "the coordinator")],
+)
+def test_a_refusal_for_the_version_is_final_and_names_the_way_out_once(said):
+    client = control.ControlClient(coordinators=["127.0.0.1:1"], token="token")
+    with pytest.raises(Refused, match=said) as refused:
+        client._refused(RegisterRefused(code="wrong-version", sentence=said))
+    assert str(refused.value).count(WAY_OUT) == 1
 
 
 class DeadDialer:

@@ -17,7 +17,8 @@ import coordinator.ledger
 from coordinator.certificates import make_certificates
 from coordinator.ledger.results import understood
 from coordinator.runtime.raft import CorruptJournal, CorruptSnapshot, RaftConfig, RaftGroup
-from coordinator.runtime.raft.messages import LENGTH, Hello, encode_frame
+from coordinator.runtime.raft.messages import LENGTH, Hello, decode_hello, encode_frame
+from protocol.control.same_version import PROTOCOL_VERSION, WAY_OUT
 from protocol.errors import ConfigError, LimitExceeded, Refused, StoreError, Unreachable, UnsupportedVersion
 from protocol.limits import COMMAND_BYTES_MAX, RAFT_UNKNOWN_CONNECTIONS_MAX
 from tests.integration.raft_process import Ledger, eventually, group_configs, tls_files
@@ -99,7 +100,9 @@ class Intruder:
     def send(self, data: bytes) -> None:
         self._writer.write(data)
 
-    def hello(self, source: str = "c3", target: str = "c2", cluster: str = "demo", version: int = 1) -> None:
+    def hello(
+        self, source: str = "c3", target: str = "c2", cluster: str = "demo", version: int = PROTOCOL_VERSION
+    ) -> None:
         self.send(encode_frame(Hello(version=version, cluster=cluster, source=source, target=target)))
 
     async def answered(self) -> bytes:
@@ -217,7 +220,6 @@ async def test_a_certificate_of_the_cluster_for_somebody_outside_the_group_is_re
         ({"source": "c1"}, "claims to be 'c1'"),
         ({"target": "c1"}, "to want 'c1'"),
         ({"cluster": "other"}, "belongs to cluster 'other'"),
-        ({"version": 2}, "version 2"),
     ],
 )
 async def test_a_claim_that_the_certificate_does_not_bear_out_is_refused(alone, claim, refusal):
@@ -225,6 +227,15 @@ async def test_a_claim_that_the_certificate_does_not_bear_out_is_refused(alone, 
         member.hello(**claim)
         assert await member.dropped()
     await alone.wait_refused(refusal)
+
+
+@pytest.mark.parametrize("version", [PROTOCOL_VERSION - 1, PROTOCOL_VERSION + 1])
+async def test_a_coordinator_of_another_version_is_refused_and_learns_why(alone, version):
+    async with Intruder(alone, client_context(tls_folder(alone), "c3")) as member:
+        member.hello(version=version)
+        assert decode_hello(await member.answered()).version == PROTOCOL_VERSION
+        assert await member.dropped()
+    await alone.wait_refused(f"c3 speaks protocol version {version} and c2 speaks {PROTOCOL_VERSION}: {WAY_OUT}")
 
 
 async def test_a_server_that_shows_another_members_certificate_is_not_believed(tmp_path):

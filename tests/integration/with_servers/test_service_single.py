@@ -210,7 +210,6 @@ async def test_a_registration_that_cannot_be_is_refused_with_its_code(tmp_path, 
                 "participant": "p2",
                 "boot_id": other.boot_id,
                 "agents": ("buyer/p2",),
-                "identities": True,
             }
             await socket.send_bytes(encode_control(Register(**{**fields, **changes})))
             answer = decode_to_participant((await socket.receive(10)).data)

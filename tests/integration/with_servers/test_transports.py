@@ -12,6 +12,7 @@ from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING
 
 import aiohttp
+import msgspec
 import pytest
 
 from participant.runtime.base.pings import Pings
@@ -19,6 +20,7 @@ from participant.runtime.transports import handshake
 from participant.runtime.transports.memory import MemoryHub, MemoryTransport
 from participant.runtime.transports.mqtt import MqttSettings, MqttTransport
 from participant.runtime.transports.websocket.transport import PATH, WebSocketTransport
+from protocol.control.same_version import PROTOCOL_VERSION, WAY_OUT
 from protocol.errors import ConfigError, ForgedFrame
 from protocol.ids import ChannelId, cluster_name, participant_id
 from protocol.keys import ClusterKeys
@@ -294,6 +296,18 @@ async def test_a_dialer_with_the_wrong_secret_is_refused_before_any_frame(socket
         while b.statistics()["refused"] < 2:  # noqa: ASYNC110 - a counter, nothing to wait on
             await asyncio.sleep(0.005)
     assert not a_sink.up
+    assert not b_sink.up
+
+
+async def test_a_peer_of_another_version_is_refused_with_the_way_out(
+    sockets: Network, caplog: pytest.LogCaptureFixture
+) -> None:
+    b, b_sink = await sockets.join("b")
+    hello = msgspec.msgpack.encode(handshake.Hello(1, "shop", "a", "b", bytes(16)))
+    async with aiohttp.ClientSession() as session, session.ws_connect(b.address.replace("ws:", "http:") + PATH) as peer:
+        await peer.send_bytes(hello)
+        assert (await peer.receive()).type is aiohttp.WSMsgType.CLOSE
+    assert f"participant a speaks protocol version 1 and b speaks {PROTOCOL_VERSION}: {WAY_OUT}" in caplog.text
     assert not b_sink.up
 
 

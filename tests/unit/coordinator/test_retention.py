@@ -4,7 +4,7 @@ from datetime import datetime
 
 import pytest
 
-from coordinator.leader.events import CollectRequested, RetentionChanged
+from coordinator.leader.events import CollectRequested
 from coordinator.retention import DEFAULT, KEEP_ALL, Retention, wanted
 from protocol.epochs.digests import fence_key, manifest_key
 from protocol.epochs.packs import PackReader
@@ -62,11 +62,10 @@ def ask(world, event=CollectRequested, **fields):
     return world.answers.pop("r")
 
 
-def test_a_cluster_of_an_older_build_loses_nothing_until_it_is_upgraded_and_given_rules(world):
+def test_a_cluster_without_an_identity_loses_nothing_before_it_is_given_rules(world):
     world.ledger.state.identity = ""
     world.run(130)
     assert ask(world)["code"] == "retention-off"
-    assert ask(world, RetentionChanged, rules=NONE)["code"] == "older-build"
     assert len(ask(world, dry_run=True, rules=NONE)["epochs"]) == 128
     assert not world.counts["deletes"]
     assert world.ledger.state.format_needed == 1

@@ -243,9 +243,12 @@ def test_manifest_says_all_there_is_and_is_signed():
 def test_request_is_the_same_whoever_leads_before_and_after_the_seal():
     world = cluster("b", "a", policy=MANUAL)
     world.trigger()
-    world.run(until=lambda: world.state_of(1) == "started" and world.epoch(1).complete)
-    state = world.ledger.state
-    before = request_for(state, world.epoch(1))
+
+    def reported():
+        return world.leader.machine._epochs.with_reports(world.epoch(1))
+
+    world.run(until=lambda: world.state_of(1) == "started" and reported().complete)
+    before = request_for(world.ledger.state, reported())
     assert [m.id for m in before.members] == ["a", "b"]
     assert before.policy == "manual"
     world.run(until=lambda: world.state_of(1) == "sealed")

@@ -96,12 +96,15 @@ def test_one_that_declares_nothing_and_has_adopted_agents_is_rolled_back_for():
     assert [member.id for member in world.ledger.participants.lost_members()] == ["guest"]
 
 
-@pytest.mark.parametrize(("identities", "incarnation"), [(True, 1), (False, 2)])
-def test_an_older_build_without_agents_still_gets_the_rollback_that_its_input_needs(identities, incarnation):
+@pytest.mark.parametrize(("met", "incarnation"), [(True, 1), (False, 2)])
+def test_without_an_identity_a_visitor_from_before_an_upgrade_gets_the_rollback_that_its_input_needs(met, incarnation):
     world = with_epoch("a")
-    visit(world, identities=identities)
+    visit(world)
     world.run(1)
-    lose(world, "guest")
+    world.kill_participant("guest")
+    if not met:
+        world.elect(world.coordinators[1])
+    world.run(until=lambda: not world.ledger.state.participants["guest"].live)
     world.run(until=world.ready)
     assert world.ledger.state.incarnation == incarnation
 

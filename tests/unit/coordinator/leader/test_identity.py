@@ -53,27 +53,6 @@ def test_a_cluster_that_is_older_than_identities_goes_on_without_one():
     assert b.identity == world.ledger.state.identity == ""
 
 
-def test_a_participant_that_would_derive_other_ids_is_refused():
-    """After its upgrade it would not know its own work again, and do it twice."""
-    world = begun()
-    old, new = world.add("old"), world.add("new")
-    old.identities = False
-    world.run(until=lambda: old.refused and new.identity == IDENTITY)
-    assert old.refused[0] == "wrong-version"
-    assert "start it with the coordinators' version" in old.told[0]
-    assert not old.session
-
-
-def test_a_cluster_that_is_older_than_identities_takes_older_participants():
-    world = World(policy=RECOVERING)
-    world.elect(world.coordinators[0])
-    old = world.add("old")
-    old.identities = False
-    world.run(until=world.ready)
-    assert old.session
-    assert not old.refused
-
-
 def test_a_fork_has_an_identity_of_its_own():
     world = forked(identity=IDENTITY)
     world.add("a", "b")

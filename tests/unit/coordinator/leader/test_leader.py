@@ -426,6 +426,7 @@ def test_agent_that_another_live_participant_hosts_is_refused():
     ("changes", "code"),
     [
         ({"cluster": "other"}, "wrong-cluster"),
+        ({"protocol": 1}, "wrong-version"),
         ({"protocol": 99}, "wrong-version"),
         ({"participant": "../etc"}, "bad-name"),
         ({"participant": "a\x00b"}, "bad-name"),

@@ -1,4 +1,4 @@
-"""Agents' names that are users' text: in the ledger's small ASCII commands, and beside older builds."""
+"""Agents' names that are users' text, in the ledger's small ASCII commands."""
 
 import json
 
@@ -53,24 +53,6 @@ def test_only_a_command_with_such_a_name_has_a_version_at_which_older_replicas_s
 
     assert (entry("worker/ann")["v"], entry("worker/Ann")["v"]) == (1, 3)
     assert parse_result(Ledger("c").apply(json.dumps({**entry("worker/Ann"), "v": 1})))["code"] == "malformed"
-
-
-def test_such_a_name_is_refused_beside_an_older_participant():
-    world = begun()
-    world.add("old", handovers=False)
-    world.run(until=world.ready)
-    new = world.add("new", agents=("worker/Ann",))
-    world.run(until=lambda: new.refused)
-    assert "upgrade old first" in new.told[0]
-
-
-def test_an_older_participant_is_refused_beside_such_a_name():
-    world = begun()
-    world.add("new", agents=("worker/Ann",))
-    world.run(until=world.ready)
-    old = world.add("old", handovers=False)
-    world.run(until=lambda: old.refused)
-    assert old.refused[0] == "wrong-version"
 
 
 def test_both_names_of_a_rename_may_hold_an_equals_sign():

@@ -40,27 +40,13 @@ def waiting_for_c():
 
 
 @pytest.mark.parametrize("fate", ["", "refuse", "lose", "silent"])
-def test_a_small_epoch_has_three_entries(fate):
-    world = cluster(*"abcd", identity=IDENTITY, jitter_ns=5 * MS)
+@pytest.mark.parametrize("identity", [IDENTITY, ""])
+def test_a_small_epoch_has_three_entries(fate, identity):
+    world = cluster(*"abcd", identity=identity, jitter_ns=5 * MS)
     world.fates["seal"] = fate
     world.trigger()
     commit(world)
     assert kinds(world) == ["start", "seal", "commit"]
-
-
-def test_a_cluster_that_may_have_older_coordinators_gets_only_entries_that_they_know():
-    world = cluster(*"abcd")
-    began = world.now
-    world.trigger()
-    commit(world)
-    assert [(each["kind"], each["v"]) for each in entries(world)] == [
-        ("start", 1),
-        ("reports", 1),
-        ("seal", 1),
-        ("commit", 1),
-    ]
-    assert "reports" not in entries(world)[2]
-    assert world.now - began < REPORT_WAIT_NS
 
 
 def test_reports_that_do_not_fit_the_seal_go_ahead_at_once():

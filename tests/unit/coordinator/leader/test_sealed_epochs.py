@@ -357,7 +357,7 @@ def test_later_epoch_that_is_sealed_already_commits_behind_one_that_is_forsaken(
 
     world.store.before_operation = full
     world.trigger()
-    world.run(until=lambda: ("proposed", "reports") in world.happened)
+    world.run(until=lambda: ("proposed", "seal") in world.happened)
     world.trigger()
     world.run(until=lambda: world.ledger.epochs.get(2) and world.state_of(2) == "sealed", limit=5)
     assert world.state_of(1) == "sealed"

@@ -7,7 +7,6 @@ import random
 import pytest
 
 from participant.machine.events import (
-    ChannelsRecorded,
     ControlArrived,
     DeliverToAgents,
     EpochWanted,
@@ -439,7 +438,10 @@ def test_what_came_before_a_marker_in_its_frame_is_delivered_before_the_record_a
     world["b"].log.clear()
     world.deliver()
     kinds = [type(effect) for effect in world["b"].log]
-    assert kinds == [DeliverToAgents, RecordLocal, SendControl, ChannelsRecorded, SendControl, DeliverToAgents]
+    assert kinds == [DeliverToAgents, RecordLocal, SendControl, SendControl, DeliverToAgents]
+    assert not world["b"].channels, "the snapshot needs the epoch's start time, which comes with the order"
+    world.start(1, "b")
+    assert list(world["b"].channels) == [1]
     assert world["b"].recorded[1][1] == 105
     assert world["b"].balance == 111
 
@@ -459,6 +461,8 @@ def test_an_epoch_under_traffic_is_a_consistent_cut_that_keeps_the_total() -> No
             if step == 15:
                 world.start(epoch, dice.choice(["a", "bc", "abcd", "d"]))
         world.run()
+        world.start(epoch)
+        world.run()
         assert world.reports(epoch) == list("abcd")
         flying += world.check(epoch, total=400)
         world.commit(epoch)
@@ -473,6 +477,7 @@ def test_in_a_ring_nobody_waits_for_anybody() -> None:
         world[name].pay(target, 7)
     world.start(1, "c")
     world.run()
+    world.start(1)
     assert world.check(1, total=400) == 7
 
 
@@ -486,6 +491,7 @@ def test_epochs_overlap_without_touching_each_other() -> None:
     world.start(3, "b")
     world.run()
     for epoch in (1, 2, 3):
+        world.start(epoch)
         world.check(epoch, total=300)
         world.commit(epoch)
 
@@ -512,6 +518,7 @@ def test_a_broken_connection_in_the_middle_of_an_epoch_loses_nothing_of_it() -> 
     world["a"].pay("b", 6)
     world.mend("a", "b")
     world.run()
+    world.start(1, "a")
     assert world.check(1, total=200) == 11
 
 

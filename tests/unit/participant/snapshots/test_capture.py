@@ -11,13 +11,14 @@ import pytest
 from participant.agents.agent import Agent, handler
 from participant.agents.failures.policies import DeadLetter, Stop
 from participant.machine.events import RecordedChannel
+from participant.snapshots.capture import at_once
 from participant.snapshots.loading import split_envelopes, split_timers
 from participant.snapshots.segments import OVERLAYS_MAX
 from participant.state.fields import keyed, value
 from protocol.channels.items import encode_marker_item, encode_message_item
 from protocol.epochs.contents import decode_mailbox, decode_timers
-from protocol.epochs.documents import decode_local_snapshot, encode_local_snapshot
 from protocol.epochs.manifest import OutgoingCut
+from protocol.epochs.stored import decode_object
 from protocol.errors import LocalProtocolError, ObjectCorrupt
 from tests.agents_world import AgentWorld
 
@@ -404,7 +405,7 @@ def test_the_local_snapshot_names_channels_and_unrouted_messages():
     frozen = world.capturer.freeze(3, world.hosts.values(), unrouted=[messages[2]], now=0)
     world.drive(frozen.slices())
     world.drive(frozen.channel_slices(channels))
-    snapshot = frozen.local_snapshot(
+    snapshot = frozen.head(
         cluster="shop",
         participant="p",
         incarnation=1,
@@ -418,7 +419,8 @@ def test_the_local_snapshot_names_channels_and_unrouted_messages():
     assert split_envelopes(world.read(snapshot.unrouted), "unrouted") == [messages[2]]
     assert snapshot.unrouted_count == 1
     assert snapshot.state_bytes > 300_000
-    assert decode_local_snapshot(encode_local_snapshot(snapshot)) == snapshot
+    name, objects = at_once(frozen.objects(snapshot))
+    assert decode_object(objects[name], name).head.snapshot == snapshot
 
 
 def test_a_mailbox_that_is_none_is_corrupt():
