@@ -40,7 +40,7 @@ $(STAMP): requirements.lock pyproject.toml
 	@$(PY) -m pip install -qq --disable-pip-version-check --require-hashes -r requirements.lock
 	@$(PY) -m pip install -qq --disable-pip-version-check --no-deps --no-build-isolation --no-index -e .
 	@# An editable install has no bytecode, and with PYTHONDONTWRITEBYTECODE it would never get any.
-	@$(PY) -m compileall -q coordinator participant protocol
+	@$(PY) -m compileall -q cleancut coordinator participant protocol
 	@printf '%s\n' "$(CURDIR)" >$(STAMP)
 
 .PHONY: demo

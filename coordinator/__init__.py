@@ -1,7 +1,6 @@
 """Starts epochs, assembles cuts, writes manifests.
 
-Public names are imported when first used (`protocol.lazy`). A new one goes into all three lists below (the first under
-``if TYPE_CHECKING:``, as in `protocol`) and into ``tests/unit/public_names.txt``.
+Public names are imported when first used. `protocol.lazy` says how to add one.
 """
 
 from __future__ import annotations
@@ -16,44 +15,33 @@ except ModuleNotFoundError:
     raise ImportError(f"{protocol.__file__} hides Cleancut's package 'protocol': rename it") from None
 
 if TYPE_CHECKING:
-    from coordinator.certificates import make_certificates
-    from coordinator.config import Address, CoordinatorConfig, PeerConfig, TlsConfig, load_config
-    from coordinator.leader.assembler import Assembled, AssemblyRequest, Refusal, assemble
-    from coordinator.leader.leader import Leader
-    from coordinator.ledger.public import Ledger
-    from coordinator.policy import PolicySettings
-
-__all__ = [
-    "Address",
-    "Assembled",
-    "AssemblyRequest",
-    "CoordinatorConfig",
-    "Leader",
-    "Ledger",
-    "PeerConfig",
-    "PolicySettings",
-    "Refusal",
-    "TlsConfig",
-    "assemble",
-    "load_config",
-    "make_certificates",
-]
-
-if not TYPE_CHECKING:  # a type checker that saw __getattr__ would let every misspelt name pass
-    __getattr__, __dir__ = lazy_exports(
+    # isort: off
+    from coordinator.certificates import make_certificates as make_certificates
+    from coordinator.config import (
+        Address as Address,
+        CoordinatorConfig as CoordinatorConfig,
+        PeerConfig as PeerConfig,
+        TlsConfig as TlsConfig,
+        load_config as load_config,
+    )
+    from coordinator.leader.assembler import (
+        Assembled as Assembled,
+        AssemblyRequest as AssemblyRequest,
+        Refusal as Refusal,
+        assemble as assemble,
+    )
+    from coordinator.leader.leader import Leader as Leader
+    from coordinator.ledger.public import Ledger as Ledger
+    from coordinator.policy import PolicySettings as PolicySettings
+else:
+    __getattr__, __dir__, __all__ = lazy_exports(
         __name__,
         {
-            "leader.assembler": ("Assembled", "AssemblyRequest", "Refusal", "assemble"),
-            "certificates": ("make_certificates",),
-            "config": (
-                "Address",
-                "CoordinatorConfig",
-                "PeerConfig",
-                "TlsConfig",
-                "load_config",
-            ),
-            "ledger.public": ("Ledger",),
-            "leader.leader": ("Leader",),
-            "policy": ("PolicySettings",),
+            "coordinator.certificates": ("make_certificates",),
+            "coordinator.config": ("Address", "CoordinatorConfig", "PeerConfig", "TlsConfig", "load_config"),
+            "coordinator.leader.assembler": ("Assembled", "AssemblyRequest", "Refusal", "assemble"),
+            "coordinator.leader.leader": ("Leader",),
+            "coordinator.ledger.public": ("Ledger",),
+            "coordinator.policy": ("PolicySettings",),
         },
     )

@@ -1,7 +1,6 @@
 """The part of Cleancut that runs inside each agent process.
 
-Public names are imported when first used (`protocol.lazy`). Add a new name to all three lists below (the imports under
-``if TYPE_CHECKING:``, ``__all__`` and the map at the end) and to ``tests/unit/public_names.txt``.
+Public names are imported when first used. `protocol.lazy` says how to add one.
 """
 
 from __future__ import annotations
@@ -12,121 +11,105 @@ import participant.hidden as _hidden  # noqa: F401 - it checks the next import
 from protocol.lazy import lazy_exports
 
 if TYPE_CHECKING:
-    from participant.agents.agent import Agent, handler
-    from participant.agents.blocking import BlockingContext
-    from participant.agents.calls.errors import CallDeadlock, CallFailed, CallTimeout
-    from participant.agents.context import Context
-    from participant.agents.failures.policies import Backoff, DeadLetter, DeadLettered, Retry, Stop, Stopped
-    from participant.agents.messages import message
-    from participant.agents.migrations import migration
-    from participant.agents.restoration import Restoration
-    from participant.agents.running import current
-    from participant.agents.steps.codec import Codec
+    # isort: off
+    from participant.agents.agent import Agent as Agent, handler as handler
+    from participant.agents.blocking import BlockingContext as BlockingContext
+    from participant.agents.calls.errors import (
+        CallDeadlock as CallDeadlock,
+        CallFailed as CallFailed,
+        CallTimeout as CallTimeout,
+    )
+    from participant.agents.context import Context as Context
+    from participant.agents.failures.policies import (
+        Backoff as Backoff,
+        DeadLetter as DeadLetter,
+        DeadLettered as DeadLettered,
+        Retry as Retry,
+        Stop as Stop,
+        Stopped as Stopped,
+    )
+    from participant.agents.messages import message as message
+    from participant.agents.migrations import migration as migration
+    from participant.agents.restoration import Restoration as Restoration
+    from participant.agents.running import current as current
+    from participant.agents.steps.codec import Codec as Codec
     from participant.agents.steps.rules import (
-        DidNotHappen,
-        DoubtfulStep,
-        InDoubt,
-        NotDone,
-        QuestionExpired,
-        StepDiverged,
-        StepFailed,
-        StepUndecided,
+        DidNotHappen as DidNotHappen,
+        DoubtfulStep as DoubtfulStep,
+        InDoubt as InDoubt,
+        NotDone as NotDone,
+        QuestionExpired as QuestionExpired,
+        StepDiverged as StepDiverged,
+        StepFailed as StepFailed,
+        StepUndecided as StepUndecided,
     )
-    from participant.config import ParticipantConfig
-    from participant.effects.entries import State
+    from participant.config import ParticipantConfig as ParticipantConfig
+    from participant.effects.entries import State as State
     from participant.events import (
-        AgentResumed,
-        DeadLettersDropped,
-        DeadLettersRetried,
-        EpochAborted,
-        EpochCommitted,
-        EpochPartFailed,
-        Lost,
-        Member,
-        OutputDiverged,
-        OutputRefused,
-        ParticipantEvent,
-        QuestionAsked,
-        ReleasedBeyond,
-        Restored,
-        Resumed,
-        SinkFailing,
-        StepInDoubt,
-        TurnDiverged,
+        AgentResumed as AgentResumed,
+        DeadLettersDropped as DeadLettersDropped,
+        DeadLettersRetried as DeadLettersRetried,
+        EpochAborted as EpochAborted,
+        EpochCommitted as EpochCommitted,
+        EpochPartFailed as EpochPartFailed,
+        Lost as Lost,
+        Member as Member,
+        OutputDiverged as OutputDiverged,
+        OutputRefused as OutputRefused,
+        ParticipantEvent as ParticipantEvent,
+        QuestionAsked as QuestionAsked,
+        ReleasedBeyond as ReleasedBeyond,
+        Restored as Restored,
+        Resumed as Resumed,
+        SinkFailing as SinkFailing,
+        StepInDoubt as StepInDoubt,
+        TurnDiverged as TurnDiverged,
     )
-    from participant.runtime.participant import Participant
-    from participant.runtime.steps.settlement import AnswerResult, Happened, Question, TakeRecorded
-    from participant.state.fields import keyed, value
-
-__all__ = [
-    "Agent",
-    "AgentResumed",
-    "AnswerResult",
-    "Backoff",
-    "BlockingContext",
-    "CallDeadlock",
-    "CallFailed",
-    "CallTimeout",
-    "Codec",
-    "Context",
-    "DeadLetter",
-    "DeadLettered",
-    "DeadLettersDropped",
-    "DeadLettersRetried",
-    "DidNotHappen",
-    "DoubtfulStep",
-    "EpochAborted",
-    "EpochCommitted",
-    "EpochPartFailed",
-    "Happened",
-    "InDoubt",
-    "Lost",
-    "Member",
-    "NotDone",
-    "OutputDiverged",
-    "OutputRefused",
-    "Participant",
-    "ParticipantConfig",
-    "ParticipantEvent",
-    "Question",
-    "QuestionAsked",
-    "QuestionExpired",
-    "ReleasedBeyond",
-    "Restoration",
-    "Restored",
-    "Resumed",
-    "Retry",
-    "SinkFailing",
-    "State",
-    "StepDiverged",
-    "StepFailed",
-    "StepInDoubt",
-    "StepUndecided",
-    "Stop",
-    "Stopped",
-    "TakeRecorded",
-    "TurnDiverged",
-    "current",
-    "handler",
-    "keyed",
-    "message",
-    "migration",
-    "value",
-]
-
-if not TYPE_CHECKING:  # a type checker that saw __getattr__ would let every misspelt name pass
-    __getattr__, __dir__ = lazy_exports(
+    from participant.runtime.participant import Participant as Participant
+    from participant.runtime.steps.settlement import (
+        AnswerResult as AnswerResult,
+        Happened as Happened,
+        Question as Question,
+        TakeRecorded as TakeRecorded,
+    )
+    from participant.state.fields import keyed as keyed, value as value
+else:
+    __getattr__, __dir__, __all__ = lazy_exports(
         __name__,
         {
-            "agents.agent": ("Agent", "handler"),
-            "agents.messages": ("message",),
-            "config": ("ParticipantConfig",),
-            "agents.blocking": ("BlockingContext",),
-            "agents.steps.codec": ("Codec",),
-            "agents.context": ("Context",),
-            "agents.running": ("current",),
-            "effects.entries": ("State",),
-            "events": (
+            "participant.agents.agent": ("Agent", "handler"),
+            "participant.agents.blocking": ("BlockingContext",),
+            "participant.agents.calls.errors": ("CallDeadlock", "CallFailed", "CallTimeout"),
+            "participant.agents.context": ("Context",),
+            "participant.agents.failures.policies": (
+                "Backoff",
+                "DeadLetter",
+                "DeadLettered",
+                "Retry",
+                "Stop",
+                "Stopped",
+            ),
+            "participant.agents.messages": ("message",),
+            "participant.agents.migrations": ("migration",),
+            "participant.agents.restoration": ("Restoration",),
+            "participant.agents.running": ("current",),
+            "participant.agents.steps.codec": ("Codec",),
+            "participant.agents.steps.rules": (
+                "DidNotHappen",
+                "DoubtfulStep",
+                "InDoubt",
+                "NotDone",
+                "QuestionExpired",
+                "StepDiverged",
+                "StepFailed",
+                "StepUndecided",
+            ),
+            "participant.config": ("ParticipantConfig",),
+            "participant.effects.entries": ("State",),
+            "participant.events": (
+                "AgentResumed",
+                "DeadLettersDropped",
+                "DeadLettersRetried",
                 "EpochAborted",
                 "EpochCommitted",
                 "EpochPartFailed",
@@ -139,29 +122,12 @@ if not TYPE_CHECKING:  # a type checker that saw __getattr__ would let every mis
                 "ReleasedBeyond",
                 "Restored",
                 "Resumed",
-                "AgentResumed",
-                "DeadLettersDropped",
-                "DeadLettersRetried",
                 "SinkFailing",
                 "StepInDoubt",
                 "TurnDiverged",
             ),
-            "agents.failures.policies": ("Backoff", "DeadLetter", "DeadLettered", "Retry", "Stop", "Stopped"),
-            "agents.calls.errors": ("CallDeadlock", "CallFailed", "CallTimeout"),
-            "agents.restoration": ("Restoration",),
-            "runtime.steps.settlement": ("AnswerResult", "Happened", "Question", "TakeRecorded"),
-            "agents.migrations": ("migration",),
-            "runtime.participant": ("Participant",),
-            "state.fields": ("keyed", "value"),
-            "agents.steps.rules": (
-                "DidNotHappen",
-                "DoubtfulStep",
-                "InDoubt",
-                "NotDone",
-                "QuestionExpired",
-                "StepDiverged",
-                "StepFailed",
-                "StepUndecided",
-            ),
+            "participant.runtime.participant": ("Participant",),
+            "participant.runtime.steps.settlement": ("AnswerResult", "Happened", "Question", "TakeRecorded"),
+            "participant.state.fields": ("keyed", "value"),
         },
     )

@@ -1,9 +1,10 @@
 """Package names that are imported when they are first used (PEP 562), so that importing a package costs nothing.
 
 ``cleancut --help`` imports `coordinator`, and with it whatever `coordinator/__init__.py` imports: networkx and aiohttp
-alone are most of a second. So the packages' ``__init__`` files import nothing. Each holds the same names three times,
-and ``tests/unit/test_exports.py`` compares them: under ``TYPE_CHECKING`` for type checkers and editors, in ``__all__``
-for people and ``import *``, and in the table given to `lazy_exports`.
+alone are most of a second. So the packages' ``__init__`` files import nothing. Each holds its public names twice: as
+``Name as Name`` under ``if TYPE_CHECKING:``, for type checkers and editors, and in the table given to `lazy_exports`. That
+call stands in the ``else``, because a type checker that saw ``__getattr__`` would let every misspelt name pass. A new name
+also goes into ``public_names.txt`` of the tests, which compare all three.
 
 A name that is also a submodule's (``protocol.snapshot``) cannot be exported: the import system sets the submodule as an
 attribute of its package, and which of the two a user saw would depend on what had been imported before.
@@ -17,7 +18,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
     from types import ModuleType
 
 
@@ -52,17 +53,20 @@ class LazyModule:
 
 
 def lazy_exports(
-    package: str, table: Mapping[str, tuple[str, ...]]
-) -> tuple[Callable[[str], Any], Callable[[], list[str]]]:
-    """Make a package's ``__getattr__`` and ``__dir__``.
+    package: str, table: Mapping[str, Iterable[str]], modules: tuple[str, ...] = ()
+) -> tuple[Callable[[str], Any], Callable[[], list[str]], list[str]]:
+    """Make a package's ``__getattr__``, ``__dir__`` and ``__all__``.
 
     Args:
         package: The package's ``__name__``.
-        table: Submodule, relative to the package, to the public names that it defines.
+        table: From the full name of a module to the public names that come from it.
+        modules: Submodules that need no ``import`` of their own.
     """
-    module_of = {name: f"{package}.{module}" for module, names in table.items() for name in names}
+    module_of = {name: module for module, names in table.items() for name in names}
 
     def __getattr__(name: str) -> Any:  # noqa: ANN401, N807 - PEP 562 fixes name and type
+        if name in modules:
+            return import_quickly(f"{package}.{name}")
         module = module_of.get(name)
         if module is None:
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
@@ -72,6 +76,6 @@ def lazy_exports(
         return value
 
     def __dir__() -> list[str]:  # noqa: N807 - PEP 562
-        return sorted({*vars(sys.modules[package]), *module_of})
+        return sorted({*vars(sys.modules[package]), *module_of, *modules})
 
-    return __getattr__, __dir__
+    return __getattr__, __dir__, sorted(module_of)

@@ -1,7 +1,6 @@
 """The same machines under seeded failures, and real clusters on this machine.
 
-Public names are imported when first used (`protocol.lazy`). A new one goes into all three lists below (the first under
-``if TYPE_CHECKING:``, as in `protocol`) and into ``tests/unit/public_names.txt``.
+Public names are imported when first used. `protocol.lazy` says how to add one.
 """
 
 from __future__ import annotations
@@ -14,20 +13,14 @@ from protocol.lazy import lazy_exports
 _demand_package("coordinator", "certificate_ends")
 
 if TYPE_CHECKING:
-    from simulations.users.simulate import Simulated, simulate
-    from simulations.users.workload import Cut
-
-__all__ = [
-    "Cut",
-    "Simulated",
-    "simulate",
-]
-
-if not TYPE_CHECKING:  # a type checker that saw __getattr__ would let every misspelt name pass
-    __getattr__, __dir__ = lazy_exports(
+    # isort: off
+    from simulations.users.simulate import Simulated as Simulated, simulate as simulate
+    from simulations.users.workload import Cut as Cut
+else:
+    __getattr__, __dir__, __all__ = lazy_exports(
         __name__,
         {
-            "users.simulate": ("Simulated", "simulate"),
-            "users.workload": ("Cut",),
+            "simulations.users.simulate": ("Simulated", "simulate"),
+            "simulations.users.workload": ("Cut",),
         },
     )

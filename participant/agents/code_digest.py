@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 _CONSTANT: Final = (type(None), int, float, complex, str, bytes, Decimal, re.Pattern, Retry, DeadLetter, Stop)
-_OURS: Final = frozenset({"participant", "protocol"})
+_OURS: Final = frozenset({"cleancut", "participant", "protocol"})
 _OBJECTS_MAX: Final = 50_000
 """So many are looked at, the nearest first. That takes about 50 ms."""
 

@@ -11,34 +11,36 @@ from typing import TYPE_CHECKING
 from protocol.lazy import lazy_exports
 
 if TYPE_CHECKING:
-    from participant.sinks.base import FencingToken, OlderIncarnation, Outcome, Receipt, Sink, SinkError, SinkOutput
-    from participant.sinks.file import FileSink
-    from participant.sinks.http import HttpSink
-    from participant.sinks.memory import MemorySink
-    from participant.sinks.sql import SqlSink
-
-__all__ = [
-    "FencingToken",
-    "FileSink",
-    "HttpSink",
-    "MemorySink",
-    "OlderIncarnation",
-    "Outcome",
-    "Receipt",
-    "Sink",
-    "SinkError",
-    "SinkOutput",
-    "SqlSink",
-]
-
-if not TYPE_CHECKING:  # a type checker that saw __getattr__ would let every misspelt name pass
-    __getattr__, __dir__ = lazy_exports(
+    # isort: off
+    from participant.sinks.base import (
+        FencingToken as FencingToken,
+        OlderIncarnation as OlderIncarnation,
+        Outcome as Outcome,
+        Receipt as Receipt,
+        Sink as Sink,
+        SinkError as SinkError,
+        SinkOutput as SinkOutput,
+    )
+    from participant.sinks.file import FileSink as FileSink
+    from participant.sinks.http import HttpSink as HttpSink
+    from participant.sinks.memory import MemorySink as MemorySink
+    from participant.sinks.sql import SqlSink as SqlSink
+else:
+    __getattr__, __dir__, __all__ = lazy_exports(
         __name__,
         {
-            "base": ("FencingToken", "OlderIncarnation", "Outcome", "Receipt", "Sink", "SinkError", "SinkOutput"),
-            "file": ("FileSink",),
-            "http": ("HttpSink",),
-            "memory": ("MemorySink",),
-            "sql": ("SqlSink",),
+            "participant.sinks.base": (
+                "FencingToken",
+                "OlderIncarnation",
+                "Outcome",
+                "Receipt",
+                "Sink",
+                "SinkError",
+                "SinkOutput",
+            ),
+            "participant.sinks.file": ("FileSink",),
+            "participant.sinks.http": ("HttpSink",),
+            "participant.sinks.memory": ("MemorySink",),
+            "participant.sinks.sql": ("SqlSink",),
         },
     )

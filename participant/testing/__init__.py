@@ -7,19 +7,17 @@ from typing import TYPE_CHECKING
 from protocol.lazy import lazy_exports
 
 if TYPE_CHECKING:
-    from participant.testing.cluster import SECRET, Cluster, EpochView, ManualClock
-
-__all__ = ["SECRET", "Cluster", "EpochView", "ManualClock"]
-
-if not TYPE_CHECKING:  # a type checker that saw __getattr__ would let every misspelt name pass
-    __getattr__, __dir__ = lazy_exports(
+    # isort: off
+    from participant.testing.cluster import (
+        SECRET as SECRET,
+        Cluster as Cluster,
+        EpochView as EpochView,
+        ManualClock as ManualClock,
+    )
+else:
+    __getattr__, __dir__, __all__ = lazy_exports(
         __name__,
         {
-            "cluster": (
-                "SECRET",
-                "Cluster",
-                "EpochView",
-                "ManualClock",
-            )
+            "participant.testing.cluster": ("SECRET", "Cluster", "EpochView", "ManualClock"),
         },
     )

@@ -54,6 +54,7 @@ def names_for_type_checkers(package: str) -> dict[str, str]:
         for node in block.body
         if isinstance(node, ast.ImportFrom)
         for alias in node.names
+        if alias.asname == alias.name  # without that, a strict checker takes the name for private
     }
 
 
@@ -66,7 +67,7 @@ def names_at_run_time(package: str) -> dict[str, str]:
     ]
     assert len(calls) == 1
     table = ast.literal_eval(calls[0].args[1])
-    return {name: f"{package}.{module}" for module, names in table.items() for name in names}
+    return {name: module for module, names in table.items() for name in names}
 
 
 @pytest.mark.parametrize("package", PACKAGES)
@@ -107,7 +108,7 @@ def test_an_unknown_name_is_an_attribute_error(package: str) -> None:
         _ = importlib.import_module(package).no_such_name
 
 
-@pytest.mark.parametrize("package", PACKAGES)
+@pytest.mark.parametrize("package", [*PACKAGES, "cleancut"])
 def test_importing_a_package_imports_nothing_heavy(package: str) -> None:
     """In a process of its own: this one has imported everything already."""
     code = f"import sys, {package}; print(*sorted(set({HEAVY!r}) & set(sys.modules)))"
@@ -116,6 +117,22 @@ def test_importing_a_package_imports_nothing_heavy(package: str) -> None:
         [sys.executable, "-c", code], cwd=ROOT, env=environment, capture_output=True, text=True, timeout=50, check=True
     )
     assert answer.stdout.split() == []
+
+
+@pytest.mark.parametrize(
+    ("front", "homes"),
+    [
+        ("cleancut", ("participant", "participant.state", "protocol", "simulations")),
+        ("cleancut.sinks", ("participant.sinks",)),
+        ("cleancut.testing", ("participant.testing",)),
+    ],
+)
+def test_cleancut_has_the_very_objects_of_the_packages_behind_it(front: str, homes: tuple[str, ...]) -> None:
+    module = importlib.import_module(front)
+    assert module.__all__ == sorted(name for home in homes for name in listed(home))
+    for home in homes:
+        for name in listed(home):
+            assert getattr(module, name) is getattr(importlib.import_module(home), name), name
 
 
 def test_the_list_names_no_other_package_and_no_name_twice() -> None:

@@ -5,10 +5,10 @@ from typing import TYPE_CHECKING
 from protocol.lazy import lazy_exports
 
 if not TYPE_CHECKING:
-    __getattr__, __dir__ = lazy_exports(
+    __getattr__, __dir__, __all__ = lazy_exports(
         __name__,
         {
-            "rules": (
+            "participant.agents.steps.rules": (
                 "DidNotHappen",
                 "DoubtfulStep",
                 "InDoubt",

@@ -1,0 +1,40 @@
+"""Consistent snapshots of a running team of stateful agents, without stopping it.
+
+::
+
+    from cleancut import Agent, Context, Participant, handler, value
+
+Here are agents and participants, errors, stores and readers of epochs, and `simulate`. `cleancut.sinks` has the sinks,
+`cleancut.testing` a cluster in memory, and `cleancut.stores` what a store of your own needs.
+
+This package defines nothing. It has all public names of `participant` and `protocol`, each imported when first used.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import cleancut.hidden as _hidden  # noqa: F401 - it checks the next imports
+import participant as _participant
+import protocol as _protocol
+from protocol.lazy import lazy_exports
+from protocol.version import __version__ as __version__
+
+if TYPE_CHECKING:
+    # isort: off
+    from cleancut import sinks as sinks, stores as stores, testing as testing
+    from cleancut.simulation import Cut as Cut, Simulated as Simulated, simulate as simulate
+    from participant import *  # noqa: F403
+    from participant.state import KeyedState as KeyedState
+    from protocol import *  # noqa: F403
+else:
+    __getattr__, __dir__, __all__ = lazy_exports(
+        __name__,
+        {
+            "cleancut.simulation": ("Cut", "Simulated", "simulate"),
+            "participant": _participant.__all__,
+            "participant.state": ("KeyedState",),
+            "protocol": _protocol.__all__,
+        },
+        modules=("sinks", "stores", "testing"),
+    )
