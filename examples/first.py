@@ -3,7 +3,7 @@
 import asyncio
 from dataclasses import dataclass
 
-from participant import Agent, Context, Participant, handler, keyed
+from cleancut import Agent, Context, Participant, handler, keyed
 
 
 @dataclass

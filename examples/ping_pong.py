@@ -21,7 +21,7 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from participant import Agent, Context, EpochCommitted, Participant, handler, value
+from cleancut import Agent, Context, EpochCommitted, Participant, handler, value
 
 
 @dataclass(frozen=True)

@@ -23,8 +23,8 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from participant import Agent, Context, DidNotHappen, EpochCommitted, Participant, handler, keyed, value
-from participant.sinks import FileSink
+from cleancut import Agent, Context, DidNotHappen, EpochCommitted, Participant, handler, keyed, value
+from cleancut.sinks import FileSink
 
 ASK_FROM_CENTS = 100_000
 

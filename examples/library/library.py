@@ -14,7 +14,7 @@ from itertools import product
 import numpy as np
 from models import embed, write
 
-from participant import Agent, Context, Participant, handler, keyed, value
+from cleancut import Agent, Context, Participant, handler, keyed, value
 
 TOWNS = ("Arnvik", "Belford", "Corholm", "Dalstad", "Eskwick")
 THINGS = (("lighthouse", "metres tall"), ("bridge", "metres long"), ("library", "years old"))

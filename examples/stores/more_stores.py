@@ -6,9 +6,8 @@ from contextlib import contextmanager, suppress
 
 import fsspec
 
-from protocol.errors import ObjectConflict, ObjectCorrupt, ObjectMissing, StoreError
-from protocol.ports import PutResult
-from protocol.storage.names import check_key, check_prefix
+from cleancut import ObjectConflict, ObjectCorrupt, ObjectMissing, PutResult, StoreError
+from cleancut.stores import check_key, check_prefix
 
 
 class FsspecStore:

@@ -18,7 +18,7 @@ import settings
 from agents import TEAM
 from services import rows
 
-CLEANCUT = (sys.executable, "-m", "coordinator.cli")
+CLEANCUT = (sys.executable, "-m", "cleancut")
 
 
 class Team:

@@ -7,8 +7,8 @@ import os
 import settings
 from agents import TEAM
 
-from participant import Participant
-from participant.sinks import FileSink
+from cleancut import Participant
+from cleancut.sinks import FileSink
 
 
 async def main(kind: str) -> None:

@@ -7,7 +7,7 @@ from urllib.request import Request, urlopen
 
 import settings
 
-from participant import DidNotHappen
+from cleancut import DidNotHappen
 
 
 def write_card(occasion: str) -> str:

@@ -8,8 +8,8 @@ import settings
 from agents import TEAM, Order
 from services import rows
 
-from participant.sinks import MemorySink
-from participant.testing import Cluster
+from cleancut.sinks import MemorySink
+from cleancut.testing import Cluster
 
 
 @pytest.fixture
