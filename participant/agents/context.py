@@ -26,6 +26,7 @@ from participant.agents.steps.rules import (
     nanoseconds,
     step_call,
 )
+from participant.agents.steps.signatures import with_checked_arguments
 from participant.state.encoding.lenient import encode_plain
 from participant.state.encoding.schema import Schema
 from protocol.envelope import Envelope
@@ -382,47 +383,12 @@ class Context:
             raise LimitExceeded(f"agent {host.id}: more than {OUTPUTS_MAX} outputs in one turn")
         self._outputs.append((output_id(self.message_id, host.id_bytes, ordinal), name, data))
 
-    @overload
-    def step(
-        self,
-        function: Callable[..., Awaitable[T]],
-        /,
-        *arguments: Any,  # noqa: ANN401 - as the function's
-        key: object = BY_PLACE,
-        name: str | None = None,
-        retry: Retry | None = None,
-        resolve: Callable[[str], Any] | None = None,
-        idempotent: bool = False,
-        repeatable: object = NOT_GIVEN,
-        codec: object = NOT_GIVEN,
-        intent: object = EVERYTHING,
-        diverged: OnDiverged = "refuse",
-        timeout: object = DEFAULT_LIMIT,
-        **keywords: Any,  # noqa: ANN401 - as the function's
-    ) -> Awaitable[T]: ...
-    @overload
-    def step(
-        self,
-        function: Callable[..., T],
-        /,
-        *arguments: Any,  # noqa: ANN401 - as the function's
-        key: object = BY_PLACE,
-        name: str | None = None,
-        retry: Retry | None = None,
-        resolve: Callable[[str], Any] | None = None,
-        idempotent: bool = False,
-        repeatable: object = NOT_GIVEN,
-        codec: object = NOT_GIVEN,
-        intent: object = EVERYTHING,
-        diverged: OnDiverged = "refuse",
-        timeout: object = DEFAULT_LIMIT,
-        **keywords: Any,  # noqa: ANN401 - as the function's
-    ) -> Awaitable[T]: ...
+    @with_checked_arguments
     def step(
         self,
         function: Callable[..., Any],
         /,
-        *arguments: Any,
+        *arguments: Any,  # noqa: ANN401 - as the function's
         key: object = BY_PLACE,
         name: str | None = None,
         retry: Retry | None = None,
@@ -433,7 +399,7 @@ class Context:
         intent: object = EVERYTHING,
         diverged: OnDiverged = "refuse",
         timeout: object = DEFAULT_LIMIT,
-        **keywords: Any,
+        **keywords: Any,  # noqa: ANN401 - as the function's
     ) -> Awaitable[Any]:
         """Do something to the world outside once, whatever crashes or is rolled back. Await the result.
 

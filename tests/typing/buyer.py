@@ -10,8 +10,7 @@ from typing import assert_type
 
 import msgspec
 
-from participant import Agent, Backoff, Context, DeadLetter, Retry, Stop, handler, keyed, message, value
-from participant.state import KeyedState
+from cleancut import Agent, Backoff, Context, DeadLetter, KeyedState, Retry, Stop, handler, keyed, message, value
 
 
 @message("order", version=2)

@@ -1,11 +1,11 @@
 """Types that a user's checker must see in steps and questions."""
 
 import functools
-from typing import assert_type
+from typing import Any, Literal, assert_type
 
 import msgspec
 
-from participant import Agent, Context, DidNotHappen, InDoubt, Retry, handler, value
+from cleancut import Agent, Context, DidNotHappen, InDoubt, Retry, handler, value
 
 
 class Order(msgspec.Struct, frozen=True):
@@ -39,3 +39,32 @@ class Stepper(Agent, kind="stepper"):
         assert_type(await ctx.step(charge, order.id, 5), str)
         wrong: int = await ctx.step(charge, order.id, 5)  # type: ignore[arg-type]
         del wrong
+
+
+async def refund(order_id: str, token: str) -> bool:
+    return order_id == token
+
+
+def complete(effort: Literal["low", "high"], scores: list[float], *, model: str = "") -> str:
+    return f"{effort} {scores} {model}"
+
+
+async def right(ctx: Context, anything: Any) -> None:
+    assert_type(await ctx.step(refund, "o1", key="o1", timeout=5), bool)
+    assert_type(await ctx.step(find, idempotent=True), str | InDoubt | DidNotHappen)
+    assert_type(await ctx.step(charge, "o1", cents=5, key="o1"), str)
+    assert_type(await ctx.step(charge, anything, 5), str)
+    assert_type(await ctx.step(count, anything), int)
+    assert_type(await ctx.step(complete, "low", [], model="small"), str)
+    assert_type(await ctx.step(functools.partial(complete, "low", []), repeatable=True), str)
+
+
+async def mistakes(ctx: Context) -> None:
+    """Each line is an error."""
+    await ctx.step(charge, "o1", "five")  # type: ignore[arg-type]
+    await ctx.step(charge, 5, "o1", key="o1")  # type: ignore[arg-type]
+    await ctx.step(count, 7, idempotent=True)  # type: ignore[arg-type]
+    await ctx.step(count, "one", "two")  # type: ignore[arg-type]
+    await ctx.step(count("one"))  # type: ignore[call-overload]
+    await ctx.step(count, "one", retry=3)  # type: ignore[call-arg, arg-type]
+    await ctx.step(count, "one", diverged="replai")  # type: ignore[call-arg, arg-type]
