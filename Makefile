@@ -17,6 +17,8 @@ PYTEST_ARGS ?=
 DEBIAN_PACKAGES := curl mosquitto redis-server strace faketime spin gcc mariadbd:mariadb-server-core pg_createcluster:postgresql
 # Debian keeps daemons (mosquitto) out of an ordinary user's PATH; the tests start them as their own children.
 export PATH := $(PATH):/usr/local/sbin:/usr/sbin:/sbin
+# The tests start hundreds of processes. Without bytecode each one would compile the project again.
+unexport PYTHONDONTWRITEBYTECODE
 
 # The stamp holds this folder's path: a tree that was copied with its .venv would otherwise run the original's code.
 ifneq ($(shell cat $(STAMP) 2>/dev/null),$(CURDIR))
@@ -59,11 +61,33 @@ format: $(STAMP) ## put all files into the project's format and mend what the li
 	$(PY) -m ruff format .
 	$(PY) -m ruff check --fix .
 
-# Three processes for two cores: the tests that start whole clusters wait half of the time. One file stays on one
-# process, so that a file's tests may share what is costly to start.
+# The folder decides the tier. These need no other program and no root; tests/README.md says what belongs in each.
+QUICK := $(addprefix tests/,smoke integration/in_process unit paper conformance golden property)
+
+# More workers than cores, since tests of clusters wait more than they compute. tests/scheduling.py shares the files out.
 .PHONY: test
-test: $(STAMP) debian seaweedfs ## all tests (PYTEST_ARGS="tests/unit -k frame" for some)
-	$(PY) -m pytest -q -n 3 --dist loadfile $(PYTEST_ARGS)
+test: $(STAMP) ## the quick tests: a few minutes, no root, no other program (PYTEST_ARGS="tests/unit -k frame" for some)
+	$(PY) -m pytest -q -n 3 -o testpaths="$(QUICK)" $(PYTEST_ARGS)
+
+.PHONY: test-all
+test-all: $(STAMP) debian seaweedfs ## all tests, with clusters and real servers; as root it installs the servers
+	$(PY) -m pytest -q -n 4 $(PYTEST_ARGS)
+
+.PHONY: test-long
+test-long: $(STAMP) debian seaweedfs ## what test-all has beyond test
+	$(PY) -m pytest -q -n 4 $(addprefix --ignore=,$(QUICK)) $(PYTEST_ARGS)
+
+# An environment of its own: each dependency at its lower bound, and of the extra `dev` only what runs tests.
+LOWEST := $(VENV)/lowest
+.PHONY: test-lowest
+test-lowest: $(STAMP) ## the README's example and a cluster, with the lowest versions that pyproject.toml allows
+	@$(PY) -m venv --clear --without-pip $(LOWEST)
+	@$(PY) -m tests.lowest >$(LOWEST)/requirements.txt
+	@echo "installing the lowest versions into $(LOWEST)"
+	@$(PY) -m pip --python $(LOWEST)/bin/python install -qq --disable-pip-version-check --no-compile -r $(LOWEST)/requirements.txt
+	@$(PY) -m pip --python $(LOWEST)/bin/python install -qq --disable-pip-version-check --no-deps --no-build-isolation --no-index -e .
+	$(LOWEST)/bin/python -m pytest -q -p no:cacheprovider tests/smoke \
+	  "tests/e2e/test_docs.py::test_the_commands_of_a_page_do_what_it_shows[README.md]"
 
 # Other seeds each time: the time in seconds tells which, so that no two runs share any. A seed that fails is
 # printed with the command that runs it again; what it found is then kept in tests/simulation/regress.

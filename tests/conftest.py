@@ -26,6 +26,14 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_make_scheduler(config, log):
+    """With `-n`, tests/scheduling.py says who runs what."""
+    from tests.scheduling import ByKindOfWork
+
+    return ByKindOfWork(config, log)
+
+
 @pytest.fixture(autouse=True)
 def _no_settings_from_outside(monkeypatch: pytest.MonkeyPatch) -> None:
     """CLEANCUT_* variables of the person who runs the tests would change what commands do, and cloud credentials where they go."""

@@ -1,7 +1,6 @@
-"""The same tests for three effect ledgers: in memory, in a local log, and in Redis."""
+"""The same tests for each effect ledger. Those for Redis run in integration/with_servers/test_redis_ledger.py."""
 
-import itertools
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
 import pytest
@@ -12,26 +11,14 @@ from participant.effects.entries import Entry, Kind, Place, State, effect_token,
 from participant.effects.ledger import Claimed, Known
 from participant.runtime.disk.folder import LocalFolder
 from participant.runtime.steps.local_ledger import LocalEffects
-from participant.runtime.steps.redis_ledger import RedisEffects
 from protocol.errors import FencedError, Refused
 from protocol.outputs.output import FencingToken
-from tests.redis_server import RedisServer
 
 FENCE = FencingToken("p1", 1, 3)
 LATER = FencingToken("p1", 1, 4)
 """The same participant, started again."""
 NEWER = FencingToken("p2", 2, 5)
 """Another participant, after a rollback."""
-numbers = itertools.count(1)
-
-
-@pytest.fixture(scope="module")
-def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisServer]:
-    server = RedisServer(tmp_path_factory.mktemp("redis"))
-    server.start()
-    yield server
-    server.stop()
-
 
 Reopen = Callable[[], Awaitable[EffectBackend]]
 
@@ -48,20 +35,17 @@ class AlwaysArchived(LocalEffects):
         await self._archiver._move()
 
 
-@pytest.fixture(params=["memory", "local", "archived", "redis"])
+@pytest.fixture(params=["memory", "local", "archived"])
 async def reopen(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Reopen]:
     """Gives the backend; again: as another process would see it."""
     made: list[EffectBackend] = []
     memory = MemoryEffects()
-    cluster = f"shop{next(numbers)}"
 
     async def make() -> EffectBackend:
         if request.param == "memory":
             return memory
-        if kind := {"local": LocalEffects, "archived": AlwaysArchived}.get(request.param):
-            backend: EffectBackend = kind(LocalFolder(tmp_path, "p1"), cluster=cluster, participant="p1")
-        else:
-            backend = RedisEffects(request.getfixturevalue("server").url, cluster=cluster)
+        kind = {"local": LocalEffects, "archived": AlwaysArchived}[request.param]
+        backend = kind(LocalFolder(tmp_path, "p1"), cluster="shop", participant="p1")
         made.append(backend)
         return backend
 

@@ -97,3 +97,9 @@ def test_the_library_goes_on_after_a_kill_in_a_model_call(tmp_path):
     again = said(*command, cwd=tmp_path)
     assert "embedding 1" not in again
     assert again.endswith("The bridge of Belford is 48 metres long.\n")
+
+
+def test_the_example_that_users_copy_works():
+    """In a pytest of its own, as a user runs it."""
+    command = (sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "-q", "examples/test_charged_once.py")
+    assert "1 passed" in said(*command, cwd=ROOT)

@@ -55,7 +55,7 @@ def search(switches: str, folder: Path, *, timeout_s: float, expected: int = 0) 
     missing = [tool for tool in ("spin", "gcc") if shutil.which(tool) is None]
     if missing:
         raise ToolMissing(
-            f"not installed: {' '.join(missing)}. As root: apt-get install spin gcc libc6-dev (`make test` does it)"
+            f"not installed: {' '.join(missing)}. As root: apt-get install spin gcc libc6-dev (`make test-all` does it)"
         )
     before = _cpu_s()
     defines = [f"-D{switch}" for switch in switches.split()]

@@ -1,4 +1,4 @@
-"""Folders on SMB, NFS and macOS, and folders that several users share."""
+"""Folders on SMB, NFS and macOS, folders that several users share, and a kernel that fails."""
 
 import errno
 import fcntl
@@ -17,8 +17,9 @@ from protocol.errors import ConfigError
 from protocol.storage import open_store
 from protocol.system import mounts
 from protocol.system.fsync import sync_data, sync_file
-from tests.prerequisites import ROOT, leave_out
+from tests.prerequisites import ROOT, leave_out, program
 from tests.stores.shelves import Book, Shelf
+from tests.unit.protocol.storage.test_filesystem import DATA, files
 
 
 def failing(code):
@@ -151,3 +152,26 @@ def test_only_one_module_calls_fsync():
     files = [path for package in ("protocol", "participant", "coordinator") for path in (ROOT / package).rglob("*.py")]
     direct = [path for path in files if any(call in path.read_text() for call in ("os.fsync(", "os.fdatasync("))]
     assert direct == [ROOT / "protocol" / "system" / "fsync.py"], "macOS needs protocol.system.fsync"
+
+
+def test_an_fsync_that_the_kernel_fails_is_reported_once_and_the_next_put_succeeds(tmp_path):
+    """The real system call, failed by strace in a child: EIO on the object's first fsync only."""
+    strace = program("strace")
+    open_store(str(tmp_path), "demo").put("epochs/0", DATA)
+    script = (
+        "import sys\n"
+        "from protocol.errors import StoreError\n"
+        "from protocol.storage import FilesystemStore\n"
+        f"store = FilesystemStore({str(tmp_path)!r}, 'demo')\n"
+        "try:\n"
+        f"    store.put('epochs/1', {DATA!r})\n"
+        "except StoreError as error:\n"
+        "    print(error.errno_name, error.definite, sorted(store.list('epochs/')))\n"
+        f"print(store.put('epochs/1', {DATA!r}).value)\n"
+    )
+    command = [strace, "-f", "-o", "/dev/null", "-e", "trace=fsync", "-e", "inject=fsync:error=EIO:when=2"]
+    done = subprocess.run(
+        [*command, sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, timeout=50, check=False
+    )
+    assert done.stdout.splitlines() == ["EIO True ['epochs/0']", "created"], done.stderr
+    assert files(tmp_path) == ["demo/epochs/0", "demo/epochs/1", "demo/format.json"]

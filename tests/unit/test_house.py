@@ -2,12 +2,15 @@
 
 import os
 import re
+import shutil
 import subprocess
 import tomllib
 from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
+
+from tests.lowest import TOOLS, at_lower_bound, requirements
 
 ROOT = Path(__file__).parents[2]
 LOCK = (ROOT / "requirements.lock").read_text(encoding="utf-8")
@@ -48,7 +51,7 @@ def test_lock_file_names_no_place_and_hashes_every_package() -> None:
         assert "--hash=sha256:" in entry, entry
 
 
-@pytest.mark.parametrize("target", ["demo", "test", "check", "bench", "bench-full", "lock", "format"])
+@pytest.mark.parametrize("target", ["demo", "test", "test-all", "check", "bench", "bench-full", "lock", "format"])
 def test_makefile_target_brings_up_the_virtual_environment_first(target: str) -> None:
     makefile = (ROOT / "Makefile").read_text(encoding="utf-8")
     rule = re.search(rf"^{target}: (.*?)( ##.*)$", makefile, re.MULTILINE)
@@ -62,15 +65,52 @@ def test_make_alone_lists_the_targets() -> None:
         assert re.search(rf"make {target} ", listing), listing
 
 
-def test_ci_ends_with_all_tests_and_nothing_hides_a_failure() -> None:
-    script = ROOT / ".ci" / "run"
-    lines = script.read_text(encoding="utf-8").splitlines()
-    assert os.access(script, os.X_OK)
-    assert "set -euo pipefail" in lines
-    targets = [line.split()[-1] for line in lines if line.startswith("make ")]
-    assert targets == ["check", "debian", "new-seeds", "test"]
-    assert lines[-1].split()[-1] == "test"
-    assert "||" not in re.sub(r"^if .*", "", "\n".join(lines), flags=re.MULTILINE)
+MAKE = """#!/bin/bash
+echo "$*" >>calls
+if [[ " $FAILING " = *" ${*: -1} "* ]]; then printf '%s\\n' "FAILED in ${*: -1}" "1 failed in 2s"; exit 2; fi
+echo "9 passed in 2s"
+"""
+
+
+@pytest.mark.parametrize("failing", [[], ["test"], ["test-long"], ["test", "test-long"]], ids=" ".join)
+def test_ci_runs_both_tiers_shows_all_failures_and_ends_with_a_closing_line(failing: list[str], tmp_path: Path) -> None:
+    """The real script, in a repository whose `make` and `python` only answer."""
+    tree = tmp_path / "tree"
+    shutil.copytree(ROOT / ".ci", tree / ".ci")
+    (tree / ".venv/bin").mkdir(parents=True)
+    for name, text in (("make", MAKE), ("python", "#!/bin/bash\n")):
+        (tree / ".venv/bin" / name).write_text(text)
+        (tree / ".venv/bin" / name).chmod(0o755)
+    subprocess.run(["git", "init", "--quiet"], cwd=tree, check=True)
+    variables = {"PATH": f"{tree}/.venv/bin:{os.environ['PATH']}", "FAILING": " ".join(failing)}
+    done = subprocess.run([tree / ".ci/run"], env=variables, capture_output=True, text=True, check=False)
+    assert done.returncode == bool(failing), done.stderr
+    called = re.findall(r"(?<!\S)[a-z][a-z-]+", (tree / "calls").read_text())
+    assert called == ["check", "debian", "test-lowest", "new-seeds", "test", "test-long"]
+    summary = done.stdout[re.search(r"^make test.*:$", done.stdout, re.MULTILINE).start() :].splitlines()
+    assert [line for line in summary if line.startswith("FAILED")] == [f"FAILED in {tier}" for tier in failing]
+    assert summary[-1] == ("1 failed in 2s" if failing else "9 passed in 2s")
+
+
+def test_no_quick_test_needs_another_program_or_root() -> None:
+    """Such a test belongs in integration/with_servers, e2e or stores."""
+    folders = re.search(r"^QUICK := .*,(.*)\)$", (ROOT / "Makefile").read_text(encoding="utf-8"), re.MULTILINE)[1]
+    needs = re.compile(
+        r"^from tests\.(databases|redis_server|s3_server|integration\.broker) "
+        r"|^from tests\.prerequisites .*\b(program|small_disk)\b",
+        re.MULTILINE,
+    )
+    files = [file for folder in folders.split() for file in (ROOT / "tests" / folder).rglob("*.py")]
+    assert len(files) > 100
+    assert [file.name for file in files if needs.search(file.read_text(encoding="utf-8"))] == ["test_prerequisites.py"]
+
+
+def test_every_dependency_has_a_lower_bound_to_be_tested_at() -> None:
+    assert at_lower_bound("aiohttp>=3.14,<4") == "aiohttp==3.14"
+    assert at_lower_bound("zstd>=1; python_version<'3.14'") == 'zstd==1; python_version < "3.14"'
+    with pytest.raises(ValueError, match=r"rich<15 in pyproject\.toml needs one lower bound"):
+        at_lower_bound("rich<15")
+    assert len(requirements()) == len(PROJECT["project"]["dependencies"]) + len(TOOLS)
 
 
 @pytest.mark.parametrize("folder", ["protocol", "participant", "coordinator", "simulations", "tests", "examples"])

@@ -5,8 +5,6 @@ import errno
 import functools
 import itertools
 import shutil
-import subprocess
-import sys
 import threading
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -1007,15 +1005,6 @@ async def test_the_claim_is_on_the_disk_before_the_call_and_the_result_before_th
         lets.release()
         await cluster.idle()
         assert went_on == ["first", "second"]
-
-
-def test_the_example_that_users_copy_works():
-    """In a pytest of its own, as a user runs it."""
-    root = Path(__file__).parents[3]
-    command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "-q", "examples/test_charged_once.py"]
-    done = subprocess.run(command, cwd=root, capture_output=True, text=True, timeout=55, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "1 passed" in done.stdout
 
 
 class Freezing(MemoryEffects):

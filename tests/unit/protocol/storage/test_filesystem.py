@@ -5,7 +5,6 @@ import os
 import resource
 import stat
 import subprocess
-import sys
 import time
 from contextlib import contextmanager
 from pathlib import Path
@@ -16,7 +15,6 @@ from protocol.errors import ConfigError, ObjectConflict, ObjectCorrupt, ObjectMi
 from protocol.ports import PutResult
 from protocol.storage import FilesystemStore, MemoryStore, ensure_format, open_store
 from protocol.storage.system import SystemCalls
-from tests.prerequisites import program
 
 KEY = "packs/ab/abcdef"
 DATA = b"data" * 100
@@ -420,29 +418,6 @@ def test_a_full_disk_is_named_leaves_nothing_and_heals_when_there_is_room(tmp_pa
         assert files(tmp_path / "disk") == ["demo/a/first", "demo/format.json"]
         store.delete("a/first")
         assert store.put("a/second", bytes(30_000)) is PutResult.CREATED
-
-
-def test_an_fsync_that_the_kernel_fails_is_reported_once_and_the_next_put_succeeds(tmp_path):
-    """The real system call, failed by strace in a child: EIO on the object's first fsync only."""
-    strace = program("strace")
-    open_store(str(tmp_path), "demo").put("epochs/0", DATA)
-    script = (
-        "import sys\n"
-        "from protocol.errors import StoreError\n"
-        "from protocol.storage import FilesystemStore\n"
-        f"store = FilesystemStore({str(tmp_path)!r}, 'demo')\n"
-        "try:\n"
-        f"    store.put('epochs/1', {DATA!r})\n"
-        "except StoreError as error:\n"
-        "    print(error.errno_name, error.definite, sorted(store.list('epochs/')))\n"
-        f"print(store.put('epochs/1', {DATA!r}).value)\n"
-    )
-    command = [strace, "-f", "-o", "/dev/null", "-e", "trace=fsync", "-e", "inject=fsync:error=EIO:when=2"]
-    done = subprocess.run(
-        [*command, sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, timeout=50, check=False
-    )
-    assert done.stdout.splitlines() == ["EIO True ['epochs/0']", "created"], done.stderr
-    assert files(tmp_path) == ["demo/epochs/0", "demo/epochs/1", "demo/format.json"]
 
 
 # --- links and other things under an object's name -------------------------------------------------------------------

@@ -1,0 +1,30 @@
+"""Which worker runs which file, so that the cores are busy and no cluster is starved.
+
+Tests of clusters mostly wait, for a lease or an election; simulations and model searches only compute. So one worker
+computes while the others wait. A worker whose kind has run out takes the other kind.
+"""
+
+import re
+
+from xdist.scheduler import LoadFileScheduling
+
+COMPUTING = ("tests/simulation/", "tests/model/")
+LONG_FILES = ("tests/e2e/", "tests/stores/", "tests/benchmarks/", "tests/typing/", "tests/smoke/")
+"""They begin first: a long file that begins last leaves the other workers idle."""
+SPREAD = re.compile(r"tests/(simulation/\w*mutants\w*|model/test_model)\.py")
+"""Long files whose tests share nothing. Any other file stays on one worker, so that its tests can share a cluster."""
+
+
+class ByKindOfWork(LoadFileScheduling):
+    def _split_scope(self, nodeid):
+        return nodeid if SPREAD.match(nodeid) else super()._split_scope(nodeid)
+
+    def _assign_work_unit(self, node):
+        computes = node is self.nodes[0]
+
+        def rank(unit):
+            # Single tests come last: they fill the gaps at the end.
+            return unit.startswith(COMPUTING) != computes, "::" in unit, not unit.startswith(LONG_FILES)
+
+        self.workqueue.move_to_end(min(self.workqueue, key=rank), last=False)
+        super()._assign_work_unit(node)

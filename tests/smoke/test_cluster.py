@@ -1,0 +1,33 @@
+"""One cluster of real processes: three coordinators, three participants, sockets, TLS, a store on disk, and two kills."""
+
+import pytest
+
+from tests.e2e.real_cluster import cleancut, real_cluster, until
+
+
+@pytest.mark.timeout(240)
+async def test_a_cluster_loses_a_participant_and_its_leader_but_no_money(tmp_path):
+    async with real_cluster(tmp_path, coordinators=3, policy={"recovery": "auto", "deadline_ms": 60_000}) as cluster:
+        before = await cluster.commit_one()
+
+        victim = cluster.participants["bank-2"]
+        victim.kill()
+        await victim.wait()
+        await cluster.join("bank-2")
+
+        async def rolled_back():
+            last = (await cluster.call("GET", "/v1/status"))["recovery"]["last"]
+            return last if last and last["state"] == "done" else None
+
+        rollback = await until(rolled_back, "everybody is back at an epoch")
+        assert (rollback["epoch"], rollback["restored_count"]) == (before["epoch"], 3)
+
+        leader = await cluster.leader()
+        leader.child.kill()
+        await cluster.wait_leader(other_than=leader.id)
+        after = await cluster.commit_one()
+        assert after["incarnation"] > before["incarnation"]
+        await cluster.judge()
+
+        code, shown, errors = await cleancut("epoch", "show", "latest", "--dir", str(tmp_path))
+        assert (code, shown.get("epoch")) == (0, after["epoch"]), errors
