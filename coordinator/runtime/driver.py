@@ -77,6 +77,7 @@ from protocol.ids import Epoch, Instant
 from protocol.limits import COLLECTOR_JOBS_MAX, CONCURRENT_EPOCHS_MAX
 from protocol.storage.repair import put_content, put_manifest, take_manifest_key
 from protocol.system.failpoints import fp, fp_store
+from protocol.system.uptime import uptime_ns
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Mapping
@@ -142,7 +143,7 @@ class Clock:
 
     def now(self) -> Instant:
         """Nanoseconds for which the machine has been up: the same for all of its processes."""
-        return Instant(time.monotonic_ns())
+        return Instant(uptime_ns())
 
     def wall(self) -> int:
         """Nanoseconds since 1970: for people, never for decisions."""

@@ -47,7 +47,7 @@ from participant.agents.failures.policies import (
     decide,
     until_it_succeeds,
 )
-from participant.agents.failures.retries import Retries
+from participant.agents.failures.retries import Fired, Retries
 from participant.agents.loading import load_fields
 from participant.agents.message_types import nearest
 from participant.agents.messages import RESERVED_PREFIX
@@ -303,7 +303,8 @@ class Turn:
         """Write into the message at the head how often it has failed."""
         self.envelope = msgspec.structs.replace(self.envelope, attempts=attempts)
         self.data = encode_envelope(self.envelope)
-        self._host.mailbox[0] = self.envelope, self.data
+        mailbox, counted = self._host.mailbox, (self.envelope, self.data)
+        mailbox[0] = Fired(*counted) if type(mailbox[0]) is Fired else counted
 
     def abandon(self) -> None:
         """End the turn without an outcome, because the participant stops. The message stays at the head."""
@@ -644,7 +645,7 @@ class AgentHost:
         timers = self.timers
         while timers and timers[0][0] <= now:
             _, _, envelope, data = heappop(timers)
-            self.mailbox.append((envelope, data))
+            self.mailbox.append(Fired(envelope, data))
             fired += 1
         return fired
 

@@ -1,6 +1,6 @@
 """How much time has passed since a moment that was written down, whatever was done to wall clocks since.
 
-A machine counts the time that it is up. Nobody can set that clock, and all processes of the machine see the same one. So two looks
+A machine counts the time that it is up, with the time for which it slept. Nobody can set that clock, and all processes of the machine see the same one. So two looks
 at the clocks of one machine are as far apart as its uptime says. If the machine was started again in between, or the first look was
 another machine's, only the two wall clocks are left to tell.
 """
@@ -13,6 +13,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+"""Linux's monotonic clock stands still while the machine sleeps. That of macOS goes on, unlike `time.monotonic` there."""
 
 
 class Clocks(NamedTuple):
@@ -32,15 +34,21 @@ class Clocks(NamedTuple):
         return max(0, self.wall - earlier.wall)
 
 
+def uptime_ns() -> int:
+    """Nanoseconds since this machine was started."""
+    return time.clock_gettime_ns(_CLOCK)
+
+
 def read_clocks() -> Clocks:
     """Look at this machine's clocks."""
-    return Clocks(time.time_ns(), time.monotonic_ns(), boot_id())
+    return Clocks(time.time_ns(), uptime_ns(), boot_id())
 
 
 @cache
 def boot_id() -> str:
     """The name of the time since this machine's last start; "" where the system gives none."""
     try:
-        return _BOOT_ID.read_text().strip()
+        # Stored uptimes under the bare name leave sleep out. They cannot be compared with ours, so wall clocks decide.
+        return f"{_BOOT_ID.read_text().strip()}+sleep"
     except OSError:
         return ""

@@ -1,7 +1,8 @@
 """Finds agents that wait for each other in a circle, by probes that follow the waiting calls. Pure.
 
 A probe passes only calls that are older than the one at which it began. So of each circle only the newest call gets its
-probe back, and only that call fails.
+probe back, and only that call fails. `on_start` and `on_restored` cannot give way: they are tried until they succeed, and
+their callers wait meanwhile. So from their second attempt on their calls count as the oldest, and another one fails.
 
 Source: Chandy, Misra & Haas 1983, "Distributed deadlock detection".
 """
@@ -24,7 +25,7 @@ _NAMED_MAX: Final = 8
 
 
 class Wait(NamedTuple):
-    """A call for which a turn waits. Newer ones compare greater."""
+    """A call for which a turn waits."""
 
     since: int
     """Wall clock, nanoseconds."""
@@ -33,6 +34,13 @@ class Wait(NamedTuple):
     target: str
     name: str
     """Of the message's type."""
+    insists: bool = False
+    """Its turn is an agent's beginning that has failed before."""
+
+    @property
+    def rank(self) -> tuple[bool, int, bytes]:
+        """Of the calls of a circle, the one with the highest rank fails."""
+        return not self.insists, self.since, self.request
 
 
 class Probe(msgspec.Struct, frozen=True):
@@ -71,7 +79,7 @@ class Prober:
         first = probe.path[0]
         if self._passed.get(first.request) == probe.began or len(probe.path) >= CIRCLE_AGENTS_MAX:
             return []
-        older = [wait for wait in oldest_by_target(waits) if wait < first]
+        older = [wait for wait in oldest_by_target(waits) if wait.rank < first.rank]
         if not older or not self.holds_up(probe):
             return []
         self._passed[first.request] = probe.began

@@ -2,7 +2,7 @@
 
 Each sender's messages keep their order: later ones wait behind the one that failed. Input from outside has many
 callers, but one sender's name. It keeps its order through a short outage, but does not wait behind a message that keeps
-failing.
+failing. Timers have their agent as sender, but each stands for itself: it waits behind no message, and none behind it.
 """
 
 from __future__ import annotations
@@ -24,6 +24,13 @@ services restart in less, and a message that always fails does not hold up other
 
 Message: TypeAlias = tuple[Envelope, bytes]
 """Decoded and encoded."""
+
+
+class Fired(NamedTuple):
+    """The message of a timer, in a mailbox. Epochs do not keep this difference to one that an agent has sent itself."""
+
+    envelope: Envelope
+    data: bytes
 
 
 class _Held(NamedTuple):
@@ -66,7 +73,8 @@ class Retries:
         """Keep a message that has failed until its next attempt."""
         envelope = message[0]
         sender: str = envelope.source
-        if sender == OUTSIDE and envelope.attempts >= OUTSIDE_ORDER_ATTEMPTS:
+        out_of_line = sender == OUTSIDE and envelope.attempts >= OUTSIDE_ORDER_ATTEMPTS
+        if out_of_line or type(message) is Fired or (sender == envelope.target and sender in self._held):
             sender = f"{sender} {envelope.id.hex()}"
         self._held[sender] = _Held(deque([message]), failure)
         heappush(self._due, (failure.at, sender))
@@ -86,5 +94,11 @@ class Retries:
         while due and due[0][0] <= now:
             _, sender = heappop(due)
             mailbox.extendleft(reversed(held.pop(sender).messages))
-        while mailbox and (ahead := held.get(mailbox[0][0].source)) is not None:
+        while mailbox and (ahead := held.get(mailbox[0][0].source)) is not None and not _is_timer(mailbox[0]):
             ahead.messages.append(mailbox.popleft())
+
+
+def _is_timer(message: Message) -> bool:
+    """Of two messages of an agent to itself that have both failed, one is a timer: otherwise it would not have been tried."""
+    envelope = message[0]
+    return type(message) is Fired or (envelope.source == envelope.target and envelope.attempts > 0)

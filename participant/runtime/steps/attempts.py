@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import logging
-import os
 import secrets
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -27,9 +26,9 @@ from participant.agents.steps.rules import (
 from participant.effects.entries import State
 from participant.effects.ledger import Claimed
 from participant.effects.reach import shown
-from participant.runtime.base.threads import DaemonThreads
+from participant.runtime.steps.time_limit import TimeLimit
+from participant.runtime.turns.exits import contained
 from protocol.errors import FencedError, Unsavable, describe
-from protocol.limits import STEP_THREADS_MAX
 from protocol.system.failpoints import fp
 
 if TYPE_CHECKING:
@@ -51,9 +50,6 @@ one may be about to make the same call. The value is less than the time after wh
 _LONG_AGO: Final = -(1 << 62)
 _CONFIRMS_MAX: Final = 3
 """A claim is confirmed at most so often, even if the ledger is so slow that it is old again each time."""
-_threads: Final = DaemonThreads(STEP_THREADS_MAX, "participant-step")
-os.register_at_fork(after_in_child=_threads.reset)
-"""The loop's own few threads write the logs, so calls that hang must not use them up."""
 
 
 class StepCaller:
@@ -291,35 +287,44 @@ class StepCaller:
     ) -> Any:  # noqa: ANN401 - the user's own
         """Call a function within the step's time limit.
 
-        A call that takes longer is cancelled. This does not wait for its end, since it may ignore the cancellation.
+        A call that takes longer is cancelled. This does not wait for its end, since it may ignore the cancellation. The
+        time counts from when the function begins, so the wait for a thread is no part of it.
 
         Raises:
             TimeoutError: The call took longer. A plain function runs on in its thread.
         """
-        made = self._call(call, function, arguments, keywords)
+        limit = TimeLimit(call.name, call.default_seconds if call.timeout_ns is None else call.timeout_ns / 1e9)
+        made = self._call(call, function, arguments, keywords, limit)
         if call.timeout_ns is None:
-            return await _within_default(call, made)
+            # Most calls have no limit of their own, so they do not pay for a second task.
+            return await limit.within(made, "; timeout=... sets another limit")
         called = asyncio.get_running_loop().create_task(made)
         called.add_done_callback(_look_at)
         try:
-            # Use real time, since the other side does not follow a test's clock.
-            await asyncio.wait({called}, timeout=call.timeout_ns / 1e9)
-            if called.done():
-                return called.result()
+            await limit.within(asyncio.wait({called}))
+        except TimeoutError:
+            if not called.done():
+                raise
         finally:
             called.cancel()
-        raise TimeoutError(f"step {call.name} took longer than {call.timeout_ns / 1e9:g} s")
+        return called.result()
 
     async def _call(
-        self, call: StepCall, function: Callable[..., Any], arguments: tuple[Any, ...], keywords: dict[str, Any]
+        self,
+        call: StepCall,
+        function: Callable[..., Any],
+        arguments: tuple[Any, ...],
+        keywords: dict[str, Any],
+        limit: TimeLimit,
     ) -> Any:  # noqa: ANN401 - the user's own
         inside = IN_STEP.set(call.name)
         try:
             if call.is_async if function is call.function else is_async(function):
                 return await function(*arguments, **keywords)
-            work = partial(contextvars.copy_context().run, function, *arguments, **keywords)
-            found = await asyncio.get_running_loop().run_in_executor(_threads, work)
+            found = await limit.in_thread(partial(contextvars.copy_context().run, function, *arguments, **keywords))
             return await found if hasattr(found, "__await__") else found
+        except SystemExit as error:
+            raise contained(error) from error
         finally:
             IN_STEP.reset(inside)
 
@@ -373,18 +378,6 @@ class StepCaller:
             call.result,
             f"agent {agent}: step {call.name} {what}, and {why}. Find out whether it happened, and settle {token}",
         )
-
-
-async def _within_default(call: StepCall, made: Awaitable[object]) -> object:
-    """Await a call that has no limit of its own. Most have none, so they do not pay for a second task."""
-    limit = asyncio.timeout(call.default_seconds)
-    try:
-        async with limit:
-            return await made
-    except TimeoutError:
-        if not limit.expired():
-            raise
-    raise TimeoutError(f"step {call.name} took longer than {call.default_seconds:g} s; timeout=... sets another limit")
 
 
 def _look_at(task: asyncio.Task[Any]) -> None:

@@ -197,7 +197,9 @@ class CallRunner:
         if not note.error and note.answer is None:
             if not note.since:
                 note = self._note(caller, name, identity, since=self.around.wall())
-            await self._wait(caller, Wait(note.since, identity, caller.host.id, note.target, name), settings.timeout_ns)
+            insists = caller.host.beginning and caller.context.attempt > 1
+            wait = Wait(note.since, identity, caller.host.id, note.target, name, insists)
+            await self._wait(caller, wait, settings.timeout_ns)
             note = decode_note(caller.entry(name, identity).result)
         if not note.error:
             assert note.answer is not None, "a wait ends with an answer or an error"

@@ -3,7 +3,8 @@
 Rules:
     * Each agent has one turn at a time. The agents of a participant get their turns fairly.
     * A handler that never awaits runs at once, without a task, a queue or a wake-up. A handler that awaits runs in a
-      worker. That is a real task, so ``asyncio.timeout`` and the like work, and other agents go on meanwhile.
+      task of its own, so ``asyncio.timeout`` and the like work, and other agents go on meanwhile.
+    * Each turn has context variables of its own. They begin as the program's were when the participant started.
     * Turns run one after the other for `TURN_SLICE_NS` of real time. Then the event loop serves the sockets.
     * A turn's changes of state and its messages take effect at the same moment. Nothing is carried out between
       `Turn.commit` and `TurnCommitted`, so no cut can come between them. Turns that run directly after each other hand
@@ -21,12 +22,12 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import inspect
 import logging
 import time
 from collections import deque
 from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Any, Final, Protocol
-from weakref import WeakSet
 
 from participant.agents.failures.policies import DeadLettered, RetryAfter, Stopped
 from participant.agents.failures.retries import Retries
@@ -35,6 +36,8 @@ from participant.logs.turns.writer import Committed
 from participant.runtime.base.part import Part
 from participant.runtime.turns.blocking import BlockingTurns
 from participant.runtime.turns.calls import CallRunner
+from participant.runtime.turns.exits import contained
+from participant.runtime.turns.guarded_tasks import guard_tasks
 from participant.state.fields import TURN_CONTEXT
 from protocol.errors import NoHost
 from protocol.limits import TURN_SLICE_NS
@@ -56,7 +59,6 @@ log = logging.getLogger("cleancut.participant.turns")
 _BURST: Final = 32
 """So many turns of one agent may run before the next agent's. That keeps its code and state in the processor's caches,
 and is still fair."""
-_WORKERS_IDLE_MAX: Final = 64
 
 
 class TurnListener(Protocol):
@@ -121,7 +123,7 @@ class TurnScheduler(Part):
         self._steps = steps
         self._running = False
         self._threads = BlockingTurns(tasks, self._thread_ended)
-        self._worker_tasks: WeakSet[asyncio.Task[None]] = WeakSet()
+        self._worker_tasks: set[asyncio.Task[Any]] = set()
         self.calls = CallRunner(clock, self._send_now, self._in_handler)
         self.paused = False
         """No turn begins. Running ones go on."""
@@ -149,10 +151,11 @@ class TurnScheduler(Part):
         self._wake_ordinal = 0
         self._timer: Cancellable | None = None
         self._timer_at = 0
-        self._idle: list[_Worker] = []
         self._busy: dict[_Worker, AgentHost] = {}
         self._closing = False
         self._context = contextvars.copy_context()
+        self._decimals = [each for each in self._context.items() if each[0].name == "decimal_context"]
+        """``decimal.getcontext().prec = 3`` changes this variable's value in place, so each turn needs a copy of it."""
         self.mailbox_bytes = 0
         """Bytes of the encoded messages in all mailboxes, with those of running turns."""
         self.turns = 0
@@ -246,7 +249,8 @@ class TurnScheduler(Part):
     def _send_now(self, sends: list[Delivery]) -> None:
         assert not self._unlogged, "the log has messages in the order in which they leave"
         if sends:
-            self._listener.turn_committed(sends)
+            # This may make the target's agent, whose constructor must not see the variables of the caller's turn.
+            self._context.copy().run(self._listener.turn_committed, sends)
         self._listener.wake()
 
     def _in_handler(self) -> bool:
@@ -318,8 +322,11 @@ class TurnScheduler(Part):
         self._running = False
         self._closing = self.calls.closed = True
         self._ready.clear()
-        for worker in self._busy:
+        # Close the turns before their tasks are cancelled. A handler would take that for a failure, and undo its steps.
+        for worker, host in self._busy.items():
             worker.discard()
+            if host.turn is not None:
+                host.turn.abandon()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -340,9 +347,7 @@ class TurnScheduler(Part):
         self._threads.halt()
         busy, self._busy = self._busy, {}
         for worker in busy:
-            worker.discard()
-            if worker.task is not None:
-                worker.task.cancel()
+            worker.cancel()
         for runner in self._runners.values():
             if runner.host.turn is not None:
                 runner.host.turn.abandon()
@@ -378,10 +383,7 @@ class TurnScheduler(Part):
             host.end_calls(host.turn.context, done=True)
             worker = next(worker for worker, each in self._busy.items() if each is host)
             del self._busy[worker]
-            worker.discard()
-            if worker.task is not None:
-                worker.task.cancel()
-        if host.turn is not None:
+            worker.cancel()
             host.turn.abandon()
         # With nothing to do, it does no harm in the queue and the heap. To search these each time would take long.
         host.mailbox.clear()
@@ -430,9 +432,9 @@ class TurnScheduler(Part):
     def abandon_held(self) -> None:
         """Abandon the running turns of the shards that are held. They run again from their start."""
         for worker, host in list(self._busy.items()):
-            if host.id in self.held and host.turn is not None and worker.task is not None:
+            if host.id in self.held and host.turn is not None:
                 del self._busy[worker]
-                worker.task.cancel()
+                worker.cancel()
                 host.turn.abandon()
                 self.note(host)
 
@@ -511,15 +513,20 @@ class TurnScheduler(Part):
             self.turns_failed += 1
             self._given_up(host, turn)
             return True
-        # Tasks that the user's code starts now belong to this turn. The code around it belongs to none, so this is
-        # reset afterwards.
-        outside = TURN_CONTEXT.set(turn.context)
+        variables = self._context.copy()
+        # Tasks that the user's code starts inherit this, and so belong to this turn.
+        variables.run(TURN_CONTEXT.set, turn.context)
+        for variable, value in self._decimals:
+            variables.run(variable.set, value.copy())
         try:
-            coroutine = turn.start()
-            if coroutine is not None:
-                self._hand_over(runner, turn, coroutine)
-                return False
-            result = turn.commit(now)
+            try:
+                coroutine = variables.run(turn.start)
+                if coroutine is not None:
+                    self._hand_over(runner, turn, coroutine, variables)
+                    return False
+                result = turn.commit(now)
+            except SystemExit as error:
+                raise contained(error) from error
         except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - the user's code: its failure policy decides
             self._failed(runner, turn, error)
         except BaseException:
@@ -529,8 +536,6 @@ class TurnScheduler(Part):
             self.mailbox_bytes -= size
             self.turns += 1
             self._committed(runner, turn, result)
-        finally:
-            TURN_CONTEXT.reset(outside)
         return True
 
     def _committed(self, runner: _Runner, turn: Turn, result: TurnResult) -> None:
@@ -650,77 +655,55 @@ class TurnScheduler(Part):
 
     # --- turns that await ---------------------------------------------------------------------------------------------
 
-    def _hand_over(self, runner: _Runner, turn: Turn, coroutine: Coroutine[Any, Any, None]) -> None:
-        if self._idle:
-            worker = self._idle.pop()
-            worker.give(runner, turn, coroutine)
-        else:
-            worker = _Worker(runner, turn, coroutine)
-            # Do not use the current context, since a turn that has just ended may have changed it. The task's
-            # callbacks would keep it, too, and with it this agent.
-            worker.task = self._context.copy().run(
-                self._tasks.spawn, self._work(worker), name="agent turns", context=self._context.copy()
-            )
-            self._worker_tasks.add(worker.task)
+    def _hand_over(
+        self, runner: _Runner, turn: Turn, coroutine: Coroutine[Any, Any, None], variables: contextvars.Context
+    ) -> None:
+        guard_tasks()
+        worker = _Worker(coroutine)
         self._busy[worker] = runner.host
+        worker.task = self._tasks.spawn(self._work(worker, runner, turn), name="agent turns", context=variables)
 
-    async def _work(self, worker: _Worker) -> None:
-        """Run turns in one task, one after the other. The task ends when a turn has left something behind in it."""
+    async def _work(self, worker: _Worker, runner: _Runner, turn: Turn) -> None:
         task = asyncio.current_task()
         assert task is not None, "a worker is a task"
-        pristine = contextvars.copy_context()
-        while True:
-            try:
-                await self._run_awaiting(*worker.take())
-            finally:
-                self._busy.pop(worker, None)
-            # A handler may leave something behind: a cancellation that it ignored, a context variable. The next one
-            # must not get that.
-            if task.cancelling() or len(self._idle) >= _WORKERS_IDLE_MAX or contextvars.copy_context() != pristine:
-                return
-            worker.wait()
-            self._idle.append(worker)
-            await worker.work_came
-
-    async def _run_awaiting(self, runner: _Runner, turn: Turn, coroutine: Coroutine[Any, Any, None]) -> None:
-        size = len(turn.data)
-        token = TURN_CONTEXT.set(turn.context)
+        self._worker_tasks.add(task)
+        # What follows the handler serves other agents, too. So it does not run with the variables of this turn.
+        outside = self._context.copy()
         try:
             try:
-                await coroutine
-            finally:
-                TURN_CONTEXT.reset(token)
-            if runner.host.turn is not turn:
-                return  # abandoned by `halt`
-            if self._closing:
-                turn.abandon()
-                return
-            result = turn.commit(self._clock.now())
-        except asyncio.CancelledError as error:
-            if runner.host.turn is not turn:
-                raise
-            if self._closing:
-                turn.abandon()
-                raise
-            # The handler has cancelled itself, or something that it awaited was cancelled. That is a failure like any
-            # other.
-            self._failed(runner, turn, error)
-        except Exception as error:  # noqa: BLE001 - the user's code: its failure policy decides
-            if runner.host.turn is not turn:
-                return
-            if self._closing:
-                turn.abandon()
-                return
-            self._failed(runner, turn, error)
+                await worker.coroutine
+            except SystemExit as error:
+                raise contained(error) from error
+        except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - the user's code: its failure policy decides
+            # If the turn is still open, the handler has cancelled itself, or something that it awaited was cancelled.
+            # That is a failure like any other.
+            outside.run(self._finish, runner, turn, error)
         except BaseException:
             if runner.host.turn is turn:
                 turn.abandon()
             raise
         else:
-            self.mailbox_bytes -= size
-            self.turns += 1
-            self._committed(runner, turn, result)
-            self._hand_in()
+            outside.run(self._finish, runner, turn, None)
+        finally:
+            self._worker_tasks.discard(task)
+            self._busy.pop(worker, None)
+
+    def _finish(self, runner: _Runner, turn: Turn, failure: BaseException | None) -> None:
+        """The handler has returned, or has raised this."""
+        if runner.host.turn is not turn:
+            return  # it was abandoned
+        if failure is not None:
+            self._failed(runner, turn, failure)
+        else:
+            try:
+                result = turn.commit(self._clock.now())
+            except Exception as error:  # noqa: BLE001 - the user's code: its failure policy decides
+                self._failed(runner, turn, error)
+            else:
+                self.mailbox_bytes -= len(turn.data)
+                self.turns += 1
+                self._committed(runner, turn, result)
+                self._hand_in()
         self._enqueue(runner)
         if runner.host.timers or runner.host.retries:
             self._note_wake(runner)
@@ -733,36 +716,21 @@ def _is_troubled(host: AgentHost) -> bool:
 
 
 class _Worker:
-    """Passes turns to one task."""
+    """The task of one turn."""
 
-    __slots__ = ("_job", "task", "work_came")
+    __slots__ = ("coroutine", "task")
 
-    def __init__(self, runner: _Runner, turn: Turn, coroutine: Coroutine[Any, Any, None]) -> None:
-        self._job: tuple[_Runner, Turn, Coroutine[Any, Any, None]] | None = (runner, turn, coroutine)
+    def __init__(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        self.coroutine = coroutine
         self.task: asyncio.Task[None] | None = None
-        self.work_came: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-
-    def give(self, runner: _Runner, turn: Turn, coroutine: Coroutine[Any, Any, None]) -> None:
-        """Give the task a turn, and wake it."""
-        self._job = (runner, turn, coroutine)
-        self.work_came.set_result(None)
-
-    def take(self) -> tuple[_Runner, Turn, Coroutine[Any, Any, None]]:
-        """Take the turn that is to be run."""
-        if self._job is None:
-            # The turn was discarded after it was given, and before the task ran.
-            raise asyncio.CancelledError
-        job, self._job = self._job, None
-        return job
 
     def discard(self) -> None:
-        """Drop a turn that the task has not taken yet. The task may never run, and the turn has not happened."""
-        if self._job is not None:
-            _, turn, coroutine = self._job
-            self._job = None
-            coroutine.close()
-            turn.abandon()
+        """Keep the handler from beginning, if its task has not run yet."""
+        if inspect.iscoroutine(self.coroutine) and inspect.getcoroutinestate(self.coroutine) == inspect.CORO_CREATED:
+            self.coroutine.close()
 
-    def wait(self) -> None:
-        """Get ready for the next turn."""
-        self.work_came = asyncio.get_running_loop().create_future()
+    def cancel(self) -> None:
+        """End the handler, whose turn is abandoned."""
+        self.discard()
+        if self.task is not None:
+            self.task.cancel()

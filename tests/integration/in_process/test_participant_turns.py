@@ -123,14 +123,14 @@ async def test_slow_turns_of_one_agent_leave_the_loop_to_others_between_two_of_t
         assert cluster["counter/main"].count == 20
 
 
-async def test_handlers_that_await_run_in_a_task_that_is_used_again() -> None:
+async def test_handlers_that_await_run_each_in_a_task_of_its_own() -> None:
     async with Cluster(Worker("main")) as cluster:
         for _ in range(20):
             await cluster.send("worker/main", Do("plain"))
         await cluster.idle()
         tasks = cluster["worker/main"].tasks
         assert None not in tasks
-        assert len(set(tasks)) == 1
+        assert len(set(tasks)) == 20
 
 
 async def test_a_timeout_in_a_handler_works() -> None:

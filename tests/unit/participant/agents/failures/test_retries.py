@@ -166,3 +166,50 @@ def test_a_message_that_stopped_its_agent_has_all_its_attempts_when_the_agent_st
     assert isinstance(world.run_next(), Stopped)
     assert [envelope.attempts for envelope, _ in world.host.unhandled()] == [0]
     assert world.host.next_wake() is None
+
+
+def set_timers(world: AgentWorld, *names: str) -> None:
+    for name in names:
+        world.host.set_timer(world.now, *world.envelope(Work(name), source=world.host.id))
+    world.host.fire_timers(world.now)
+
+
+def test_a_failing_timer_delays_no_other_timer_and_no_message_at_any_attempt():
+    worker = Worker("main")
+    worker.fails = frozenset({"bad", "worse"})
+    world = AgentWorld(worker)
+    set_timers(world, "bad", "worse")
+    for attempt in range(3):
+        set_timers(world, f"timer {attempt}")
+        put(world, worker.id, f"sent {attempt}")
+        run_all(world)
+        assert worker.done[-2:] == [f"timer {attempt}", f"sent {attempt}"]
+        assert [each.message.attempts for each in world.host.retrying()] == [attempt + 1] * 2
+        world.now = world.host.next_wake()
+
+
+def test_a_failing_message_to_itself_holds_up_the_next_one_and_no_timer():
+    worker = Worker("main")
+    worker.fails = frozenset({"first"})
+    world = AgentWorld(worker)
+    put(world, worker.id, "first", "second")
+    set_timers(world, "timer")
+    run_all(world)
+    assert worker.done == ["timer"]
+    worker.fails = frozenset()
+    world.now = world.host.next_wake()
+    run_all(world)
+    assert worker.done == ["timer", "first", "second"]
+
+
+def test_timers_that_failed_before_a_restore_delay_no_timer_after_it():
+    worker = Worker("main")
+    worker.fails = frozenset({"bad", "mended"})
+    world = AgentWorld(worker)
+    set_timers(world, "bad", "mended")
+    run_all(world)
+    world.host.load({}, mailbox=[data for _, data in world.host.unhandled()])
+    worker.fails = frozenset({"bad"})
+    set_timers(world, "later")
+    run_all(world)
+    assert worker.done == ["mended", "later"]

@@ -1,0 +1,82 @@
+"""The time limit of one call of a step's function, and the threads in which plain functions run.
+
+The limit is in real time, since the other side does not follow a test's clock. It counts from when the function begins.
+A call that only waits for a thread has done nothing outside, so it must not fail and leave its step in doubt.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from participant.runtime.base.threads import DaemonThreads
+from protocol.limits import STEP_THREADS_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+T = TypeVar("T")
+
+log = logging.getLogger("cleancut.participant.steps")
+
+_SAY_SECONDS: Final = 60.0
+"""The log names a call that has waited so long for a thread."""
+_threads: Final = DaemonThreads(STEP_THREADS_MAX, "participant-step")
+"""The loop's own few threads write the logs, so calls that hang must not use them up."""
+os.register_at_fork(after_in_child=_threads.reset)
+
+
+class TimeLimit:
+    """The limit of one call, which begins now or when it has its thread. None for `seconds`: it has no limit."""
+
+    __slots__ = ("_began", "_loop", "_queued_at", "_seconds", "_step", "_timer")
+
+    def __init__(self, step: str, seconds: float | None) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._step = step
+        self._seconds = seconds
+        self._queued_at = self._loop.time()
+        self._began: float | None = self._queued_at
+        """None: the call waits for a thread."""
+
+    def in_thread(self, work: Callable[[], T]) -> Awaitable[T]:
+        """Make the call in a thread."""
+
+        def begin() -> T:
+            self._began = self._loop.time()
+            return work()
+
+        self._began = None
+        return self._loop.run_in_executor(_threads, begin)
+
+    async def within(self, made: Awaitable[T], advice: str = "") -> T:
+        """Await the call, and cancel that when its time is over.
+
+        Raises:
+            TimeoutError: It took longer.
+        """
+        if self._seconds is None:
+            return await made
+        timeout = asyncio.timeout(None)
+        self._timer = self._loop.call_later(self._seconds, self._look, timeout, self._seconds)
+        try:
+            async with timeout:
+                return await made
+        except TimeoutError:
+            if not timeout.expired():
+                raise
+        finally:
+            self._timer.cancel()
+        raise TimeoutError(f"step {self._step} took longer than {self._seconds:g} s{advice}")
+
+    def _look(self, timeout: asyncio.Timeout, seconds: float) -> None:
+        began, now = self._began, self._loop.time()
+        if began is not None:
+            timeout.reschedule(began + seconds)
+            return
+        if now - self._queued_at >= _SAY_SECONDS:
+            self._queued_at = now
+            log.warning("step %s still waits for a thread: other steps have all %d", self._step, STEP_THREADS_MAX)
+        self._timer = self._loop.call_later(seconds, self._look, timeout, seconds)

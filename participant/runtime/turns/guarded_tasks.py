@@ -1,0 +1,70 @@
+"""Stands between asyncio and each task that a turn starts, directly or through `gather`, a task group or a library.
+
+asyncio ends the event loop when a task raises `SystemExit`, before anybody who awaits the task sees it. Only the loop's
+task factory comes early enough to prevent that. The program's own factory keeps working, and other tasks are left alone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from typing import TYPE_CHECKING, Any
+
+from participant.runtime.turns.exits import contained
+from participant.state.fields import TURN_CONTEXT
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Generator
+
+
+def guard_tasks() -> None:
+    """Guard the tasks that turns start on the running loop from now on. A second call costs next to nothing."""
+    loop = asyncio.get_running_loop()
+    factory = loop.get_task_factory()
+    if type(factory) is not _Factory:
+        loop.set_task_factory(_Factory(factory))
+
+
+class _Factory:
+    def __init__(self, before: Callable[..., Any] | None) -> None:
+        self._before = before
+
+    def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:  # noqa: ANN401 - asyncio's own
+        context = options.get("context")
+        turn = TURN_CONTEXT.get() if context is None else context.get(TURN_CONTEXT)
+        if turn is not None and asyncio.iscoroutine(coroutine):
+            coroutine = _Guarded(coroutine)
+        if self._before is None:
+            return asyncio.Task(coroutine, loop=loop, **options)
+        return self._before(loop, coroutine, **options)
+
+
+class _Guarded(Coroutine[Any, Any, Any]):
+    """A coroutine in place of another. An ``async def`` would not pass on a cancellation that comes before its start."""
+
+    __slots__ = ("_inner",)
+
+    def __init__(self, inner: Any) -> None:  # noqa: ANN401 - whatever asyncio takes for a coroutine
+        self._inner = inner
+
+    def send(self, value: object) -> object:
+        return self._resume(self._inner.send, value)
+
+    def throw(self, *error: Any) -> object:  # noqa: ANN401 - in either of its forms
+        return self._resume(self._inner.throw, *error)
+
+    def close(self) -> None:
+        self._inner.close()
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return self._inner.__await__()  # type: ignore[no-any-return]
+
+    def __getattr__(self, name: str) -> object:
+        # Debuggers, anyio and the task's `repr` look at `cr_frame` and the like.
+        return getattr(self._inner, name)
+
+    def _resume(self, how: Callable[..., object], *arguments: object) -> object:
+        try:
+            return how(*arguments)
+        except SystemExit as error:
+            raise contained(error) from error

@@ -1,0 +1,279 @@
+"""One bad message or agent harms no other: exits, context variables, threads that are all taken, circles."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextvars
+import decimal
+import sys
+import threading
+from dataclasses import dataclass
+
+import pytest
+
+from participant import Agent, BlockingContext, Context, DeadLetter, Participant, Retry, handler, value
+from participant.runtime.base.threads import DaemonThreads
+from participant.runtime.steps import time_limit
+from participant.testing import Cluster
+from tests.integration.coordinators import until
+
+
+@dataclass
+class Plain:
+    what: str = ""
+
+
+@dataclass
+class Awaits:
+    what: str = ""
+
+
+@dataclass
+class Blocks:
+    what: str = ""
+
+
+# --- sys.exit ---------------------------------------------------------------------------------------------------------
+
+
+def tool():
+    argparse.ArgumentParser().parse_args(["--unknown"])
+
+
+async def slow_tool():
+    await asyncio.sleep(0)
+    tool()
+
+
+async def in_group(_ctx):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(slow_tool())
+        group.create_task(asyncio.sleep(60))
+
+
+async def below_step():
+    await asyncio.gather(slow_tool())
+
+
+WAYS = {
+    "handler": lambda ctx: slow_tool(),
+    "task": lambda ctx: asyncio.create_task(slow_tool()),
+    "gather": lambda ctx: asyncio.gather(slow_tool(), slow_tool()),
+    "group": in_group,
+    "wait_for": lambda ctx: asyncio.wait_for(slow_tool(), 60),
+    "thread": lambda ctx: asyncio.to_thread(tool),
+    "thread of a task": lambda ctx: asyncio.gather(asyncio.to_thread(tool)),
+    "step": lambda ctx: ctx.step(slow_tool),
+    "step in a thread": lambda ctx: ctx.step(tool),
+    "step with a limit": lambda ctx: ctx.step(tool, timeout=60),
+    "task of a step": lambda ctx: ctx.step(below_step),
+}
+
+
+class Tools(Agent, kind="tools"):
+    failure = DeadLetter()
+    done = value(int, default=0)
+
+    @handler
+    def on_plain(self, ctx: Context, plain: Plain) -> int:
+        self.done += 1
+        if plain.what:
+            tool()
+        return self.done
+
+    @handler
+    async def on_awaits(self, ctx: Context, awaits: Awaits) -> None:
+        self.done += 1
+        await WAYS[awaits.what](ctx)
+
+    @handler(blocking=True)
+    def on_blocks(self, ctx: BlockingContext, blocks: Blocks) -> None:
+        self.done += 1
+        ctx.step(tool) if blocks.what else tool()
+
+
+@pytest.mark.parametrize("message", [Plain("exit"), Blocks(), Blocks("step"), *map(Awaits, WAYS)], ids=repr)
+async def test_an_exit_in_a_tool_is_the_failure_of_its_message(message):
+    async with Cluster(Tools("main")) as cluster:
+        await cluster.send("tools/main", message)
+        assert await cluster.call("tools/main", Plain()) == 1
+        (letter,) = cluster.dead_letters
+        named = "ExceptionGroup" if message == Awaits("group") else "SystemExit(2) in ArgumentParser.exit"
+        assert named in letter.reason
+
+
+async def test_the_task_factory_of_the_program_makes_the_tasks_of_turns_too():
+    made = []
+
+    def factory(loop, coroutine, **options):
+        made.append(coroutine.__qualname__)
+        return asyncio.Task(coroutine, loop=loop, **options)
+
+    async with Cluster(Tools("main")) as cluster:
+        asyncio.get_running_loop().set_task_factory(factory)
+        await cluster.send("tools/main", Awaits("task"))
+        await cluster.idle()
+        assert len(cluster.dead_letters) == 1
+        assert "slow_tool" in made
+
+
+async def test_an_exit_in_a_task_of_the_program_is_left_alone():
+    async with Cluster(Tools("main")) as cluster:
+        await cluster.send("tools/main", Awaits("task"))
+        await cluster.idle()
+        coroutine = asyncio.sleep(0, sys.exit)
+        task = asyncio.create_task(coroutine)
+        assert task.get_coro() is coroutine
+        await task
+
+
+# --- context variables ------------------------------------------------------------------------------------------------
+
+TENANT = contextvars.ContextVar("tenant", default="nobody")
+
+
+def look_and_change(name):
+    seen = f"{TENANT.get()} {decimal.getcontext().prec}"
+    TENANT.set(name)
+    decimal.getcontext().prec = 3
+    return seen
+
+
+@dataclass
+class ReturnsAwaitable:
+    pass
+
+
+@dataclass
+class NeverAwaits:
+    pass
+
+
+class Customer(Agent, kind="customer"):
+    def __init__(self, name):
+        super().__init__(name)
+        self.made_for = TENANT.get()
+
+    @handler
+    def on_plain(self, ctx: Context, plain: Plain) -> str:
+        return self.made_for if plain.what else look_and_change(self.id)
+
+    @handler
+    async def on_never_awaits(self, ctx: Context, message: NeverAwaits) -> str:
+        return look_and_change(self.id)
+
+    @handler
+    async def on_awaits(self, ctx: Context, awaits: Awaits) -> str:
+        await asyncio.sleep(0)
+        seen = look_and_change(self.id)
+        return await ctx.call(awaits.what, Plain("made for")) if awaits.what else seen
+
+    @handler(blocking=True)
+    def on_blocks(self, ctx: BlockingContext, blocks: Blocks) -> str:
+        return look_and_change(self.id)
+
+    @handler
+    def on_returns_awaitable(self, ctx: Context, message: ReturnsAwaitable) -> str:
+        seen = look_and_change(self.id)
+
+        async def rest():
+            assert TENANT.get() == self.id
+            return seen
+
+        return rest()
+
+
+@pytest.mark.parametrize("kind", [Plain, NeverAwaits, Awaits, Blocks, ReturnsAwaitable])
+async def test_each_turn_begins_with_the_variables_of_the_program(kind):
+    TENANT.set("program")
+    with decimal.localcontext(prec=40) as program:
+        async with Cluster([Customer("ann"), Customer("bob")]) as cluster:
+            for name in ("ann", "bob", "ann"):
+                assert await cluster.call(f"customer/{name}", kind(), timeout=5) == "program 40"
+        assert program.prec == 40
+
+
+async def test_an_agent_that_a_call_begins_is_not_made_with_the_variables_of_its_caller(tmp_path):
+    async with Participant(hosts=[Customer], folder=tmp_path / "team") as team:
+        assert await team.call("customer/ann", Awaits("customer/bob")) == "nobody"
+
+
+# --- threads ----------------------------------------------------------------------------------------------------------
+
+
+class Billing(Agent, kind="billing"):
+    failure = DeadLetter()
+
+    @handler
+    async def on_awaits(self, ctx: Context, awaits: Awaits) -> str:
+        limit = {"timeout": 1} if awaits.what == "own" else {}
+        try:
+            return await ctx.step(self.charge, **limit)
+        except TimeoutError as error:
+            return str(error)
+
+    def charge(self) -> str:
+        self.may_end.wait()
+        return "paid"
+
+
+@pytest.mark.parametrize("limit", ["own", "default"])
+@pytest.mark.parametrize("hangs", [False, True])
+async def test_the_limit_of_a_step_counts_from_when_it_has_a_thread(limit, hangs, tmp_path, monkeypatch, caplog):
+    pool, taken, agent = DaemonThreads(1, "test"), threading.Event(), Billing("main")
+    agent.may_end = threading.Event()
+    monkeypatch.setattr(time_limit, "_threads", pool)
+    monkeypatch.setattr(time_limit, "_SAY_SECONDS", 0)
+    monkeypatch.setattr("participant.agents.steps.rules.STEP_SECONDS", 1)
+    pool.submit(taken.wait)
+    async with Participant(agent, folder=tmp_path / "team") as team:
+        call = asyncio.create_task(team.call("billing/main", Awaits(limit)))
+        await until(lambda: "charge still waits for a thread" in caplog.text, "the limit would be over")
+        if not hangs:
+            agent.may_end.set()
+        taken.set()
+        assert ("took longer than 1 s" if hangs else "paid") in await call
+        agent.may_end.set()
+
+
+# --- a beginning that calls its caller --------------------------------------------------------------------------------
+
+
+class Boss(Agent, kind="boss"):
+    @handler
+    async def on_awaits(self, ctx: Context, awaits: Awaits) -> str:
+        return await ctx.call(awaits.what, Plain())
+
+    @handler
+    def on_plain(self, ctx: Context, plain: Plain) -> str:
+        return "settings"
+
+
+class StrictBoss(Boss, kind="strict"):
+    failure = Retry(attempts=2)
+
+
+class Helper(Agent, kind="helper"):
+    settings = value(str, default="")
+
+    async def on_start(self, ctx: Context) -> None:
+        self.settings = await ctx.call(f"{self.id.partition('/')[2]}/main", Plain())
+
+    @handler
+    def on_plain(self, ctx: Context, plain: Plain) -> str:
+        return f"done with {self.settings}"
+
+
+@pytest.mark.parametrize("boss", ["boss", "strict"])
+async def test_an_on_start_that_calls_its_caller_names_the_circle_and_both_work_on(boss, tmp_path, caplog):
+    async with Participant(hosts=[Boss, StrictBoss, Helper], folder=tmp_path / "team") as team:
+        job = asyncio.create_task(team.call(f"{boss}/main", Awaits(f"helper/{boss}"), timeout=30))
+        (outcome,) = await asyncio.gather(job, return_exceptions=True)
+        assert f"helper/{boss} waits for {boss}/main" in caplog.text
+        if boss == "boss":
+            assert outcome == "done with settings"
+        else:
+            # With order="agent" nothing overtakes the job, so it can only be given up.
+            assert "CallDeadlock: strict/main waits for helper/strict" in str(outcome)
+        assert await team.call(f"{boss}/main", Awaits(f"helper/{boss}"), timeout=30) == "done with settings"
