@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 
 from protocol.errors import ConfigError
 from protocol.ids import CoordinatorId, check_name
-from protocol.system.folder import write_durably
+from protocol.system.files import write_durably
 from protocol.system.fsync import sync_file
 
 if TYPE_CHECKING:

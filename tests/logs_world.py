@@ -4,15 +4,16 @@ import msgspec
 
 from participant.logs.recovery import LogIdentity
 from participant.runtime.disk.durable_log import DurableLog
-from participant.runtime.disk.folder import Life, LogFiles, Owner
+from participant.runtime.disk.folder import Life, Owner
+from protocol.system.files import Files
 from simulations.small.raft.prng import Prng
-from simulations.storage.log_disk import SimulatedLogFiles
+from simulations.storage.log_disk import SimulatedFiles
 
 IDENTITY = LogIdentity("turns", "demo", "p1")
 
 
-def disk(seed: int = 7) -> SimulatedLogFiles:
-    return SimulatedLogFiles(Prng(seed))
+def disk(seed: int = 7) -> SimulatedFiles:
+    return SimulatedFiles(Prng(seed))
 
 
 def record(number: int, size: int = 0) -> bytes:
@@ -20,7 +21,7 @@ def record(number: int, size: int = 0) -> bytes:
 
 
 def opened(
-    files: LogFiles, *, session: int = 1, incarnation: int = 1, after: int = 0, owner: Owner | None = None, **settings
+    files: Files, *, session: int = 1, incarnation: int = 1, after: int = 0, owner: Owner | None = None, **settings
 ) -> tuple[DurableLog, list[int]]:
     """A log that can be written, and the numbers in the records that it held when it was opened."""
     log = DurableLog(files, IDENTITY, owner=owner, now=lambda: 42, **settings)
@@ -41,5 +42,5 @@ def written(log: DurableLog, *numbers: int, size: int = 0) -> None:
     write_all(log)
 
 
-def found_in(files: LogFiles, after: int = 0) -> list[int]:
+def found_in(files: Files, after: int = 0) -> list[int]:
     return opened(files, after=after)[1]

@@ -13,10 +13,11 @@ from participant.agents.failures.policies import Backoff
 from participant.logs.recovery import LogIdentity
 from participant.logs.turns.records import EndedRecord, TurnRecord, encode_record
 from participant.runtime.disk.durable_log import DurableLog
-from participant.runtime.disk.folder import FolderFiles, Life
+from participant.runtime.disk.folder import Life
 from participant.state.changes import NOTHING
 from protocol.envelope import Envelope
 from protocol.epochs.journal import FinishedStep
+from protocol.system.files import FolderFiles
 from tests.integration.coordinators import CLUSTER, cluster
 
 if TYPE_CHECKING:
@@ -183,7 +184,7 @@ def log_turns(participant: Path, agent: str, count: int, *, segment_bytes: int =
         payload: Bytes that each output has on top.
     """
     log = DurableLog(
-        FolderFiles(participant / "turns"),
+        FolderFiles.made(participant / "turns"),
         LogIdentity("turns", CLUSTER, participant.name),
         segment_bytes=segment_bytes,
     )

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from protocol.errors import ConfigError
 from protocol.system.descriptors import keep_from_children
-from protocol.system.fsync import sync_file
+from protocol.system.files import write_durably
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -64,7 +64,7 @@ class DataDir:
             found = json.loads(file.read_bytes())
         except FileNotFoundError:
             try:
-                _write_durably(file, json.dumps(mine, sort_keys=True).encode())
+                write_durably(file, json.dumps(mine, sort_keys=True).encode())
             except OSError as error:
                 raise _unusable(self.path, error) from None
             return
@@ -98,19 +98,3 @@ class DataDir:
 def _unusable(path: Path, error: OSError) -> ConfigError:
     name = errno.errorcode.get(error.errno or 0, "error")
     return ConfigError("data_dir", f"{path} cannot be used: {name}: {error.strerror}")
-
-
-def _write_durably(file: Path, data: bytes) -> None:
-    draft = file.with_suffix(".tmp")
-    descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-    try:
-        os.write(descriptor, data)
-        sync_file(descriptor)
-    finally:
-        os.close(descriptor)
-    draft.replace(file)
-    folder = os.open(file.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        sync_file(folder)
-    finally:
-        os.close(folder)

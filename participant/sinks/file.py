@@ -35,7 +35,7 @@ from protocol.errors import FencedError
 from protocol.outputs.output import FencingToken
 from protocol.settings import read_path
 from protocol.system.failpoints import fp
-from protocol.system.fsync import sync_file
+from protocol.system.fsync import sync, sync_file
 
 if TYPE_CHECKING:
     from protocol.outputs.sql_fence import Cursor
@@ -215,7 +215,7 @@ class FileSink:
                 "CREATE TABLE IF NOT EXISTS cleancut_file (sink VARCHAR(64) PRIMARY KEY, end_at BIGINT NOT NULL)"
             )
             index.commit()
-            _sync_folder(os.path.dirname(self.path) or ".")
+            sync(os.path.dirname(self.path) or ".")
         except BaseException:
             self._drop()
             raise
@@ -256,11 +256,3 @@ def end_of(path: str | Path, name: str) -> int:
         return 0 if row is None else int(row[0])
     finally:
         index.close()
-
-
-def _sync_folder(path: str) -> None:
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        sync_file(descriptor)
-    finally:
-        os.close(descriptor)

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from protocol.restore.plan import AgentCode
-from protocol.system.folder import COORDINATOR_NAME, write_durably
+from protocol.system.files import write_durably
+from protocol.system.folder import COORDINATOR_NAME
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -11,7 +11,7 @@ from typing import Final
 from blake3 import blake3
 
 from protocol.errors import ConfigError
-from protocol.system.folder import write_durably
+from protocol.system.files import write_durably
 from protocol.system.fsync import sync_file
 
 VARIABLE: Final = "CLEANCUT_KEYRING_FILE"

@@ -11,7 +11,8 @@ from typing import Any, Final
 from protocol.errors import ConfigError
 from protocol.settings import bare, decode_text, read_location, read_path
 from protocol.system.descriptors import keep_from_children
-from protocol.system.fsync import sync_file
+from protocol.system.files import write_durably
+from protocol.system.fsync import sync
 
 DESCRIPTION_NAME: Final = "cleancut.json"
 """Has ``cluster``, ``secret_file``, ``store``, and either ``coordinators`` or ``embedded``."""
@@ -104,25 +105,6 @@ def how_to_grow(folder: Path) -> str:
 
     new, old = shlex.quote(f"{folder}-cluster"), shlex.quote(str(folder))
     return f"for several processes, make a cluster of it: cleancut keys init {new} --from {old}"
-
-
-def write_durably(path: Path, data: bytes) -> None:
-    """Replace a file that only its owner may read. After a crash it is the old or the new one. Raises `OSError`."""
-    draft = path.with_name(f"{path.name}.new")
-    draft.touch(0o600)
-    draft.write_bytes(data)
-    sync(draft)
-    draft.replace(path)
-    sync(path.parent)
-
-
-def sync(path: Path) -> None:
-    """Make a file, or the names in a folder, durable. Raises `OSError`."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        sync_file(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 class FolderLock:

@@ -25,6 +25,15 @@ def sync_file(descriptor: int) -> None:
         os.fsync(descriptor)
 
 
+def sync(path: str | os.PathLike[str]) -> None:
+    """Make a file, or the names in a folder, durable. Raises `OSError`."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        sync_file(descriptor)
+    finally:
+        os.close(descriptor)
+
+
 def sync_data(descriptor: int) -> None:
     """As `sync_file`, but the file's times may be lost. That saves a write where the system can do it."""
     if hasattr(os, "fdatasync") and not hasattr(fcntl, "F_FULLFSYNC"):

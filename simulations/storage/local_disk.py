@@ -15,10 +15,10 @@ from participant.runtime.turn_log.base import BASE_NAME, TurnBase, decode_base
 from participant.runtime.turn_log.checkpoint_files import FOLDER_NAME
 from protocol.errors import FencedError
 from protocol.system.disk_space import DiskSpace
-from simulations.storage.log_disk import ProcessDied, SimulatedLogFiles
+from simulations.storage.log_disk import ProcessDied, SimulatedFiles
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable
 
     from participant.runtime.disk.folder import Life
     from simulations.world.prng import Prng
@@ -41,7 +41,7 @@ class LocalDisk:
         self.owner: Life | None = None
         self.takings = 0
         """How often the file that names the owner has changed."""
-        self.logs: dict[str, SimulatedLogFiles] = {}
+        self.logs: dict[str, SimulatedFiles] = {}
         self.small: dict[str, bytes] = {}
         """Files beside the logs. Each is replaced as a whole, durably."""
         self.harmed = False
@@ -53,12 +53,12 @@ class LocalDisk:
         self._random = random
         self._taken_over = taken_over
 
-    def files(self, log: str) -> SimulatedLogFiles:
+    def files(self, log: str) -> SimulatedFiles:
         """A log's folder."""
         found = self.logs.get(log)
         if found is None:
             where = str(ROOT / self.participant / log)
-            found = self.logs[log] = SimulatedLogFiles(self._random, where)
+            found = self.logs[log] = SimulatedFiles(self._random, where)
         return found
 
     def base(self) -> TurnBase | None:
@@ -153,7 +153,7 @@ class SimulatedFolder:
         self._taking = 0
         self.space = DiskSpace()
 
-    def files(self, log: str, *, wait: bool = True) -> SimulatedLogFiles | FilesOfLife:
+    def files(self, log: str, *, wait: bool = True) -> SimulatedFiles | FilesOfLife:
         """See `LocalFolder`."""
         return self.disk.files(log)
 
@@ -245,46 +245,22 @@ class FolderOfLife(SimulatedFolder):
 
 
 class FilesOfLife:
-    """The `SimulatedLogFiles` of one process."""
+    """The `SimulatedFiles` of one process."""
 
-    def __init__(self, folder: FolderOfLife, files: SimulatedLogFiles) -> None:
+    def __init__(self, folder: FolderOfLife, files: SimulatedFiles) -> None:
         self._folder = folder
         self._files = files
         self.where = files.where
         self.space = files.space
 
-    def names(self) -> list[str]:
-        """See `LogFiles.names`."""
-        return self._living.names()
+    def __getattr__(self, name: str) -> Callable[..., object]:
+        """Each method of `Files` raises once the process is dead."""
 
-    def read_head(self, name: str, size: int) -> bytes:
-        """See `LogFiles.read_head`."""
-        return self._living.read_head(name, size)
+        def call(*arguments: object) -> object:
+            self._folder.look_alive()
+            return getattr(self._files, name)(*arguments)
 
-    def read(self, name: str) -> bytes:
-        """See `LogFiles.read`."""
-        return self._living.read(name)
-
-    def create(self, name: str, data: bytes) -> None:
-        """See `LogFiles.create`."""
-        self._living.create(name, data)
-
-    def append(self, name: str, data: bytes) -> None:
-        """See `LogFiles.append`."""
-        self._living.append(name, data)
-
-    def sync(self, name: str) -> None:
-        """See `LogFiles.sync`."""
-        self._living.sync(name)
-
-    def remove(self, names: Iterable[str]) -> None:
-        """See `LogFiles.remove`."""
-        self._living.remove(names)
+        return call
 
     def close(self) -> None:
-        """See `LogFiles.close`."""
-
-    @property
-    def _living(self) -> SimulatedLogFiles:
-        self._folder.look_alive()
-        return self._files
+        """See `Files.close`."""

@@ -1,6 +1,6 @@
-"""A folder of logs on a simulated disk that can lose power, be killed between any two operations, and fail to sync.
+"""A folder of logs or journals on a simulated disk that can lose power, be killed between any two operations, and fail to sync.
 
-`SimulatedLogFiles` keeps for each file what a power loss would leave for certain (the synced bytes) and what is only in the
+`SimulatedFiles` keeps for each file what a power loss would leave for certain (the synced bytes) and what is only in the
 page cache. A power loss keeps a random length of the unsynced rest, with random sectors of it never written.
 """
 
@@ -22,7 +22,7 @@ SECTOR: Final = 512
 
 
 class ProcessDied(BaseException):
-    """The simulated process ends here. It is no Exception, so that nobody catches it by accident."""
+    """The simulated process ends here. It is no Exception, because the Raft library catches those."""
 
 
 @dataclass(slots=True)
@@ -34,8 +34,8 @@ class _File:
     """Where the last write began."""
 
 
-class SimulatedLogFiles:
-    """The files of one log, as `participant.runtime.disk.folder.LogFiles`. They outlive processes."""
+class SimulatedFiles:
+    """One folder, as `protocol.system.files.Files`. It outlives processes."""
 
     def __init__(self, prng: Prng, where: str = "/simulated/log") -> None:
         self._prng = prng
@@ -54,21 +54,21 @@ class SimulatedLogFiles:
     # Calls of processes.
 
     def names(self) -> list[str]:
-        """See `LogFiles.names`."""
+        """See `Files.names`."""
         return sorted(self._files)
 
     def read_head(self, name: str, size: int) -> bytes:
-        """See `LogFiles.read_head`."""
+        """See `Files.read_head`."""
         return bytes(self._files[name].content[:size])
 
     def read(self, name: str) -> bytes:
-        """See `LogFiles.read`."""
+        """See `Files.read`."""
         if name not in self._files:
             raise FileNotFoundError(errno.ENOENT, "No such file or directory", name)
         return bytes(self._files[name].content)
 
     def create(self, name: str, data: bytes) -> None:
-        """See `LogFiles.create`. A process that dies here leaves the file or does not."""
+        """See `Files.create`. A process that dies here leaves the file or does not."""
         dies = self._dies_here()
         if self.fail_next_sync:
             number, self.fail_next_sync = self.fail_next_sync, 0
@@ -80,8 +80,23 @@ class SimulatedLogFiles:
         if dies:
             raise ProcessDied
 
+    def replace(self, name: str, data: bytes) -> None:
+        """See `Files.replace`. A process can die before the new name, before the name is durable, or after that."""
+        self._step()
+        old = self._files.get(name)
+        self.put(name, data)
+        if self._dies_here():
+            # The new name is only in the cache. A kill leaves the new file; a power loss may bring the old one back.
+            if self._prng.chance(1, 2):
+                if old is None:
+                    del self._files[name]
+                else:
+                    self._files[name] = old
+            raise ProcessDied
+        self._step()
+
     def append(self, name: str, data: bytes) -> None:
-        """See `LogFiles.append`. Dying here leaves a part of the data written."""
+        """See `Files.append`. Dying here leaves a part of the data written."""
         file = self._files[name]
         file.last = len(file.content)
         if self._dies_here():
@@ -94,9 +109,8 @@ class SimulatedLogFiles:
         file.content += data
 
     def sync(self, name: str) -> None:
-        """See `LogFiles.sync`."""
-        if self._dies_here():
-            raise ProcessDied
+        """See `Files.sync`."""
+        self._step()
         file = self._files[name]
         if self.fail_next_sync:
             number, self.fail_next_sync = self.fail_next_sync, 0
@@ -105,15 +119,21 @@ class SimulatedLogFiles:
             raise OSError(number, "simulated")
         file.synced = len(file.content)
 
+    def truncate(self, name: str, size: int) -> None:
+        """See `Files.truncate`."""
+        self._step()
+        file = self._files[name]
+        del file.content[size:]
+        file.synced = len(file.content)
+
     def remove(self, names: Iterable[str]) -> None:
-        """See `LogFiles.remove`. A process that dies here leaves the later files."""
+        """See `Files.remove`. A process that dies here leaves the later files."""
         for name in names:
-            if self._dies_here():
-                raise ProcessDied
+            self._step()
             self._files.pop(name, None)
 
     def close(self) -> None:
-        """See `LogFiles.close`."""
+        """See `Files.close`."""
 
     # Faults.
 
@@ -152,11 +172,19 @@ class SimulatedLogFiles:
         """Delete a file, as an operator might by mistake."""
         del self._files[name]
 
-    def copy(self) -> SimulatedLogFiles:
+    def wipe(self) -> None:
+        """Replace the disk with an empty one."""
+        self._files.clear()
+
+    def copy(self) -> SimulatedFiles:
         """A copy of the disk, for a trial."""
-        twin = SimulatedLogFiles(self._prng, self.where)
+        twin = SimulatedFiles(self._prng, self.where)
         twin._files = {name: _File(bytearray(f.content), f.synced) for name, f in self._files.items()}
         return twin
+
+    def _step(self) -> None:
+        if self._dies_here():
+            raise ProcessDied
 
     def _dies_here(self) -> bool:
         self.operations += 1

@@ -19,7 +19,7 @@ from participant.runtime.outside.input_log import InputLog
 from protocol.errors import FencedError, RecoveryError, Refused, StoreError
 from protocol.ids import AgentId, MessageId
 from simulations.small.raft.prng import Prng
-from simulations.storage.log_disk import ProcessDied, SimulatedLogFiles
+from simulations.storage.log_disk import ProcessDied, SimulatedFiles
 
 AGENT = AgentId("shop/main")
 
@@ -30,12 +30,12 @@ class Folder:
     path = "/simulated"
     owners: dict[int, Life]
 
-    def __init__(self, disk: SimulatedLogFiles, owner: list[Life]) -> None:
+    def __init__(self, disk: SimulatedFiles, owner: list[Life]) -> None:
         self._disk = disk
         self._owner = owner
         self._life: Life | None = None
 
-    def files(self, _log: str) -> SimulatedLogFiles:
+    def files(self, _log: str) -> SimulatedFiles:
         return self._disk
 
     def get(self, _name: str) -> None:
@@ -55,7 +55,7 @@ class World:
     """One participant over many lives, an epoch to go back to, and clients that remember what they were told."""
 
     def __init__(self, seed: int) -> None:
-        self.disk = SimulatedLogFiles(Prng(seed))
+        self.disk = SimulatedFiles(Prng(seed))
         self.owner = [Life(0, 0)]
         self.incarnation = 0
         self.state: list[int] = []

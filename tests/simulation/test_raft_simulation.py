@@ -81,7 +81,7 @@ def test_without_the_truncation_rule_the_same_schedules_fail(monkeypatch):
 
 def test_without_syncs_the_same_schedules_fail(monkeypatch):
     """Power loss is real in this world: a journal that only writes is found out."""
-    monkeypatch.setattr("simulations.small.raft.disk.SimulatedFiles.sync", lambda _self, _name: None)
+    monkeypatch.setattr("simulations.storage.log_disk.SimulatedFiles.sync", lambda _self, _name: None)
     assert first_violation("storage-leader-crash", range(30))
 
 

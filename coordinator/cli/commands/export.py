@@ -156,7 +156,7 @@ def _whole_or_nothing(path: Path, *, force: bool) -> Iterator[tuple[BinaryIO, Pa
     """A draft that only its owner reads. It gets its name when it is whole and durable."""
     import tempfile
 
-    from protocol.system.folder import sync
+    from protocol.system.fsync import sync
 
     if not path.parent.is_dir():
         raise Failure(Exit.USAGE, f"there is no folder {path.parent}", "make it, or name another file with --out")

@@ -23,7 +23,6 @@ from coordinator.policy import PolicySettings
 from coordinator.runtime.embedded.journal import LedgerJournal
 from coordinator.runtime.embedded.service import POLICY
 from coordinator.runtime.raft.commands import NO_OP
-from coordinator.runtime.raft.files import RealFiles
 from coordinator.runtime.raft.journal import DurableJournal
 from coordinator.runtime.raft.replica import identity_of
 from coordinator.runtime.raft.snapshot_file import SNAPSHOT_NAME, Snapshot, encode_snapshot
@@ -33,6 +32,7 @@ from protocol.storage import FilesystemStore, connect
 from protocol.storage.listing import list_sizes
 from protocol.storage.probe import probe
 from protocol.storage.urls import folder_of
+from protocol.system.files import FolderFiles, write_durably
 from protocol.system.folder import (
     COORDINATOR_NAME,
     DESCRIPTION_NAME,
@@ -43,9 +43,8 @@ from protocol.system.folder import (
     STORE_NAME,
     FolderLock,
     read_description,
-    sync,
-    write_durably,
 )
+from protocol.system.fsync import sync
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -173,7 +172,7 @@ class Growth:
         snapshot = Snapshot(state=self._ledger.dump(), previous=(NO_OP, 1, term), last=(NO_OP, 2, term))
         data_dir.mkdir(mode=0o700)
         (data_dir / "raft").mkdir(mode=0o700)
-        with closing(RealFiles(data_dir / "raft")) as files:
+        with closing(FolderFiles(data_dir / "raft")) as files:
             files.replace(SNAPSHOT_NAME, encode_snapshot(snapshot, identity))
             journal = DurableJournal(files, identity)
             journal.start_with([snapshot.previous, snapshot.last])

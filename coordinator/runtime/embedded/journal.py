@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Final
 from coordinator.ledger import Ledger, MarkLostCommand, encode_command
 from coordinator.ledger.results import understood
 from coordinator.runtime.embedded.coordinator import COORDINATOR_ID
-from coordinator.runtime.raft.files import RealFiles
 from coordinator.runtime.raft.journal import JOURNAL_NAME, CorruptJournal, DurableJournal
 from protocol.errors import ObjectCorrupt
 from protocol.system.disk_space import DiskSpace
+from protocol.system.files import FolderFiles
 from protocol.system.folder import COORDINATOR_NAME, LOCAL_NAME
 
 if TYPE_CHECKING:
@@ -51,8 +51,8 @@ class LedgerJournal:
         self._space = space or DiskSpace()
         self._thread = ThreadPoolExecutor(1, "cleancut-journal")
         self._compacts = compacts
-        self._files = (RealFiles if writable else _FilesToRead)(folder / COORDINATOR_NAME, self._space)
-        where = str(self._files.path(JOURNAL_NAME))
+        self._files = (FolderFiles if writable else _FilesToRead)(folder / COORDINATOR_NAME, self._space)
+        where = str(folder / COORDINATOR_NAME / JOURNAL_NAME)
         identity: dict[str, object] = {"cluster": cluster, "coordinator": COORDINATOR_ID, "members": [COORDINATOR_ID]}
         try:
             self._journal = DurableJournal(self._files, identity, where)
@@ -107,6 +107,6 @@ class LedgerJournal:
         self._files.close()
 
 
-class _FilesToRead(RealFiles):
+class _FilesToRead(FolderFiles):
     def truncate(self, name: str, size: int) -> None:
         """An incomplete end stays: a process that has just started may be writing it."""

@@ -41,7 +41,6 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from coordinator.runtime.raft import pinned
 from coordinator.runtime.raft.commands import check_text
-from coordinator.runtime.raft.files import RealFiles
 from coordinator.runtime.raft.pinned import FAIL_REASON
 from coordinator.runtime.raft.replica import BARRIER, Replica
 from coordinator.runtime.raft.transport import TlsTransport
@@ -49,6 +48,7 @@ from protocol.errors import ConfigError, Refused, SnapshotError, StoreError, Unr
 from protocol.ids import CoordinatorId
 from protocol.limits import RAFT_SUBMITTED_MAX
 from protocol.system.disk_space import DiskSpace
+from protocol.system.files import FolderFiles
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -403,7 +403,7 @@ class _Core:
             coordinator=self._config.id,
             members=self._config.members,
             cluster=str(self._config.cluster),
-            files=RealFiles(folder, self.space),
+            files=FolderFiles(folder, self.space),
             transport=self.transport,
             timing=self._config.timing,
             apply=self._group._apply,  # noqa: SLF001 - the two halves of one thing

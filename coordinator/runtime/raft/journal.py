@@ -35,11 +35,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias, overload
 from protocol.errors import StoreError
 from protocol.limits import RAFT_JOURNAL_REWRITE_BYTES_MIN
 from protocol.system.failpoints import fp
+from protocol.system.files import read_if_there
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from coordinator.runtime.raft.files import Files
+    from protocol.system.files import Files
 
 Entry: TypeAlias = tuple[bytes, int, int]
 """(command, index, term), as the library keeps it."""
@@ -202,7 +203,7 @@ class DurableJournal:
         self._poisoned = False
         self.synced_count = 0
         self.torn_bytes = 0
-        data = files.read(JOURNAL_NAME)
+        data = read_if_there(files, JOURNAL_NAME)
         self.is_new = data is None
         if data is None:
             self._end = 0

@@ -19,8 +19,8 @@ from protocol.errors import UnsupportedVersion
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from coordinator.runtime.raft.files import Files
     from protocol.ids import CoordinatorId
+    from protocol.system.files import Files
 
 logger = logging.getLogger(__name__)
 

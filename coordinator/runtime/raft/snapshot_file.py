@@ -28,12 +28,13 @@ from pysyncobj.config import SERIALIZER_STATE
 from coordinator.runtime.raft import pinned
 from protocol.errors import StoreError
 from protocol.limits import RAFT_SNAPSHOT_BYTES_MAX
+from protocol.system.files import read_if_there
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from coordinator.runtime.raft.files import Files
     from coordinator.runtime.raft.journal import DurableJournal, Entry
+    from protocol.system.files import Files
 
 logger = logging.getLogger(__name__)
 
@@ -116,7 +117,7 @@ def decode_snapshot(data: bytes, identity: dict[str, object], where: str) -> Sna
 
 def read_snapshot(files: Files, identity: dict[str, object], where: str = SNAPSHOT_NAME) -> Snapshot | None:
     """The folder's snapshot, verified; None if there is none."""
-    data = files.read(SNAPSHOT_NAME)
+    data = read_if_there(files, SNAPSHOT_NAME)
     return None if data is None else decode_snapshot(data, identity, where)
 
 
@@ -245,7 +246,7 @@ class SnapshotStore:
         """
         data, sent = self._shipping.get(node.id, (b"", 0))
         if not sent:
-            data = self._files.read(SNAPSHOT_NAME) or b""
+            data = read_if_there(self._files, SNAPSHOT_NAME) or b""
             try:
                 decode_snapshot(data, self._identity, SNAPSHOT_NAME)
             except StoreError as error:

@@ -49,7 +49,8 @@ from protocol.system.failpoints import fp
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from participant.runtime.disk.folder import LogFiles, Owner
+    from participant.runtime.disk.folder import Owner
+    from protocol.system.files import Files
 
 _FIRST: Final = 1
 
@@ -94,7 +95,7 @@ class DurableLog:
 
     def __init__(
         self,
-        files: LogFiles,
+        files: Files,
         identity: LogIdentity,
         *,
         owner: Owner | None = None,

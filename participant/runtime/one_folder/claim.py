@@ -7,14 +7,8 @@ from typing import TYPE_CHECKING, Final
 
 from protocol.errors import ConfigError
 from protocol.restore.last_program import LastProgram, write_last_program
-from protocol.system.folder import (
-    COORDINATOR_NAME,
-    STORE_NAME,
-    FolderLock,
-    begin_folder,
-    how_to_grow,
-    sync,
-)
+from protocol.system.folder import COORDINATOR_NAME, STORE_NAME, FolderLock, begin_folder, how_to_grow
+from protocol.system.fsync import sync
 
 if TYPE_CHECKING:
     from participant.config import ParticipantConfig

@@ -20,7 +20,7 @@ from blake3 import blake3
 from participant.effects.entries import Entry, Kind, State
 from participant.effects.ledger import Lasts
 from protocol.errors import ObjectCorrupt, Unreachable
-from protocol.system.folder import sync
+from protocol.system.fsync import sync
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence

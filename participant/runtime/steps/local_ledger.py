@@ -41,8 +41,9 @@ if TYPE_CHECKING:
 
     from participant.effects.entries import Entry, Place
     from participant.effects.ledger import Change, Claimed, Known
-    from participant.runtime.disk.folder import LocalFolder, LogFiles, Owner
+    from participant.runtime.disk.folder import LocalFolder, Owner
     from protocol.outputs.output import FencingToken
+    from protocol.system.files import Files
 
 log = logging.getLogger("cleancut.participant.steps")
 
@@ -399,7 +400,7 @@ class LocalEffects:
         await group.wait_durable(number)
 
 
-def _recovered(files: LogFiles, identity: LogIdentity, owner: Owner) -> tuple[EffectLedger, DurableLog]:
+def _recovered(files: Files, identity: LogIdentity, owner: Owner) -> tuple[EffectLedger, DurableLog]:
     """Read the ledger from its log. Runs in a thread."""
     log = DurableLog(files, identity, owner=owner)
     ledger = EffectLedger()

@@ -40,9 +40,10 @@ if TYPE_CHECKING:
     from participant.logs.turns.replay import LoadResumed, Replayed
     from participant.logs.turns.shards import ReplayedShards
     from participant.runtime.disk.durable_log import Job
-    from participant.runtime.disk.folder import Life, LogFiles, Owner
+    from participant.runtime.disk.folder import Life, Owner
     from participant.state.encoding.serializers import PickleAllowed
     from protocol.errors import FencedError, StoreError
+    from protocol.system.files import Files
 
 LOG_NAME = "turns"
 
@@ -62,7 +63,7 @@ class TurnLogFile:
 
     def __init__(
         self,
-        files: LogFiles,
+        files: Files,
         *,
         cluster: str,
         participant: str,

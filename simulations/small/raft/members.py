@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from simulations.small.raft.disk import SimulatedFiles
+    from simulations.storage.log_disk import SimulatedFiles
 
 Message: TypeAlias = dict[str, Any]
 Post: TypeAlias = "Callable[[str, str, Any], None]"

@@ -12,6 +12,7 @@ caught up.
 from __future__ import annotations
 
 import contextlib
+import errno
 import logging
 import shutil
 import tempfile
@@ -23,9 +24,9 @@ from typing import TYPE_CHECKING, Any
 import pysyncobj.syncobj
 
 from coordinator.runtime.raft.journal import JournalPoisoned
-from simulations.small.raft.disk import ProcessDied, SimulatedFiles
 from simulations.small.raft.members import GuardedMember, SimulatedMember, StockMember
 from simulations.small.raft.prng import Prng
+from simulations.storage.log_disk import ProcessDied, SimulatedFiles
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -121,7 +122,7 @@ class World:
         member.end()
         disk = self._disks[name]
         disk.die_at = None
-        disk.fail_next_sync = False
+        disk.fail_next_sync = 0
         if power:
             disk.lose_power()
 
@@ -162,7 +163,7 @@ class World:
         """End all faults: start and connect all coordinators except `without`."""
         for name in self.names:
             self._disks[name].die_at = None
-            self._disks[name].fail_next_sync = False
+            self._disks[name].fail_next_sync = 0
             if name not in self.members and name != without:
                 self.restart(name)
         for a, b in self._pairs():
@@ -306,7 +307,7 @@ class World:
         draw -= options.restarts
         if draw < options.sync_errors:
             if spare and options.guarded:
-                self._disks[self.prng.pick(sorted(self.members))].fail_next_sync = True
+                self._disks[self.prng.pick(sorted(self.members))].fail_next_sync = errno.EIO
             return True
         return False
 
@@ -325,7 +326,7 @@ class World:
         return self._rejoining[name]
 
     def _is_doomed(self, name: str) -> bool:
-        return self._disks[name].die_at is not None or self._disks[name].fail_next_sync
+        return self._disks[name].die_at is not None or bool(self._disks[name].fail_next_sync)
 
     def _pairs(self) -> list[tuple[str, str]]:
         return [(a, b) for n, a in enumerate(self.names) for b in self.names[n + 1 :]]

@@ -14,7 +14,7 @@ from participant.runtime.disk.durable_log import DurableLog
 from protocol.epochs import documents, packs, walk
 from protocol.errors import StoreError
 from protocol.storage.filesystem import FilesystemStore
-from simulations.storage.log_disk import SimulatedLogFiles
+from simulations.storage.log_disk import SimulatedFiles
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -80,8 +80,8 @@ BUGS: Final[dict[str, tuple[object, str, Any]]] = {
     ),
     "named-before-written": (FilesystemStore, "_create", _named_first),
     "swap-unnoticed": (documents, "check_bytes", lambda _: lambda data, expected, name: None),
-    "log-unsynced": (SimulatedLogFiles, "sync", lambda _: lambda self, name: None),
-    "fsync-repeated": (SimulatedLogFiles, "sync", _synced_again),
+    "log-unsynced": (SimulatedFiles, "sync", lambda _: lambda self, name: None),
+    "fsync-repeated": (SimulatedFiles, "sync", _synced_again),
     "failed-segment-continued": (DurableLog, "_attempt", lambda _: DurableLog._write),  # noqa: SLF001
     "only-last-kept": (collector, "wanted", lambda _: lambda rules, started_at: set(sorted(started_at)[-3:])),
 }

@@ -15,7 +15,7 @@ from participant.runtime.disk.folder import Life
 from protocol.errors import StoreError
 from protocol.ids import ClusterName
 from protocol.storage.filesystem import FilesystemStore
-from simulations.storage.log_disk import ProcessDied, SimulatedLogFiles
+from simulations.storage.log_disk import ProcessDied, SimulatedFiles
 from simulations.storage.store_disk import SimulatedDisk
 from simulations.world.violations import Violation
 
@@ -52,7 +52,7 @@ def publish(random: Prng) -> None:
 
 def log(random: Prng, counts: Counter[str]) -> None:
     """I17: a log gives back all that it has acknowledged. I18: also if an fsync has failed, and the log has gone on."""
-    files = SimulatedLogFiles(random)
+    files = SimulatedFiles(random)
     files.space.may_wait, files.space.pause_seconds = True, 0
     written: list[bytes] = []
     acknowledged, invariant = 0, "I17"

@@ -114,7 +114,7 @@ async def test_a_journal_that_is_gone_ends_the_program_by_name(tmp_path, monkeyp
     participant = await Participant(Counter("a"), folder=tmp_path).__aenter__()
     await participant.ingest("counter/a", Add(1))
     with monkeypatch.context() as patch:
-        patch.setattr("coordinator.runtime.raft.files.sync_data", gone)
+        patch.setattr("protocol.system.files.sync_data", gone)
         with pytest.raises(StoreError, match="Stale file"):
             await participant.__aexit__(None, None, None)
     assert await add_one(tmp_path) == 2

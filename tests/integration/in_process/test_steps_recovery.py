@@ -30,7 +30,7 @@ from participant.agents.failures.policies import Backoff
 from participant.effects.backend import MemoryEffects
 from participant.effects.entries import Entry, State
 from participant.effects.ledger import Claimed, Known
-from participant.runtime.disk.folder import FolderFiles, LocalFolder
+from participant.runtime.disk.folder import LocalFolder
 from participant.runtime.steps.local_ledger import NAME_FILE
 from participant.runtime.turn_log.base import BASE_NAME, read_base
 from participant.runtime.turn_log.log import TurnLog
@@ -40,6 +40,7 @@ from protocol.epochs.manifest import LocalSnapshot
 from protocol.epochs.stored import read_snapshot
 from protocol.errors import FencedError, StoreError, Unreachable
 from protocol.outputs.output import FencingToken
+from protocol.system.files import FolderFiles
 
 FAST = Backoff(first=0, maximum=0)
 
@@ -934,8 +935,8 @@ async def test_a_ledger_that_cannot_be_written_ends_the_participant_and_nothing_
         raise OSError(errno.ENOENT, "No such file or directory")
 
     await cluster.__aenter__()
-    monkeypatch.setattr("participant.runtime.disk.folder.FolderFiles.create", gone)
-    monkeypatch.setattr("participant.runtime.disk.folder.FolderFiles.append", gone)
+    monkeypatch.setattr("protocol.system.files.FolderFiles.create", gone)
+    monkeypatch.setattr("protocol.system.files.FolderFiles.append", gone)
     cluster.clock.move_to(cluster.clock.now() + 61 * 1_000_000_000)
     await until(lambda: cluster.participants["p1"]._lifetime.failure is not None)
     with pytest.raises(StoreError, match="ENOENT"):

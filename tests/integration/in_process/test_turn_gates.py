@@ -6,7 +6,7 @@ import asyncio
 import threading
 from typing import TYPE_CHECKING
 
-from participant.runtime.disk.folder import FolderFiles
+from protocol.system.files import FolderFiles
 from tests.integration.fleet import until
 from tests.integration.in_process.test_turn_durability import Turned, pay
 

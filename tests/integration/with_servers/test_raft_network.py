@@ -503,7 +503,7 @@ async def test_a_journal_that_cannot_be_written_ends_the_group(tmp_path, monkeyp
         def broken(_self: object, _name: str) -> None:
             raise OSError(9, "Bad file descriptor")
 
-        monkeypatch.setattr("coordinator.runtime.raft.files.RealFiles.sync", broken)
+        monkeypatch.setattr("protocol.system.files.FolderFiles.sync", broken)
         with pytest.raises(Unreachable):
             await running.group.submit("lost")
         monkeypatch.undo()

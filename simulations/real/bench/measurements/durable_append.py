@@ -16,11 +16,12 @@ import time
 from typing import TYPE_CHECKING
 
 from participant.agents.context import encode_envelope
-from participant.runtime.disk.folder import FolderFiles, Life
+from participant.runtime.disk.folder import Life
 from participant.runtime.turn_log.file import TurnLogFile
 from participant.state.changes import NOTHING
 from protocol.envelope import Envelope
 from protocol.ids import AgentId, MessageId
+from protocol.system.files import FolderFiles
 from protocol.system.fsync import sync_data
 from simulations.real.bench.measure import Row, Settings, interleave, median, row_of, scratch_folder
 
@@ -75,7 +76,7 @@ class _Bench:
 
     def __init__(self, folder: Path) -> None:
         self._probe = os.open(folder / "probe", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-        self.logger = TurnLogFile(FolderFiles(folder / "turns"), cluster="bench", participant="p1")
+        self.logger = TurnLogFile(FolderFiles.made(folder / "turns"), cluster="bench", participant="p1")
         self._number = 0
 
     async def start(self) -> int:

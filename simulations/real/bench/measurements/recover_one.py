@@ -26,7 +26,7 @@ from participant.agents.host import AgentHost
 from participant.agents.messages import MessageRegistry
 from participant.logs.segment import decode_segment_header, read_batches
 from participant.logs.turns.records import decode_records
-from participant.runtime.disk.folder import FolderFiles, Life
+from participant.runtime.disk.folder import Life
 from participant.runtime.turn_log.file import TurnLogFile
 from participant.snapshots.capture import Capturer
 from participant.snapshots.loading import load_agent
@@ -34,6 +34,7 @@ from participant.state.history import CutClock
 from protocol.envelope import Envelope
 from protocol.epochs.packs import BytesSource, PackReader
 from protocol.ids import AgentId, MessageId
+from protocol.system.files import FolderFiles
 from simulations.real.bench.measure import Row, Settings, interleave, median, row_of, scratch_folder
 
 if TYPE_CHECKING:
@@ -145,7 +146,7 @@ class _World:
         return AgentHost(Store("main"), self._registry, CutClock())
 
     def _logger(self) -> TurnLogFile:
-        return TurnLogFile(FolderFiles(self._folder / "turns"), cluster="bench", participant="p1")
+        return TurnLogFile(FolderFiles.made(self._folder / "turns"), cluster="bench", participant="p1")
 
     async def fill(self, turns: int) -> None:
         """Make an agent with 500 KB of state, an epoch of it, and turns after the epoch."""

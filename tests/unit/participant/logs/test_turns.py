@@ -21,10 +21,11 @@ from participant.logs.turns.records import (
 )
 from participant.logs.turns.replay import Replay
 from participant.runtime.disk.durable_log import LogPoisoned
-from participant.runtime.disk.folder import FolderFiles, Life
+from participant.runtime.disk.folder import Life
 from participant.runtime.turn_log.file import TurnLogFile
 from participant.state.changes import NOTHING
 from protocol.errors import RecoveryError
+from protocol.system.files import FolderFiles
 from protocol.system.uptime import Clocks
 from tests.logs_world import disk
 from tests.turnlog_world import ALLOWED, World, body_of, content, replayed
@@ -264,7 +265,7 @@ async def logged_world(files: Any, turns: int, **settings: Any) -> tuple[World, 
 
 
 async def test_turns_on_disk_come_back_and_what_an_epoch_covers_goes(tmp_path: Any):
-    files = FolderFiles(tmp_path / "turns")
+    files = FolderFiles.made(tmp_path / "turns")
     world, logger = await logged_world(files, 12, segment_bytes=200)
     segments = len(files.names())
     assert segments > 3
@@ -273,17 +274,19 @@ async def test_turns_on_disk_come_back_and_what_an_epoch_covers_goes(tmp_path: A
     assert len(files.names()) < segments
     await logger.close()
     again = World(logged=False)
-    later = logger_on(FolderFiles(tmp_path / "turns"))
+    later = logger_on(FolderFiles.made(tmp_path / "turns"))
     with pytest.raises(CorruptLog, match="is needed"):
         later.recover(again.hosts, now=0)
-    found = logger_on(FolderFiles(tmp_path / "turns")).recover(again.hosts, after=position - 2, now=0, allowed=ALLOWED)
+    found = logger_on(FolderFiles.made(tmp_path / "turns")).recover(
+        again.hosts, after=position - 2, now=0, allowed=ALLOWED
+    )
     assert found.turns == 2
     assert world.hosts["worker/a"].turns == 12  # type: ignore[index]
 
 
 async def test_a_log_cut_at_any_byte_gives_the_turns_before_it_and_nothing_half(tmp_path: Any):
     """I17 for turns: f(prefix)."""
-    files = FolderFiles(tmp_path / "turns")
+    files = FolderFiles.made(tmp_path / "turns")
     _, logger = await logged_world(files, 6)
     await logger.close()
     path = tmp_path / "turns" / segment_name(1)
@@ -293,7 +296,7 @@ async def test_a_log_cut_at_any_byte_gives_the_turns_before_it_and_nothing_half(
         path.write_bytes(whole[:size])
         again = World(logged=False)
         try:
-            found = logger_on(FolderFiles(tmp_path / "turns")).recover(again.hosts, now=0)
+            found = logger_on(FolderFiles.made(tmp_path / "turns")).recover(again.hosts, now=0)
         except CorruptLog:
             assert not counts
             continue
@@ -306,7 +309,7 @@ async def test_a_log_cut_at_any_byte_gives_the_turns_before_it_and_nothing_half(
 
 
 async def test_after_a_rollback_the_log_goes_on_behind_the_epoch_and_forgets_what_did_not_happen(tmp_path: Any):
-    world, logger = await logged_world(FolderFiles(tmp_path / "turns"), 4)
+    world, logger = await logged_world(FolderFiles.made(tmp_path / "turns"), 4)
     await logger.begin_anew(Life(2, 1), world.hosts.values(), after=3)
     world.writer = logger.writer
     world.arrive("worker/a", (("count", "", 100),))
@@ -314,7 +317,7 @@ async def test_after_a_rollback_the_log_goes_on_behind_the_epoch_and_forgets_wha
     await logger.wait_durable(logger.flush())
     await logger.close()
     again = World(logged=False)
-    found = logger_on(FolderFiles(tmp_path / "turns")).recover(again.hosts, after=3, now=0)
+    found = logger_on(FolderFiles.made(tmp_path / "turns")).recover(again.hosts, after=3, now=0)
     assert found.turns == 1
     worker: Any = again.hosts["worker/a"].agent  # type: ignore[index]
     assert worker.count == 104, "values are logged as they are, not as they change"
@@ -340,14 +343,14 @@ async def test_a_failed_sync_is_told_once_and_nothing_is_durable_any_more():
 
 
 async def test_an_agents_history_is_in_its_log(tmp_path: Any):
-    world, logger = await logged_world(FolderFiles(tmp_path / "turns"), 2)
+    world, logger = await logged_world(FolderFiles.made(tmp_path / "turns"), 2)
     world.arrive("worker/a", (("remote", "x", 0), ("timer", "y", 2)))
     world.run("worker/a")
     world.arrive("worker/a", (("fail", "no", 0),))
     world.run("worker/a")
     await logger.wait_durable(logger.flush())
     await logger.close()
-    log = logger_on(FolderFiles(tmp_path / "turns")).log
+    log = logger_on(FolderFiles.made(tmp_path / "turns")).log
     history = list(agent_history(log.recover(), "worker/a"))
     assert [turn["outcome"] for turn in history] == ["committed", "committed", "committed", "dead-letter"]
     assert history[0]["fields"] == ["count", "items"]

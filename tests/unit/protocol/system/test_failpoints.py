@@ -152,8 +152,8 @@ def test_every_point_has_one_place_a_sentence_and_only_drivers_have_places():
             text = path.read_text(encoding="utf-8")
             if "protocol.system.failpoints" not in text:
                 continue
-            # Sinks do I/O, as drivers do.
-            assert {"runtime", "sinks"} & set(path.relative_to(ROOT).parts), f"{path} is no driver"
+            # Sinks and the file layer do I/O, as drivers do.
+            assert {"runtime", "sinks", "system"} & set(path.relative_to(ROOT).parts), f"{path} is no driver"
             assert set(CALL.findall(text)) <= set(POINTS), path
             placed.update({point: text.count(f'"{point}"') for point in POINTS if f'"{point}"' in text})
     assert dict(placed) == dict.fromkeys(POINTS, 1)

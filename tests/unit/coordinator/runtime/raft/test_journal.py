@@ -1,14 +1,16 @@
 """The journal: what it keeps, what it cuts off, what it refuses, at every byte and at every moment of a crash."""
 
+import errno
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coordinator.runtime.raft.files import RealFiles
 from coordinator.runtime.raft.journal import JOURNAL_NAME, CorruptJournal, DurableJournal, JournalPoisoned
 from protocol.errors import StoreError
-from simulations.small.raft.disk import ProcessDied, SimulatedFiles
+from protocol.system.files import FolderFiles
 from simulations.small.raft.prng import Prng
+from simulations.storage.log_disk import ProcessDied, SimulatedFiles
 
 IDENTITY = {"cluster": "demo", "coordinator": "c1", "format": 1, "members": ["c1", "c2", "c3"]}
 
@@ -219,7 +221,7 @@ def test_a_failed_sync_poisons_the_journal_even_if_the_next_one_would_succeed():
     files = disk()
     journal = filled(files, 3)
     journal.add(b"lost", 4, 1)
-    files.fail_next_sync = True
+    files.fail_next_sync = errno.EIO
     with pytest.raises(JournalPoisoned, match="EIO"):
         journal.sync()
     with pytest.raises(JournalPoisoned, match="must end"):
@@ -259,7 +261,7 @@ def test_a_journal_full_of_old_terms_is_rewritten(monkeypatch):
 
 
 def test_the_real_folder_keeps_what_was_synced(tmp_path):
-    files = RealFiles(tmp_path)
+    files = FolderFiles(tmp_path)
     journal = DurableJournal(files, IDENTITY)
     for index in range(1, 11):
         journal.add(b"command", index, 1)
@@ -269,13 +271,13 @@ def test_the_real_folder_keeps_what_was_synced(tmp_path):
     journal.add(b"command", 11, 1)
     journal.sync()
     files.close()
-    again = DurableJournal(RealFiles(tmp_path), IDENTITY)
+    again = DurableJournal(FolderFiles(tmp_path), IDENTITY)
     assert [index for _, index, _ in again[:]] == [5, 6, 7, 8, 9, 10, 11]
     assert sorted(path.name for path in tmp_path.iterdir()) == [JOURNAL_NAME]
 
 
 def test_a_folder_that_cannot_be_written_poisons_with_the_systems_reason(tmp_path):
-    journal = DurableJournal(RealFiles(tmp_path / "gone"), IDENTITY)
+    journal = DurableJournal(FolderFiles(tmp_path / "gone"), IDENTITY)
     journal.add(b"command", 1, 0)
     with pytest.raises(JournalPoisoned, match="ENOENT"):
         journal.sync()

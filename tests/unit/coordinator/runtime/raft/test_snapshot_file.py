@@ -16,9 +16,9 @@ from coordinator.runtime.raft.snapshot_file import (
     read_snapshot,
 )
 from protocol.errors import StoreError
-from simulations.small.raft.disk import SimulatedFiles
 from simulations.small.raft.members import GuardedMember
 from simulations.small.raft.prng import Prng
+from simulations.storage.log_disk import SimulatedFiles
 
 IDENTITY = {"cluster": "simulated", "coordinator": "c1", "format": 1, "members": ["c1", "c2", "c3"]}
 NAMES = ["c1", "c2", "c3"]
@@ -207,7 +207,7 @@ def test_a_snapshot_damaged_under_way_is_dropped_and_the_own_one_stays():
     data = bytearray(message["serialized"][0])
     data[-3] ^= 4
     deliver(follower, {**message, "serialized": (bytes(data), True, True)})
-    assert files.read(SNAPSHOT_NAME) is None
+    assert SNAPSHOT_NAME not in files.names()
     assert indexes(follower.raft.journal) == list(range(1, 16))
     follower.end()
 

@@ -11,9 +11,10 @@ from hypothesis import strategies as st
 from participant.logs.recovery import LogIdentity
 from participant.logs.segment import CorruptLog, segment_name
 from participant.runtime.disk.durable_log import DurableLog, LogPoisoned
-from participant.runtime.disk.folder import FolderFiles, Life, LocalFolder
+from participant.runtime.disk.folder import Life, LocalFolder
 from participant.runtime.disk.group_commit import GroupCommit
 from protocol.errors import FencedError, StoreError
+from protocol.system.files import FolderFiles
 from simulations.storage.log_disk import ProcessDied, SimulatedOwner
 from tests.logs_world import IDENTITY, disk, found_in, opened, record, write_all, written
 
@@ -411,7 +412,7 @@ def test_whatever_happens_a_power_loss_leaves_a_prefix_with_all_that_was_acknowl
 
 
 async def test_group_commit_acknowledges_in_order_and_gathers_while_it_writes(tmp_path):
-    log, _ = opened(FolderFiles(tmp_path / "turns"))
+    log, _ = opened(FolderFiles.made(tmp_path / "turns"))
     reached: list[int] = []
     group = GroupCommit(log, on_durable=reached.append)
     numbers = [group.append(record(number)) for number in range(64)]
@@ -421,7 +422,7 @@ async def test_group_commit_acknowledges_in_order_and_gathers_while_it_writes(tm
     assert reached[-1] == 128
     assert log.syncs <= 4
     await group.close()
-    assert found_in(FolderFiles(tmp_path / "turns")) == list(range(128))
+    assert found_in(FolderFiles.made(tmp_path / "turns")) == list(range(128))
 
 
 async def test_group_commit_tells_everybody_who_waits_of_a_failure_and_says_it_once():
@@ -467,7 +468,7 @@ def test_a_real_folder_is_made_durably_and_its_files_are_nobody_elses(tmp_path):
 
 def test_who_reads_a_real_log_back_syncs_it_and_leaves_no_file_open(tmp_path, monkeypatch):
     """Not even one that may not be written."""
-    log, _ = opened(FolderFiles(tmp_path / "turns"))
+    log, _ = opened(FolderFiles.made(tmp_path / "turns"))
     written(log, 1, 2)
     (tmp_path / "turns" / segment_name(1)).chmod(0o400)
     synced = []
@@ -476,7 +477,7 @@ def test_who_reads_a_real_log_back_syncs_it_and_leaves_no_file_open(tmp_path, mo
         os, "fdatasync", lambda handle: (synced.append(os.readlink(f"/proc/self/fd/{handle}")), sync(handle))
     )
     before = os.listdir("/proc/self/fd")
-    files = FolderFiles(tmp_path / "turns")
+    files = FolderFiles.made(tmp_path / "turns")
     assert found_in(files) == [1, 2]
     assert synced == [str(tmp_path / "turns" / segment_name(1))]
     assert len(os.listdir("/proc/self/fd")) == len(before)
@@ -484,7 +485,7 @@ def test_who_reads_a_real_log_back_syncs_it_and_leaves_no_file_open(tmp_path, mo
 
 
 def test_a_real_file_cut_at_every_byte_is_read_as_a_prefix_or_refused(tmp_path):
-    files = FolderFiles(tmp_path / "turns")
+    files = FolderFiles.made(tmp_path / "turns")
     log, _ = opened(files)
     for number in range(1, 6):
         written(log, number)
@@ -505,7 +506,7 @@ def test_a_real_file_cut_at_every_byte_is_read_as_a_prefix_or_refused(tmp_path):
 
 
 def test_a_file_that_vanished_is_an_error_with_its_path_not_a_new_file(tmp_path):
-    files = FolderFiles(tmp_path / "turns")
+    files = FolderFiles.made(tmp_path / "turns")
     log, _ = opened(files)
     written(log, 1)
     files.close()

@@ -11,11 +11,12 @@ from participant.effects.entries import Entry, Kind, State
 from participant.logs.recovery import LogIdentity
 from participant.logs.segment import segment_name
 from participant.runtime.disk.durable_log import DurableLog
-from participant.runtime.disk.folder import FolderFiles, Life, LocalFolder
+from participant.runtime.disk.folder import Life, LocalFolder
 from participant.runtime.operators import folder_reader
 from participant.runtime.steps.local_ledger import LocalEffects
 from protocol.errors import ObjectCorrupt, StoreError
 from protocol.outputs.output import FencingToken
+from protocol.system.files import FolderFiles
 from tests.operator_world import log_turns, turn_record
 
 if TYPE_CHECKING:
@@ -153,7 +154,7 @@ def test_history_is_read_from_the_newest_segment_back(tmp_path: Path, monkeypatc
 def test_a_log_that_is_written_and_cut_off_at_its_beginning_meanwhile_is_read_whole(tmp_path: Path):
     """What is read is always an unbroken run of turns up to a newest one that only grows."""
     folder = tmp_path / "p1" / "turns"
-    log = DurableLog(FolderFiles(folder), LogIdentity("turns", "shop", "p1"), segment_bytes=4_000)
+    log = DurableLog(FolderFiles.made(folder), LogIdentity("turns", "shop", "p1"), segment_bytes=4_000)
     assert list(log.recover()) == []
     log.begin(Life(1, 1))
     stop = threading.Event()

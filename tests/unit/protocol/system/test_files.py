@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from coordinator.runtime.raft.files import RealFiles
+from protocol.system.files import FolderFiles, write_durably
 
 
 @pytest.fixture
@@ -39,10 +39,10 @@ def calls(monkeypatch):
 def test_a_replaced_file_is_whole_before_it_has_its_name_and_the_name_is_durable(tmp_path, calls):
     """The folder is synced before as well: what was named earlier (a snapshot) never comes later than this (the trimmed journal)."""
     folder = tmp_path.name
-    RealFiles(tmp_path).replace("journal", b"content")
+    FolderFiles(tmp_path).replace("journal", b"content")
     assert calls == [
         ("write", "journal.new"),
-        ("fdatasync", "journal.new"),
+        ("fsync", "journal.new"),
         ("fsync", folder),
         ("rename", "journal"),
         ("fsync", folder),
@@ -50,8 +50,29 @@ def test_a_replaced_file_is_whole_before_it_has_its_name_and_the_name_is_durable
     assert (tmp_path / "journal").read_bytes() == b"content"
 
 
+def test_write_durably_makes_the_content_durable_and_then_the_name(tmp_path, calls):
+    write_durably(tmp_path / "secret", b"content")
+    assert calls == [("write", "secret.new"), ("fsync", "secret.new"), ("rename", "secret"), ("fsync", tmp_path.name)]
+    assert (tmp_path / "secret").stat().st_mode & 0o777 == 0o600
+
+
+@pytest.mark.parametrize("shared", [False, True])
+def test_a_write_that_is_refused_leaves_the_old_file_and_no_other(tmp_path, shared):
+    write_durably(tmp_path / "a", b"old", shared=shared)
+    with pytest.raises(FileExistsError):
+        write_durably(tmp_path / "a", b"new", shared=shared, replace=False)
+    assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == {"a": b"old"}
+
+
+def test_append_never_creates_its_file(tmp_path):
+    with pytest.raises(FileNotFoundError):
+        FolderFiles(tmp_path).append("journal", b"without a header")
+    assert not list(tmp_path.iterdir())
+
+
 def test_appending_goes_on_in_the_new_file_after_a_replacement(tmp_path):
-    files = RealFiles(tmp_path)
+    files = FolderFiles(tmp_path)
+    files.create("journal", b"")
     files.append("journal", b"old")
     files.replace("journal", b"new ")
     files.append("journal", b"more")
@@ -61,12 +82,13 @@ def test_appending_goes_on_in_the_new_file_after_a_replacement(tmp_path):
 
 def test_a_left_over_half_of_a_replacement_is_not_appended_to(tmp_path):
     (tmp_path / "journal.new").write_bytes(b"half of an earlier attempt")
-    RealFiles(tmp_path).replace("journal", b"whole")
+    FolderFiles(tmp_path).replace("journal", b"whole")
     assert (tmp_path / "journal").read_bytes() == b"whole"
 
 
 def test_truncation_is_durable_at_once(tmp_path, calls):
-    files = RealFiles(tmp_path)
+    files = FolderFiles(tmp_path)
+    files.create("journal", b"")
     files.append("journal", b"0123456789")
     calls.clear()
     files.truncate("journal", 4)
@@ -79,14 +101,15 @@ def test_truncation_is_durable_at_once(tmp_path, calls):
 def test_a_write_that_the_system_takes_in_parts_is_completed(tmp_path, monkeypatch):
     real = os.write
     monkeypatch.setattr(os, "write", lambda handle, data: real(handle, bytes(data[:3])))
-    files = RealFiles(tmp_path)
+    files = FolderFiles(tmp_path)
+    files.create("journal", b"")
     files.append("journal", b"0123456789")
     assert files.read("journal") == b"0123456789"
     files.close()
 
 
 def test_files_are_readable_for_the_owner_only(tmp_path):
-    files = RealFiles(tmp_path)
+    files = FolderFiles(tmp_path)
     files.replace("journal", b"x")
     assert (tmp_path / "journal").stat().st_mode & 0o777 == 0o600
     files.close()

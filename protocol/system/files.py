@@ -1,0 +1,272 @@
+"""Durable files, for the logs of participants and the journals of coordinators.
+
+`Files` is an interface, so that simulations can use a disk that loses power. It promises what Linux promises. Every reader
+sees appended bytes at once, even after ``kill -9``. They survive a power loss only after `sync`. A file's name survives
+only after its folder is synced.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+from functools import partial
+from typing import TYPE_CHECKING, Final, Protocol, Self
+
+from protocol.system.disk_space import DiskSpace
+from protocol.system.failpoints import fp
+from protocol.system.fsync import sync, sync_data, sync_file
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+    from pathlib import Path
+
+_NO_LINKS: Final = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK})
+
+
+class Files(Protocol):
+    """The files of one folder. Every method raises the system's `OSError`."""
+
+    where: str
+    """The folder's path, for messages."""
+    space: DiskSpace
+    """Lets a write wait until the disk works."""
+
+    def names(self) -> list[str]:
+        """Names of all files."""
+        ...
+
+    def read_head(self, name: str, size: int) -> bytes:
+        """The first bytes of a file."""
+        ...
+
+    def read(self, name: str) -> bytes:
+        """A whole file."""
+        ...
+
+    def create(self, name: str, data: bytes) -> None:
+        """Create a file with this content durably, as a whole or not at all. Raises `FileExistsError` if it exists."""
+        ...
+
+    def replace(self, name: str, data: bytes) -> None:
+        """Write a file durably: after a crash it is the old or the new one. Only one process may write in the folder.
+
+        Unlike `write_durably`, it first makes the names of other files durable. So a coordinator's journal never drops
+        entries for a snapshot whose name is then missing.
+        """
+        ...
+
+    def append(self, name: str, data: bytes) -> None:
+        """Write all of `data` at the end of a file. It is not durable before `sync`.
+
+        It never creates the file. If somebody has deleted a log, that is an error: a new file would have no header.
+        """
+        ...
+
+    def sync(self, name: str) -> None:
+        """Make a file's content and length durable.
+
+        After an error the content is unknown: Linux marks the pages clean, and a second call would succeed (I18).
+        """
+        ...
+
+    def truncate(self, name: str, size: int) -> None:
+        """Cut a file to `size` bytes, durably."""
+        ...
+
+    def remove(self, names: Iterable[str]) -> None:
+        """Delete files in this order, durably. Missing files are no error."""
+        ...
+
+    def close(self) -> None:
+        """Close open files."""
+        ...
+
+
+class FolderFiles:
+    """`Files` in a real folder.
+
+    Args:
+        folder: Where they are.
+        space: Lets writes wait on a full disk; None: they fail.
+    """
+
+    def __init__(self, folder: Path, space: DiskSpace | None = None) -> None:
+        self._folder = folder
+        self.space = space or DiskSpace()
+        self._open: dict[str, int] = {}
+        self.where = str(folder)
+
+    @classmethod
+    def made(cls, folder: Path, space: DiskSpace | None = None) -> Self:
+        """The files of a folder that is made first if it is missing."""
+        files = cls(folder, space)
+        make_folder(folder, files.space)
+        return files
+
+    def names(self) -> list[str]:
+        """See `Files.names`."""
+        return sorted(os.listdir(self._folder))
+
+    def read_head(self, name: str, size: int) -> bytes:
+        """See `Files.read_head`."""
+        with (self._folder / name).open("rb") as file:
+            return file.read(size)
+
+    def read(self, name: str) -> bytes:
+        """See `Files.read`."""
+        return (self._folder / name).read_bytes()
+
+    def create(self, name: str, data: bytes) -> None:
+        """See `Files.create`."""
+        write_durably(self._folder / name, data, self.space, shared=True, replace=False)
+
+    def replace(self, name: str, data: bytes) -> None:
+        """See `Files.replace`."""
+        self.space.anew(self._folder, partial(self._replace, self._folder / name, data))
+
+    def _replace(self, path: Path, data: bytes) -> None:
+        with _temporary(path, data, self.space, shared=False) as temporary:
+            self._forget(path.name)
+            sync(self._folder)
+            fp("file.before_rename")
+            self.space.call(self._folder, partial(os.rename, temporary, path))
+        fp("file.after_rename")
+        sync(self._folder)
+
+    def append(self, name: str, data: bytes) -> None:
+        """See `Files.append`."""
+        self.space.write(self._folder, self._handle(name), data)
+
+    def sync(self, name: str) -> None:
+        """See `Files.sync`."""
+        if name in self._open:
+            sync_data(self._open[name])
+            return
+        with (self._folder / name).open("rb") as file:  # a log that is only read needs no open file afterwards
+            sync_data(file.fileno())
+
+    def truncate(self, name: str, size: int) -> None:
+        """See `Files.truncate`."""
+        handle = self._handle(name)
+        os.ftruncate(handle, size)
+        sync_file(handle)
+
+    def remove(self, names: Iterable[str]) -> None:
+        """See `Files.remove`."""
+        self.space.anew(self._folder, partial(self._remove, list(names)))
+
+    def _remove(self, names: list[str]) -> None:
+        for name in names:
+            self._forget(name)
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(self._folder / name)
+        sync(self._folder)
+
+    def close(self) -> None:
+        """See `Files.close`."""
+        for name in list(self._open):
+            self._forget(name)
+
+    def _handle(self, name: str) -> int:
+        handle = self._open.get(name)
+        if handle is None:
+            self.close()  # only one file of a folder grows at a time
+            handle = self._open[name] = os.open(self._folder / name, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
+        return handle
+
+    def _forget(self, name: str) -> None:
+        handle = self._open.pop(name, None)
+        if handle is not None:
+            with contextlib.suppress(OSError):
+                os.close(handle)
+
+
+def read_if_there(files: Files, name: str) -> bytes | None:
+    """A whole file; None if there is none."""
+    try:
+        return files.read(name)
+    except FileNotFoundError:
+        return None
+
+
+def make_folder(folder: Path, space: DiskSpace) -> None:
+    """Make a folder and its parents durably, if they are missing. Raises `OSError`."""
+    missing = []
+    while not folder.is_dir():
+        missing.append(folder)
+        folder = folder.parent
+    for path in reversed(missing):
+        space.anew(path.parent, partial(_make_one, path))
+
+
+def _make_one(folder: Path) -> None:
+    folder.mkdir(mode=0o700, exist_ok=True)
+    try:
+        sync(folder.parent)
+    except OSError:
+        with contextlib.suppress(OSError):
+            folder.rmdir()  # the next attempt must write the name again
+        raise
+
+
+def write_durably(
+    path: Path, data: bytes, space: DiskSpace | None = None, *, shared: bool = False, replace: bool = True
+) -> None:
+    """Write a file that only its owner may read, as a whole or not at all. Raises `OSError`.
+
+    Args:
+        path: Its place.
+        data: Its content.
+        space: Lets the write wait on a full disk; None: it fails.
+        shared: Another process may write the same file meanwhile. The temporary file then gets a name of its own,
+            ``.tmp-*``, which stays after a crash until the caller removes it. Otherwise each write uses the same one.
+        replace: False: raise `FileExistsError` if the file exists.
+    """
+    disk, folder = space or DiskSpace(), path.parent
+
+    def attempt() -> None:
+        nonlocal replace
+        with _temporary(path, data, disk, shared=shared) as temporary:
+            disk.call(folder, partial(os.rename if replace else _rename_if_free, temporary, path))
+        replace = True  # if the folder's fsync fails, the name is written again, for a new file
+        sync(folder)
+
+    disk.anew(folder, attempt)
+
+
+@contextlib.contextmanager
+def _temporary(path: Path, data: bytes, space: DiskSpace, *, shared: bool) -> Iterator[Path]:
+    """A new file with durable content, which the block gives its name."""
+    temporary = path.with_name(f".tmp-{os.getpid()}-{os.urandom(8).hex()}" if shared else f"{path.name}.new")
+    if not shared:
+        temporary.unlink(missing_ok=True)
+    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+    handle = space.call(path.parent, partial(os.open, temporary, flags, 0o600))
+    try:
+        try:
+            space.write(path.parent, handle, data)
+            sync_file(handle)
+        finally:
+            os.close(handle)
+        yield temporary
+    except OSError:
+        # Clean up only after errors: after a crash in a test, the disk must look as after a real crash.
+        with contextlib.suppress(OSError):
+            os.unlink(temporary)
+        raise
+
+
+def _rename_if_free(temporary: Path, path: Path) -> None:
+    try:
+        os.link(temporary, path)
+    except OSError as error:
+        if error.errno not in _NO_LINKS:
+            raise
+        # This file system has no hard links. Only a fenced process could create the same name meanwhile.
+        if path.exists():
+            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path.name) from None
+        os.rename(temporary, path)
+    else:
+        with contextlib.suppress(OSError):  # the file has its name; a later start removes the other one
+            os.unlink(temporary)
