@@ -28,7 +28,7 @@ def probed(url: str, cluster: str | None) -> tuple[bool, str, str]:
                 return True, f"not tried from here: {error.problem}", ""
         probe(connect(url, cluster_name(cluster or "doctor"), writable=True))
     except SnapshotError as error:
-        return False, str(error), "docs/storage.md says what a store needs"
+        return False, str(error), "docs/reference/storage.md says what a store needs"
     return True, f"{url} has conditional writes", ""
 
 

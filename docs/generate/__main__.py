@@ -1,11 +1,11 @@
-"""``make docs``: write the pages of `docs/reference/`, and the pictures of `docs/strategies/`."""
+"""``make docs``: write the pages of `docs/reference/` that come from the code, and the pictures of `docs/strategies/`."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from docs.generate import command, http_api, settings
+from docs.generate import command, http_api, python_api, settings
 from simulations.small.strategies.pictures import pictures
 
 if TYPE_CHECKING:
@@ -15,6 +15,7 @@ FOLDER: Final = Path(__file__).resolve().parents[1] / "reference"
 PAGES: Final[dict[str, Callable[[], str]]] = {
     "command.md": command.page,
     "http-api.md": http_api.page,
+    "python.md": python_api.page,
     "settings.md": settings.page,
 }
 """Name of the file -> what makes its text."""

@@ -28,7 +28,7 @@ HEAD: Final = """# Settings
 
 A coordinator reads its settings from a TOML file (`cleancut coordinator --config FILE`), then from variables, then from flags. The later one wins.
 An unknown name is an error. `cleancut keys init` writes a complete file for each coordinator, and `cleancut coordinator --config FILE --check` checks one.
-Paths in the file are relative to it.
+Paths in the file are relative to it. [How to write values](#how-to-write-values) is below.
 
 """
 POLICY: Final = """
@@ -41,8 +41,25 @@ A variable's name is `CLEANCUT_POLICY_` and the setting in capitals.
 PARTICIPANT: Final = """
 ## Participant
 
-Arguments of `participant.Participant`, after the agents. With `folder`, no other one is required. A participant reads no variable.
+Arguments of `cleancut.Participant`, after the agents. With `folder`, no other one is required. A participant reads no variable.
 
+"""
+VALUES: Final = """
+## How to write values
+
+A value means the same in a file, a variable, a flag and a participant's settings. Blanks and quotes around it do not count. A variable that is empty counts as not set.
+
+| kind | write | refused, with the cause |
+| --- | --- | --- |
+| yes or no | `true`, `yes`, `on`, `1` and their opposites, in any case | other words |
+| whole number | `1000`, `1_000`, `1000.0` | `1,000`, `1.000` |
+| duration | `500ms`, `1m30s`, `7d`. A number alone is milliseconds in a setting that ends with `_ms`, and seconds in `--timeout` | a number alone elsewhere |
+| size | `4096`, `16MB`, `16MiB` | `16M` |
+| host | any case and script, such as `Bücher.example`; `[::1]` | |
+| path | `~/shop`. In a file, a relative path is relative to that file | paths of Windows, and a `$HOME` that no shell has replaced |
+| file | UTF-8 or UTF-16, with or without a byte order mark, with any line ends | other encodings, and certificates in UTF-16 |
+
+In TOML, everything but numbers, `true` and `false` needs quotes: `interval_ms = "1m30s"`.
 """
 TESTS: Final = """
 ## Variables for tests
@@ -52,7 +69,7 @@ TESTS: Final = """
 | `CLEANCUT_DEBUG` | 1: the command `cleancut` shows the traceback of an error. |
 | `{failpoints}` | Makes a process die, fail or wait at a [named point](../../protocol/system/failpoints.py). Needs `{permission}=1`, and is refused where others can connect. |
 
-`simulations.simulate` reads these, so that a failing test can be run again:
+`cleancut.simulate` reads these, so that a failing test can be run again:
 
 """
 TYPES: Final = {
@@ -78,7 +95,7 @@ TYPES: Final = {
 def page() -> str:
     """The page."""
     return "".join([
-        MADE, HEAD, _coordinator(), _tables(), POLICY, _policy(), PARTICIPANT, _participant(),
+        MADE, HEAD, _coordinator(), _tables(), POLICY, _policy(), PARTICIPANT, _participant(), VALUES,
         TESTS.format(failpoints=failpoints.VARIABLE, permission=failpoints.PERMISSION), _tests(),
     ])  # fmt: skip
 

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
 MADE: Final = "<!-- Written by `make docs` from the code. Change the code, then run it again. -->\n"
-_SECTION: Final = re.compile(r"^([A-Z][a-z]+):$")
+_SECTION: Final = re.compile(r"^([A-Z][a-z]+|Class arguments):$")
 _ITEM: Final = re.compile(r"^    ([\w*.-]+): ")
 
 

@@ -67,7 +67,7 @@ def find_credentials(scheme: str, env: Mapping[str, str]) -> dict[str, str]:
         raise ConfigError(
             "store",
             f"no credentials for {scheme}://; set {' and '.join(_ENOUGH[scheme][0])}, or {MACHINE_VARIABLE}=machine "
-            "for the role of this cloud machine (other ways: docs/storage.md)",
+            "for the role of this cloud machine (other ways: docs/reference/storage.md)",
         )
     for name in names:
         # These go into headers. Google's key is a JSON document.

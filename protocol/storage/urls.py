@@ -29,7 +29,7 @@ def scheme_of(url: str) -> str:
         raise ConfigError(
             "store",
             "its URL must have no user, password or query, because logs show it; "
-            "give credentials and the endpoint in the environment or in files (docs/storage.md)",
+            "give credentials and the endpoint in the environment or in files (docs/reference/storage.md)",
         )
     return scheme
 
@@ -65,7 +65,7 @@ def bucket_of(url: str) -> tuple[str, str]:
         raise ConfigError(
             "store",
             f"write {scheme}://bucket/prefix with letters, digits and . _ = + -; "
-            "a server's host and port go into the environment (docs/storage.md)",
+            "a server's host and port go into the environment (docs/reference/storage.md)",
         )
     return match[1], match[2].lstrip("/")
 

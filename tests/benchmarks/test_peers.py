@@ -48,7 +48,7 @@ def test_writing_changes_both_tables_and_nothing_else():
     rows = [row_of("peers", case, "s / Flink 2", [(1.234, 0.5)], bar=1, unit="s") for case in table.HEADLINES]
     table.write(table.table(rows, {"cores": 2, "processor": "x", "python": "3", "fsync_ms": 1.0, "load": [0.0]}))
     assert f"| {table.MESH} | 1,200 ms | Flink 2: 500 ms |\n" in table.README.read_text()
-    assert "| Flink 2: 500 ms | 2.5 (2.5 to 2.5) | 1: missed |\n" in table.PERFORMANCE.read_text()
+    assert "| Flink 2: 500 ms | 2.5 (2.5 to 2.5) |\n" in table.PERFORMANCE.read_text()
     table.write(old)
     assert (table.README.read_text(), table.PERFORMANCE.read_text()) == before
 

@@ -6,12 +6,12 @@ import re
 
 import pytest
 
-import participant
-from participant.testing import Cluster
+import cleancut
+from cleancut.testing import Cluster
 from tests.doc_pages import ROOT
 
-RULES = re.findall(r"^\| \[.+?\]\(([\w.-]+).*?\) \| (.+?) \|", (ROOT / "docs/assistants.md").read_text(), re.MULTILINE)
-OBJECTS = {"ctx": participant.Context, "cluster": Cluster, "participant": participant.Participant}
+RULES = re.findall(r"^\| \[.+?\]\(([\w./-]+).*?\) \| (.+?) \|", (ROOT / "docs/assistants.md").read_text(), re.MULTILINE)
+OBJECTS = {"ctx": cleancut.Context, "cluster": Cluster, "participant": cleancut.Participant}
 
 
 def test_llms_txt_names_every_page_of_the_manual_and_only_what_is_there():
@@ -32,7 +32,7 @@ def test_what_a_rule_advises_is_on_its_page_and_can_be_called_so(page, advice):
         assert calls or code in text
         for call in calls:
             owner, _, name = ast.unparse(call.func).rpartition(".")
-            function = getattr(participant if name in participant.__all__ else OBJECTS[owner], name)
+            function = getattr(cleancut if name in cleancut.__all__ else OBJECTS[owner], name)
             assert f"{name}(" in text
             for keyword in call.keywords:
                 assert keyword.arg in inspect.signature(function).parameters

@@ -104,6 +104,22 @@ def test_every_file_that_a_document_names_is_there(name: str) -> None:
     assert [each for each in ours if not any((folder / each).is_file() for folder in folders)] == []
 
 
+PAST = re.compile(
+    r"\b(?:3916196|5c0d8c0)\b|\bcommit `?[0-9a-f]{7,40}\b|\b(?:version|release|Cleancut) `?0\.1\b"
+    r"|\b(?:older|earlier|previous|former|first) (?:release|build)s?\b"
+    r"|\b(?:an|of|with|by|from) (?:older|earlier|previous|former) versions?\b(?! of (?:your|the) (?:code|state))",
+    re.IGNORECASE,
+)
+"""Names of releases, and the ways of saying "it was different once"."""
+
+
+def test_no_page_but_the_changelog_names_a_commit_or_an_earlier_version() -> None:
+    """Pages say what holds now. What somebody who upgrades must know is in one place."""
+    pages = [name for name in (*DOCUMENTS, "llms.txt") if name != "CHANGELOG.md"]
+    assert [f"{name}: {each}" for name in pages for each in PAST.findall((ROOT / name).read_text("utf-8"))] == []
+    assert PAST.search((ROOT / "CHANGELOG.md").read_text(encoding="utf-8"))
+
+
 def is_reached(name: str, document: str) -> bool:
     """A comment names a document from the root, or from its own folder."""
     return any((folder / document).is_file() for folder in (ROOT, (ROOT / name).parent))

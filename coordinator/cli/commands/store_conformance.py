@@ -58,4 +58,4 @@ def conformance(*, url: str, as_json: bool) -> None:
         print_json({"store": store.url, "ok": not broken, "checks": checks})
     if broken:
         message = f"{store.url} breaks {broken} of {len(problems)} promises"
-        raise Failure(Exit.FAILED, message, "docs/storage.md says what depends on them", shown=True)
+        raise Failure(Exit.FAILED, message, "docs/reference/storage.md says what depends on them", shown=True)

@@ -66,7 +66,7 @@ _HINT_OF: Final = {
     "no-participant": "`cleancut participants` lists them",
     "still-there": "stop it first",
     "still-awaited": "start it again, or give it up first: `cleancut epoch restore latest`",
-    "retention-off": "when all processes are upgraded, set some: `cleancut policy set --keep-last 100`",
+    "retention-off": "set some: `cleancut policy set --keep-last 100`",
     "name-taken": "take another name, or take this one back first: `cleancut epoch unpin NAME`",
     "full": "take names back that nobody needs: `cleancut epoch unpin NAME`",
 }

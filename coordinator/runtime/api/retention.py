@@ -36,7 +36,7 @@ class StoreCollection:
             `coordinator.leader.collector.report`.
 
         Refusals:
-            retention-off: An older version began this cluster, and nobody has set rules yet.
+            retention-off: This cluster has no rules of retention yet, and keeps all epochs.
             still-kept: An epoch of ``give_up`` is needed.
             not-collected: The store fails, or a kept epoch is damaged.
         """

@@ -34,12 +34,11 @@ def shown(value: float, unit: str = "") -> str:
 
 def table(rows: Sequence[Row], machine: Mapping[str, Any]) -> str:
     """All rows, and the machine."""
-    lines = ["| | Cleancut | peer | ratio | goal |", "| --- | --- | --- | --- | --- |"]
+    lines = ["| | Cleancut | peer | ratio |", "| --- | --- | --- | --- |"]
     for row in rows:
         ours, theirs = (shown(median(side), row.unit) for side in zip(*row.samples, strict=True))
         ratio = f"{shown(row.ratio)} ({shown(row.low)} to {shown(row.high)})"
-        goal = "" if row.bar is None else f"{row.bar:g}: {'met' if row.met else 'missed'}"
-        lines.append(f"| {row.case} | {ours} | {row.metric.partition(' / ')[2]}: {theirs} | {ratio} | {goal} |")
+        lines.append(f"| {row.case} | {ours} | {row.metric.partition(' / ')[2]}: {theirs} | {ratio} |")
     where = "Measured on {cores} cores ({processor}) with Python {python}, an fsync of {fsync_ms:.2g} ms, and a load average of {load[0]:.1f} before the run."
     return "\n".join([*lines, "", where.format_map(machine)])
 
