@@ -1,6 +1,7 @@
 """A shop for greeting cards. An order goes from the desk to writer, reviewer, cashier and mailer, and back."""
 
 from dataclasses import dataclass
+from typing import Any
 
 import services
 import settings
@@ -42,10 +43,14 @@ class Desk(Agent, kind="desk"):
 
 
 class Writer(Agent, kind="writer"):
+    def __init__(self, name: str, model: Any = services) -> None:
+        super().__init__(name)
+        self.model = model  # a test gives one that only pretends
+
     @handler
     async def on_order(self, ctx: Context, order: Order) -> None:
         # The answer is recorded. Only a call that was cut off is made again.
-        text = await ctx.step(services.write_card, order.occasion, repeatable=True)
+        text = await ctx.step(self.model.write_card, order.occasion, repeatable=True)
         ctx.send("reviewer/main" if order.cents >= settings.REVIEW_FROM_CENTS else "cashier/main", Card(order, text))
 
 
@@ -62,10 +67,14 @@ class Reviewer(Agent, kind="reviewer"):
 class Cashier(Agent, kind="cashier"):
     cents = value(int, default=0)
 
+    def __init__(self, name: str, bank: Any = services) -> None:
+        super().__init__(name)
+        self.bank = bank  # a test gives one that only pretends
+
     @handler
     async def on_card(self, ctx: Context, card: Card) -> None:
         # If the process dies during the call, `find_charge` asks the bank what became of it.
-        await ctx.step(services.charge, card.order.id, card.order.cents, resolve=services.find_charge)
+        await ctx.step(self.bank.charge, card.order.id, card.order.cents, resolve=self.bank.find_charge)
         self.cents += card.order.cents
         ctx.send("mailer/main", card)
 

@@ -98,7 +98,9 @@ def demand_turns_end(cluster: SimulatedCluster, turns: Sequence[Running], patien
     stuck = [
         running
         for running, timers in still()
-        if not any(map(running.loop.is_set, timers)) and not running.scheduler.calls.will_time_out(running.host.id)
+        if not any(map(running.loop.is_set, timers))
+        and all(question.deadline is None for question in running.host.questions.values())
+        and not running.scheduler.calls.will_time_out(running.host.id)
     ]
     if not stuck:
         return

@@ -7,11 +7,15 @@ system call. `Killed` is raised there, and no code of the product stops it.
 from __future__ import annotations
 
 import asyncio
+import threading
+import time
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from participant.agents.steps.rules import IN_STEP
 from participant.runtime.turns.blocking import OwnThread
 from simulations.cluster.event_loop import SimulatedLoop
-from simulations.world.event_queue import US
+from simulations.world.event_queue import SECOND, US
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -22,6 +26,7 @@ if TYPE_CHECKING:
     from simulations.world.prng import Prng
 
 _STEP_NS_MAX: Final = 20 * US
+_THREAD_NS_MAX: Final = 20_000 * US
 
 
 class Killed(BaseException):
@@ -70,4 +75,31 @@ class DriverLoop(SimulatedLoop):
         """Run a function in a simulated thread: it takes time, and other events happen meanwhile."""
         if isinstance(executor, OwnThread):
             return super().run_in_executor(executor, func, *args)  # a blocking handler must not run beside the world
+        if IN_STEP.get():
+            return self._step_in_thread(partial(func, *args))
         return asyncio.wrap_future(self.threads.submit(func, *args), loop=self)
+
+    def _step_in_thread(self, work: Callable[[], Any]) -> asyncio.Future[Any]:
+        """Run the plain function of a step at once, and return later: as much later as it has slept, and a little more.
+
+        It does not wait for the store as the product's own threads do, and never runs after its process has died.
+        """
+        future = self.create_future()
+        slept = [self._random.below(_THREAD_NS_MAX) / SECOND]
+        sleep, here = time.sleep, threading.get_ident()
+
+        def virtual_sleep(seconds: float, /) -> None:
+            (slept.append if threading.get_ident() == here else sleep)(seconds)
+
+        end: Callable[[], None]
+        time.sleep = virtual_sleep  # type: ignore[assignment]  # only with the types that are usual
+        asyncio._set_running_loop(None)  # noqa: SLF001 - a thread has none, and may run its own
+        try:
+            end = partial(future.set_result, work())
+        except (Exception, SystemExit) as error:  # noqa: BLE001 - it is given to whoever awaits
+            end = partial(future.set_exception, error)
+        finally:
+            asyncio._set_running_loop(self)  # noqa: SLF001 - as above
+            time.sleep = sleep
+        self.call_later(sum(slept), lambda: None if future.done() else end())
+        return future

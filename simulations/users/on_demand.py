@@ -1,4 +1,4 @@
-"""Users' agents with ``hosts=``. Whole participants run them, with rollbacks and deploys, since shards outlive their hosts."""
+"""Users' agents with ``hosts=``. Their worlds always have recovery, since shards outlive their hosts."""
 
 from __future__ import annotations
 
@@ -10,8 +10,6 @@ from participant.config import read_idle_after
 from participant.runtime.program import hosted_classes
 from protocol.errors import ConfigError
 from protocol.ids import agent_id
-from protocol.offline.reader import EpochReader
-from simulations.cluster.hanging import demand_turns_end, running_turns
 from simulations.users.workload import Cut, UserPlan, UserWorkload
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import log_uniform, stream
@@ -19,10 +17,8 @@ from simulations.world.prng import log_uniform, stream
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from participant.effects.parked import Parked
-    from protocol.epochs.manifest import Manifest
+    from protocol.offline.reader import EpochReader
     from simulations.cluster.cluster import SimulatedCluster
-    from simulations.cluster.participant import ParticipantLife
     from simulations.options import Options
 
 STARTER: Final = "simulation/start"
@@ -87,6 +83,10 @@ class HostingPlan(UserPlan):
         messages = [(agent, message) for number, agent, message in start if number not in self.left_out]
         return super().agents(index) + ([] if index else [Starter(messages)])
 
+    def start_of(self, agent: str) -> list[tuple[int, object]]:
+        """None: agents on demand begin only when a message comes, so `Starter` sends them."""
+        return []
+
     def workload(self, options: Options, targets: dict[str, tuple[str, ...]]) -> UserWorkload:
         """See `UserPlan`."""
         return HostingWorkload(self, options, targets)
@@ -109,42 +109,7 @@ class HostingWorkload(UserWorkload):
         kind, _, name = agent.partition("/")
         return self._makers[kind](name)
 
-    def brings(self, agent: str) -> int:
-        """As `share`."""
-        return 0
-
-    def held_bytes(self, state: bytes) -> int:
-        """As `share`."""
-        return 0
-
-    def begin(self, life: ParticipantLife) -> None:
-        """Let cuts decode the types that are only sent, too."""
-        driver = life.driver
-        assert driver is not None, "it is a member"
-        driver.program.registry.sent = self._plan.registry.sent
-
-    def parked(self, life: ParticipantLife, turn: Parked) -> None:
-        """Note the reason. After a crash a user's step may be in doubt, and nobody here settles it."""
-        self._plan.put_aside.append(turn.reason)
-        life.note("Parked", turn.reason)
-
-    def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
-        """See `UserWorkload`. The oracles' reader lacks the agents that are between two hosts."""
-        super().judge(cluster, EpochReader.open(cluster.store.meant, reader.manifest.epoch))
-
-    def losses(self, cluster: SimulatedCluster, manifest: Manifest) -> int | None:
-        """See `UserWorkload`. Rollbacks lose no agent."""
-        reader = EpochReader(cluster.store.meant, manifest)
-        named = {STARTER, *(agent for group in self._plan.groups for agent in group)}
-        return 0 if named.issubset(reader.agents()) and reader.state(STARTER).fields["sent"] else None
-
-    def demand(self, cluster: SimulatedCluster) -> None:
-        """See `UserWorkload`."""
-        lives = cluster.lives.values()
-        running = [
-            turn
-            for life in lives
-            if life.driver is not None
-            for turn in running_turns(life, life.loop, life.driver.scheduler)
-        ]
-        demand_turns_end(cluster, running, self._plan.patience_ns)
+    def losses(self, cluster: SimulatedCluster, reader: EpochReader) -> int | None:
+        """See `UserWorkload`. Only cuts with the `start` messages are judged."""
+        begun = STARTER in reader.agents() and reader.state(STARTER).fields["sent"]
+        return super().losses(cluster, reader) if begun else None

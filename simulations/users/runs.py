@@ -12,8 +12,9 @@ from protocol.limits import CHANNEL_WINDOW_BYTES
 from simulations.faults.deploys import NOT_WITH_DEPLOYS, with_deploys
 from simulations.faults.injection import LOSSES_ONLY, POINTS, TURNS_ONLY
 from simulations.faults.operators.requests import ELSEWHERE_ONLY
-from simulations.faults.swarm import SPOILING, draw_faults, draw_options, for_drivers
+from simulations.faults.swarm import SPOILING, draw_faults, draw_options, for_turns
 from simulations.options import TOPOLOGIES, Fault, Run
+from simulations.oracles.liveness import RECORDING_ENOUGH
 from simulations.run import Outcome, run
 from simulations.sweeps.shrink import NODES_MIN, Shrinker, with_options
 from simulations.users.workload import ANY
@@ -59,7 +60,10 @@ def draw(
     options.interval_ns = min(options.interval_ns, options.faults_ns // 8)
     options.deep = random.chance(1, 8)
     options.disk = options.disk and bool(random.chance(1, 4))
-    chosen = _with_recovery(options, kinds) if plan.hosts_kinds else draw_faults(options, kinds, force=False)
+    options.runtimes, options.interval_ns = True, max(options.interval_ns, 150 * MS)
+    if plan.eventually or plan.sinks:  # both wait for epochs
+        options.recording_bytes_max = max(options.recording_bytes_max, 16 * RECORDING_ENOUGH)
+    chosen = _draw_recovery(options, plan, kinds)
     if points is None and kinds is None and chosen:
         # As many consecutive seeds as there are points try each of them once.
         points = (POINTS[seed % len(POINTS)],)
@@ -73,7 +77,7 @@ def draw(
             place * apart + random.between(SECOND // 4, SECOND),
             log_uniform(random, 20 * MS, 2 * SECOND),
         )
-        if random.chance(2, 3) and not _loses(point) and not plan.hosts_kinds:
+        if random.chance(2, 3) and not _loses(point) and not options.recovery:
             chosen = [fault for fault in chosen if not _loses(fault)]
         chosen.append(point)
         if name.startswith("abort"):
@@ -82,12 +86,25 @@ def draw(
     return Run(options=options, faults=sorted(chosen, key=lambda fault: (fault.at_ns, fault.kind)), user=user)
 
 
-def _with_recovery(options: Options, kinds: list[str] | None) -> list[Fault]:
-    """Change a world to one in which agents survive their hosts, and draw its faults."""
-    for_drivers(options)
+def _draw_recovery(options: Options, plan: UserPlan, kinds: list[str] | None) -> list[Fault]:
+    """Decide how agents come back after a crash, and draw the faults that such a world can have."""
+    asked = {*(kinds or ())}
+    # After these, there may be nothing that agents could come back from.
+    lasting = {*NOT_WITH_DEPLOYS, *SPOILING, *ELSEWHERE_ONLY, *LOSSES_ONLY} & asked
+    if plan.hosts_kinds and lasting:
+        raise ConfigError("faults", f"worlds with hosts= have no {', '.join(sorted(lasting))}")
+    if not plan.hosts_kinds and (plan.after_loss or lasting):
+        if plan.durability != ANY:
+            why = "after_loss=True" if plan.after_loss else f"the fault {min(lasting)}"
+            raise ConfigError("durability", f"with {why}, agents begin anew after a crash: leave one of them out")
+        return draw_faults(options, kinds, force=False)
     options.recovery = options.deploys = True
-    if refused := sorted({*NOT_WITH_DEPLOYS, *SPOILING, *ELSEWHERE_ONLY, *TURNS_ONLY, *LOSSES_ONLY} & {*(kinds or ())}):
-        raise ConfigError("faults", f"worlds with hosts= have no {', '.join(refused)}")
+    of_turns = sorted(asked.intersection(TURNS_ONLY))
+    if plan.durability == "epoch" and of_turns:
+        raise ConfigError("faults", f'worlds with durability="epoch" have no {", ".join(of_turns)}')
+    drawn_turns = plan.durability == ANY and stream(options.seed, "user durability").chance(1, 3)
+    if plan.durability == "turn" or of_turns or drawn_turns:
+        for_turns(options)
     drawn = draw_faults(options, kinds, force=False)
     return with_deploys(options, drawn) if kinds is None else drawn
 
@@ -107,8 +124,8 @@ def run_plan(
     # Handlers often use this global generator, so a run sets its seed.
     before = global_random.getstate()
     global_random.seed(what.options.seed)
-    plan.begin_run(what)
     try:
+        plan.begin_run(what)
         outcome = run(what, trace_file=trace_file, recorder=recorder, make_workload=plan.workload)
     finally:
         plan.end_run()

@@ -10,14 +10,13 @@
             seeds=range(50),
         )
 
-Each seed draws a world (latencies, intervals, coordinators, a store) and its faults. The agents are the real ones, and so are the
-machines of participants and coordinators. All built-in oracles judge every epoch, then the test's invariant does. Handlers that await
-run on an event loop with virtual time; `simulations.cluster.event_loop` says what it does not have.
+Each seed draws a world (latencies, intervals, coordinators, a store) and its faults. The agents are the real ones, and so are
+participants and coordinators, with their effect ledgers and logs. All built-in oracles judge every epoch, then the test's invariant
+does. Handlers run on an event loop with virtual time, which has no sockets and no processes.
 
-After a crash a participant begins again with fresh agents, and gets its `start` messages again. The same happens if it is fenced or
-leaves. Cuts after such a loss are judged only if ``after_loss`` is set; `Cut.total` then accounts for messages to and from lives that
-have ended. About half of the seeds have no such loss. With ``hosts`` nothing is lost: crashes lead to rollbacks, and the `start`
-messages come once.
+After a crash the agents come back as in production: by a rollback, or from their log of turns. With ``after_loss`` they do not: a
+participant begins again with fresh agents, and gets its `start` messages again. `Cut.total` then accounts for messages to and from
+lives that have ended. With ``hosts`` nothing is ever lost.
 
 A failure is stored as a replay file, by default in the folder ``.cleancut`` of the tests' root. The message has commands that run it
 again, make it smaller and draw it. They start the test with these variables, which you can also set yourself:
@@ -35,11 +34,13 @@ again, make it smaller and draw it. They start the test with these variables, wh
 from __future__ import annotations
 
 import os
+import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from inspect import iscoroutinefunction
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
 from participant.agents.agent import Agent
 from protocol.errors import ConfigError
@@ -54,8 +55,14 @@ from simulations.users.runs import draw
 from simulations.users.workload import Cut, UserPlan
 from simulations.world.event_queue import SECOND
 
+if TYPE_CHECKING:
+    from participant import Question
+    from participant.agents.context import SinkName
+    from participant.effects.parked import Parked
+
 STEPS_MAX: Final = 300_000
 PATIENCE: Final = 60.0
+_Function = TypeVar("_Function")
 
 
 @dataclass(kw_only=True)
@@ -68,6 +75,10 @@ class Simulated:
     """Number of cuts that the invariant has checked."""
     crash_points: dict[str, int] = field(default_factory=dict)
     """Point at which a process was meant to crash -> number of crashes there; 0: no run passed it in time."""
+    outputs: dict[int, dict[str, list[Any]]] = field(default_factory=dict)
+    """Seed -> sink -> the payloads that it had taken when the run ended, in order."""
+    only_failed: dict[str, str] = field(default_factory=dict)
+    """``Class.method`` -> how it failed, for each handler that succeeded in no seed. Each is also a `RuntimeWarning`."""
 
     def statistics(self) -> dict[str, int]:
         """Sums over all seeds."""
@@ -107,6 +118,12 @@ def simulate(
     messages: Iterable[type] = (),
     after_loss: bool = False,
     patience: float = PATIENCE,
+    eventually: Callable[[Cut], Any] | Sequence[Callable[[Cut], Any]] = (),
+    sinks: Iterable[SinkName | str] = (),
+    answer: Callable[[Question], object] | None = None,
+    settle: Callable[[Parked], object] | None = None,
+    reset: Callable[[], object] | None = None,
+    durability: Literal["any", "epoch", "turn"] = "any",
 ) -> Simulated:
     """Run agents under seeded failures.
 
@@ -115,23 +132,33 @@ def simulate(
             participant of its own, each list of agents shares one.
         hosts: As for `Participant`. All participants share these kinds.
         idle_after: As for `Participant`, or ``any``: each seed draws a time of up to 2 s.
-        start: (agent id, message) from outside; the agent finds them in its mailbox when its life begins.
+        start: (agent id, message) from outside; the agent finds them in its mailbox when it begins.
         invariant: Called with each cut that holds all agents. False or an exception is a violation; None is not. May be several.
         seeds: Seeds; each gives another world.
         faults: Only these kinds (see `simulations.faults.injection.KINDS`); none if empty. Default: the swarm draws.
         crash_points: Points of the protocol (see `simulations.faults.injection.POINTS`), or ``"all"``. For each point at least one
             seed kills the first process that passes it, and starts it again after a while. Coordinators pass most points;
-            participants pass those of ``local``, ``pack``, ``snapshot`` and ``report``, and their agents then begin again with
-            fresh state. `Simulated.crash_points` says which crashes happened; a point that no process passed was not tested.
+            participants pass those of ``local``, ``pack``, ``snapshot`` and ``report``.
+            `Simulated.crash_points` says which crashes happened; a point that no process passed was not tested.
             Default: one point for each seed, in turn, if the swarm draws faults.
         steps: Events of a run after which it counts as stuck.
         participants: Spread the agents over so many participants instead.
         topology: Which participants may send to which: one of `simulations.options.TOPOLOGIES`, or ``any``: each seed draws one.
             Default: all to all, as for participants without ``targets``. A message without a channel becomes a dead letter.
         messages: Not needed: a message type is known from when it is first sent or handled.
-        after_loss: Also judge cuts in which some agents are in a second life.
+        after_loss: Agents that crash lose their memory and begin anew, and the cuts after that are judged, too. Faults that
+            leave nothing to come back from, such as ``leave`` and ``store-rot``, also cause such losses if `faults` names them.
         patience: Virtual seconds after which a handler in the healed world counts as one that waits for ever. A handler that
             sleeps for longer does not count.
+        eventually: As `invariant`, but it has to hold only once, in a cut within `patience` after the faults have ended.
+        sinks: Names of the sinks to which agents emit. Of a sink object only the name is used. `Cut.delivered` and
+            `Simulated.outputs` have the payloads.
+        answer: Called once for each question of `Context.ask`, up to a second after it was asked. Returns the answer, or ``...``
+            to give none.
+        settle: Called for a turn whose step is in doubt or has diverged. Returns what `Participant.settle` takes, or ``...``.
+            Without it such a turn stays parked, and is named in `Cut.put_aside`.
+        reset: Called before each run, to empty what the test keeps outside of the agents, such as a bank that only pretends.
+        durability: As for `Participant`, or ``any``: one seed in three has ``turn``.
 
     Returns:
         Outcomes and numbers.
@@ -145,7 +172,13 @@ def simulate(
     plan = make_plan(
         make_agents,
         start=tuple(start),
-        invariants=tuple(invariant) if isinstance(invariant, list | tuple) else (invariant,),
+        invariants=_several(invariant),
+        eventually=tuple(_plain("eventually", each) for each in _several(eventually)),
+        sinks=tuple(each if isinstance(each, str) else each.name for each in _several_sinks(sinks)),
+        answer=_plain("answer", answer),
+        settle=_plain("settle", settle),
+        reset=_plain("reset", reset),
+        durability=durability,
         participants=participants,
         topology=topology,
         messages=tuple(messages),
@@ -174,6 +207,10 @@ def simulate(
         one = Reported(plan, what, test=test, alone=stored is not None or only is not None)
         one.carry_out()
         found.add(what, one.outcome, one.cuts)
+        found.outputs[what.options.seed] = plan.outside.delivered()
+    found.only_failed = plan.handlers.only_failed()
+    for sentence in found.only_failed.values():
+        warnings.warn(f"simulate: {sentence}", RuntimeWarning, stacklevel=2)
     if plan.invariants and not found.cuts and chosen and only is None and stored is None:
         raise AssertionError(
             f"the invariant saw no cut in {len(chosen)} seeds: {found.statistics()['epochs_committed']} epochs committed, "
@@ -183,6 +220,20 @@ def simulate(
 
 
 # --- what is asked for ------------------------------------------------------------------------------------------------
+
+
+def _several(given: Any) -> tuple[Any, ...]:  # noqa: ANN401 - one function or several
+    return tuple(given) if isinstance(given, list | tuple) else (given,)
+
+
+def _several_sinks(given: Iterable[SinkName | str]) -> Iterable[SinkName | str]:
+    return (given,) if isinstance(given, str) else given
+
+
+def _plain(name: str, function: _Function) -> _Function:
+    if function is not None and (not callable(function) or iscoroutinefunction(function)):
+        raise ConfigError(name, f"{function!r} is no plain function; give one that is defined without async")
+    return function
 
 
 def _only_seed() -> int | None:

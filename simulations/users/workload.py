@@ -3,43 +3,43 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
-
-from blake3 import blake3
+from contextlib import ExitStack, suppress
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from participant.agents.agent import Agent
-from participant.agents.context import encode_envelope
-from participant.agents.failures.policies import Stopped
+from participant.agents.failures.policies import DeadLettered, Stopped
 from participant.agents.host import decode_envelope
 from participant.agents.messages import MessageRegistry
 from participant.testing import EpochView
-from protocol.envelope import OUTSIDE, Envelope
+from protocol.envelope import Envelope
 from protocol.epochs.manifest import Manifest
-from protocol.errors import ConfigError
-from protocol.ids import MESSAGE_ID_BYTES, MessageId
+from protocol.errors import ConfigError, SnapshotError
+from protocol.offline.reader import EpochReader
 from protocol.ports import ObjectStore
-from simulations.cluster.hanging import demand_turns_end
-from simulations.nodes.awaiting import AwaitingScheduler
+from simulations.cluster.hanging import demand_turns_end, running_turns
 from simulations.options import TOPOLOGIES
 from simulations.oracles.cuts.channel_states import cuts_of
 from simulations.oracles.ghost import GhostLog
+from simulations.users.outside import Outside
+from simulations.users.turns import Handlers, watched_turns
 from simulations.workloads.base import Workload
+from simulations.world.event_queue import SECOND
 from simulations.world.state_forms import AwaitingForms
-from simulations.world.violations import Violation
+from simulations.world.violations import LivenessViolation, Violation
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from participant.agents.failures.policies import DeadLettered
+    from participant import Question
+    from participant.effects.parked import Parked
     from participant.machine.events import DeadLetter
-    from participant.runtime.turns.scheduler import TurnScheduler
-    from protocol.offline.reader import EpochReader
+    from participant.sinks.base import Sink
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantLife
     from simulations.options import Options, Run
 
 ANY: Final = "any"
-"""Each seed draws a topology."""
+"""Each seed draws a topology, or a durability."""
 _SHOWN: Final = 160
 _AGENTS_SHOWN: Final = 12
 
@@ -48,8 +48,8 @@ class Cut(EpochView):
     """A committed epoch of a simulated cluster.
 
     Attributes:
-        losses: Members that are not in their first life.
-        put_aside: Reasons of all dead letters and stopped agents so far, in order.
+        losses: Members whose agents have lost their memory, and have begun anew.
+        put_aside: Reasons of all dead letters, stopped agents and turns that nobody settles so far, in order.
         seconds: Virtual time since the run began.
     """
 
@@ -63,12 +63,25 @@ class Cut(EpochView):
         losses: int,
         put_aside: Sequence[str],
         seconds: float,
+        outside: Outside | None = None,
     ) -> None:
         super().__init__(store, manifest, registry)
         self.losses = losses
         self.put_aside = tuple(put_aside)
         self.seconds = seconds
         self._ghost = ghost
+        self._outside = outside
+
+    def delivered(self, sink: str) -> list[Any]:
+        """Payloads that a sink has taken so far, in order. `outputs` has those that were still waiting at the cut.
+
+        Raises:
+            ConfigError: `simulate` was not given this sink.
+        """
+        sinks = {} if self._outside is None else self._outside.sinks
+        if sink not in sinks:
+            raise ConfigError("sinks", f"there is no sink {sink!r}: give simulate sinks=[{sink!r}]")
+        return sinks[sink].values
 
     def total(self, state: Callable[[str, dict[str, Any]], Any], message: Callable[[Any], Any] | None = None) -> Any:  # noqa: ANN401 - what is summed
         """As `EpochView.total`, but also accounts for messages to and from lives that have ended."""
@@ -108,6 +121,12 @@ class UserPlan:
         messages: tuple[type, ...],
         after_loss: bool,
         patience_ns: int,
+        eventually: tuple[Callable[[Cut], Any], ...] = (),
+        sinks: tuple[str, ...] = (),
+        answer: Callable[[Question], object] | None = None,
+        settle: Callable[[Parked], object] | None = None,
+        reset: Callable[[], object] | None = None,
+        durability: str = ANY,
     ) -> None:
         """Check the agents.
 
@@ -116,7 +135,12 @@ class UserPlan:
         """
         self.make_agents = make_agents
         self.invariants = invariants
+        self.eventually = eventually
+        self.sinks, self.answer, self.settle, self._reset = sinks, answer, settle, reset
         self.after_loss = after_loss
+        if durability not in (ANY, "epoch", "turn"):
+            raise ConfigError("durability", f"there is no {durability!r}; there are any, epoch, turn")
+        self.durability = durability
         self.patience_ns = patience_ns
         """Virtual time within which a turn must end in a healed world."""
         self._participants = participants
@@ -129,7 +153,6 @@ class UserPlan:
         if len(set(ids)) != len(ids):
             raise ConfigError("make_agents", f"two agents have the same id: {', '.join(sorted(ids))}")
         self.registry = MessageRegistry.of_agents(agents, [*messages, *(type(message) for _, message in start)])
-        self.forms = AwaitingForms()
         self.start: dict[str, list[tuple[int, object]]] = {}
         """Agent -> messages from outside, each with its number among all of them."""
         self.messages_from_outside = len(start)
@@ -140,7 +163,11 @@ class UserPlan:
         """Participants of this run. If there are fewer than groups of agents, the last one hosts the rest."""
         self.left_out: frozenset[int] = frozenset()
         """`start` messages that this run leaves out. Only looked up, never iterated."""
-        self.schedulers: list[AwaitingScheduler] = []
+        self.handlers = Handlers()
+        """Counts of all runs."""
+        self._watching = ExitStack()
+        self.outside: Outside
+        """Of the current run."""
         self.put_aside: list[str] = []
         self.cuts = 0
 
@@ -178,106 +205,181 @@ class UserPlan:
             raise ConfigError("make_agents", f"gave {made} where it gave {expected} before")
         return made
 
+    def start_of(self, agent: str) -> list[tuple[int, object]]:
+        """The messages that an agent finds in its mailbox when it begins, each with its number."""
+        return [each for each in self.start.get(agent, ()) if each[0] not in self.left_out]
+
     def workload(self, options: Options, targets: dict[str, tuple[str, ...]]) -> UserWorkload:
         """The workload of one run."""
         return UserWorkload(self, options, targets)
 
     def begin_run(self, what: Run) -> None:
-        """Forget the findings of the last run."""
+        """Forget the findings of the last run, and watch the turns until `end_run`."""
+        what.options.runtimes = True
         self.nodes = min(what.options.nodes, len(self.groups))
         self.left_out = frozenset(what.user.left_out if what.user is not None else ())
         self.put_aside = []
         self.cuts = 0
+        self.outside = Outside(
+            what.options.seed,
+            sinks=self.sinks,
+            answer=self.answer,
+            settle=self.settle,
+            unsettled=self.put_aside.append,
+        )
+        if self._reset is not None:
+            self._reset()
+        self._watching.enter_context(watched_turns(self.handlers, self.start_of))
 
     def end_run(self) -> None:
-        """Cancel the tasks that the run has left."""
-        for scheduler in self.schedulers:
-            scheduler.unwind()
-        self.schedulers = []
-        self.forms.before.clear()
+        """Leave turns alone again."""
+        self._watching.close()
 
 
 class UserWorkload(Workload):
     """Users' agents in one run."""
 
     comes_to_rest: ClassVar[bool] = False
+    outside_world: ClassVar[bool] = True
     cut: ClassVar[type[Cut]] = Cut
 
     def __init__(self, plan: UserPlan, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
         super().__init__(options, targets)
         self._plan = plan
         self.messages = plan.registry.types()  # type: ignore[misc]  # of this run
-        self.forms = plan.forms
+        self.forms = AwaitingForms()
+        self._awaited: Violation | None = None
+        """Why the test's `eventually` does not hold so far; None: it is not awaited."""
 
     def agents(self, participant: str) -> list[Agent]:
         """Make fresh agents for one life."""
         return self._plan.agents(int(participant.removeprefix("p")) - 1)
 
-    def scheduler(self, life: ParticipantLife) -> TurnScheduler:
-        """A scheduler with an event loop."""
-        cast("Any", life).registry.sent = self._plan.registry.sent  # a cut decodes types that are only sent, too
-        scheduler = AwaitingScheduler(life, self._plan.forms)
-        self._plan.schedulers.append(scheduler)
-        return scheduler
+    def brings(self, agent: str) -> int:
+        """As `share`."""
+        return 0
+
+    def sinks(self, life: ParticipantLife) -> list[Sink]:
+        """All processes write to the same sinks."""
+        return [*self._plan.outside.sinks.values()]
+
+    def raise_fence(self, incarnation: int) -> None:
+        """See `Workload`."""
+        for sink in self._plan.outside.sinks.values():
+            sink.fence.raise_fence(incarnation)
 
     def begin(self, life: ParticipantLife) -> None:
-        """Give the agents their `start` messages."""
-        for host in life.hosts:
-            for position, (number, message) in enumerate(self._plan.start.get(host.id, ())):
-                if number in self._plan.left_out:
-                    continue
-                name, version, body = host.registry.encode(message)
-                identity = blake3(f"{life.boot_id} {host.id} {position}".encode()).digest(length=MESSAGE_ID_BYTES)
-                envelope = Envelope(MessageId(identity), OUTSIDE, host.id, name, version, body)
-                host.deliver(envelope, encode_envelope(envelope))
+        """Let people look at a new member, and let cuts decode the types that are only sent, too."""
+        assert life.driver is not None, "it is a member"
+        life.driver.program.registry.sent = self._plan.registry.sent
+        if not life.visited:
+            life.visited = True
+            self._plan.outside.watch(life)
+            life.run(self._listen(life), name="listener")
+
+    async def _listen(self, life: ParticipantLife) -> None:
+        """Note dead letters. The events also have those that no turn has caused, such as a message without a channel."""
+        with suppress(SnapshotError):
+            async for event in life.participant.events():
+                if isinstance(event, DeadLettered):
+                    self._plan.put_aside.append(event.reason)
+                    life.note("DeadLetter", event.reason)
+
+    def parked(self, life: ParticipantLife, turn: Parked) -> None:
+        """After a crash a user's step may be in doubt."""
+        life.note("Parked", turn.reason)
+        self._plan.outside.parked(life, turn)
 
     def put_aside(self, life: ParticipantLife, letter: DeadLettered | Stopped | DeadLetter) -> None:
-        """Note the reason. Users' handlers may raise; their invariant judges the consequences."""
-        what = "Stopped" if isinstance(letter, Stopped) else "DeadLetter"
-        self._plan.put_aside.append(letter.reason)
-        life.note(what, letter.reason)
+        """Note an agent that has stopped. Users' handlers may raise; their invariant judges the consequences."""
+        if isinstance(letter, Stopped):
+            self._plan.put_aside.append(letter.reason)
+            life.note("Stopped", letter.reason)
 
-    def losses(self, cluster: SimulatedCluster, manifest: Manifest) -> int | None:
+    def losses(self, cluster: SimulatedCluster, reader: EpochReader) -> int | None:
         """See `Cut.losses`. None: the epoch lacks agents, and is not judged."""
-        if len(manifest.members) != len(cluster.participants):
+        if self.options.recovery:
+            return 0 if {*reader.agents()}.issuperset(agent for group in self._plan.groups for agent in group) else None
+        members = reader.manifest.members
+        if len(members) != len(cluster.participants):
             return None
-        return sum(1 for member in manifest.members if cluster.ghost.lives[member.session].number > 1)
+        return sum(1 for member in members if cluster.ghost.lives[member.session].number > 1)
 
     def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
-        """Check the invariants.
+        """Check the invariants, and look whether that has come about which the test waits for.
 
         Raises:
             Violation: An invariant does not hold.
         """
-        plan, manifest = self._plan, reader.manifest
-        losses = self.losses(cluster, manifest) if plan.invariants else None
-        if losses is None or (losses and not plan.after_loss):
+        plan = self._plan
+        if not plan.invariants and self._awaited is None:
             return
-        plan.cuts += 1
-        for invariant in plan.invariants:
-            cut = self.cut(
-                cluster.store.meant,
-                manifest,
-                plan.registry,
-                ghost=cluster.ghost,
-                losses=losses,
-                put_aside=plan.put_aside,
-                seconds=cluster.world.now / 1e9,
-            )
-            name = getattr(invariant, "__name__", repr(invariant))
-            name = "the invariant" if name == "<lambda>" else name
-            try:
-                answer = invariant(cut)
-            except Exception as error:
-                text = str(error) or type(error).__name__
-                raise Violation(name, f"epoch {manifest.epoch} at {cut.seconds:.3f} s: {text}{_shown(cut)}") from error
-            if answer is not None and not answer:
-                raise Violation(name, f"{answer!r} of epoch {manifest.epoch} at {cut.seconds:.3f} s{_shown(cut)}")
+        if self.options.deploys:
+            # The oracles' reader lacks the agents that are between two hosts.
+            reader = EpochReader.open(cluster.store.meant, reader.manifest.epoch)
+        losses = self.losses(cluster, reader)
+        if losses is None:
+            return
+        cut = self.cut(
+            cluster.store.meant,
+            reader.manifest,
+            plan.registry,
+            ghost=cluster.ghost,
+            losses=losses,
+            put_aside=plan.put_aside,
+            seconds=cluster.world.now / SECOND,
+            outside=plan.outside,
+        )
+        judged = plan.after_loss or not losses
+        if judged and plan.invariants:
+            plan.cuts += 1
+            if broken := _first_broken(plan.invariants, cut, unnamed="the invariant"):
+                raise broken
+        if self._awaited is not None:
+            self._awaited = _first_broken(plan.eventually, cut, unnamed="eventually") if judged else None
 
     def demand(self, cluster: SimulatedCluster) -> None:
-        """Check that no handler waits for ever."""
-        running = [turn for scheduler in self._plan.schedulers for turn in scheduler.running_turns()]
-        demand_turns_end(cluster, running, self._plan.patience_ns)
+        """Check that no handler waits for ever, and that the test's `eventually` comes about.
+
+        Raises:
+            LivenessViolation: One of them is not so.
+        """
+        plan, world = self._plan, cluster.world
+        self._demand_turns_end(cluster)
+        if plan.eventually:
+            self._awaited = Violation("eventually", "no epoch with all agents has committed")
+            if not world.run(world.now + plan.patience_ns, until=lambda: self._awaited is None):
+                raise LivenessViolation(
+                    self._awaited.invariant,
+                    f"still not so {plan.patience_ns / SECOND:.0f} s after the last fault: {self._awaited.text}"
+                    + "".join(f"\n  {line}" for line in self._hindrances(cluster)),
+                )
+        if plan.sinks:
+            # Agents may go on for ever, so this is no demand. It leaves events for the rest of the run.
+            enough = (world.steps + self.options.steps_max) // 2
+            world.run(world.now + plan.patience_ns, until=lambda: world.steps >= enough or _at_rest(cluster))
+
+    def _demand_turns_end(self, cluster: SimulatedCluster) -> None:
+        running = [
+            turn
+            for life in cluster.lives.values()
+            if life.driver is not None
+            for turn in running_turns(life, life.loop, life.driver.scheduler)
+        ]
+        try:
+            demand_turns_end(cluster, running, self._plan.patience_ns)
+        except LivenessViolation as stuck:
+            text = "\n  ".join([stuck.text, *self._hindrances(cluster)])
+            raise LivenessViolation(stuck.invariant, text) from None
+
+    def _hindrances(self, cluster: SimulatedCluster) -> list[str]:
+        """The likely reasons why agents do not get on."""
+        lines = [*self._plan.handlers.only_failed().values()]
+        lines += [f"put aside: {reason}" for reason in dict.fromkeys(self._plan.put_aside)]
+        for life in cluster.lives.values():
+            for asked in life.participant.questions():
+                lines.append(f"{asked.agent} asks {asked.question!r}; answer=... of simulate answers questions")
+        return lines[:_AGENTS_SHOWN]
 
     def share(self, participant: str) -> int:
         """0: it is not known what users' agents conserve."""
@@ -287,9 +389,34 @@ class UserWorkload(Workload):
         """As `share`."""
         return 0
 
+    def held_bytes(self, state: bytes) -> int:
+        """As `share`."""
+        return 0
+
     def carried(self, envelope: Envelope) -> int:
         """As `share`."""
         return 0
+
+
+def _first_broken(conditions: Sequence[Callable[[Cut], Any]], cut: Cut, *, unnamed: str) -> Violation | None:
+    """Ask the test's functions about a cut. False or an exception is a violation; None is not."""
+    for condition in conditions:
+        name = getattr(condition, "__name__", repr(condition))
+        name = unnamed if name == "<lambda>" else name
+        where = f"epoch {cut.number} at {cut.seconds:.3f} s"
+        try:
+            answer = condition(cut)
+        except Exception as error:  # noqa: BLE001 - the user's code
+            return Violation(name, f"{where}: {str(error) or type(error).__name__}{_shown(cut)}")
+        if answer is not None and not answer:
+            return Violation(name, f"{answer!r} of {where}{_shown(cut)}")
+    return None
+
+
+def _at_rest(cluster: SimulatedCluster) -> bool:
+    """Whether only timers are left: no message waits for a turn or for its retry, and no output for its sink."""
+    hosts = (host for life in cluster.lives.values() for host in life.hosts)
+    return cluster.idle() and not any(host.outputs or host.next_retry() is not None for host in hosts)
 
 
 def _shown(cut: Cut) -> str:

@@ -100,11 +100,22 @@ def test_what_is_lost_with_a_crash_is_accounted_for_and_judged_only_on_demand():
 
     simulate(accounts, invariant=look, seeds=(1, 2), faults=["crash"], after_loss=True)
     assert max(losses) > 0
-    judged = len(losses)
     losses.clear()
-    simulate(accounts, invariant=look, seeds=(1, 2), faults=["crash"])
-    assert 0 < len(losses) < judged
+    found = simulate(accounts, invariant=look, seeds=(1, 2), faults=["crash", "leave"])
+    assert 0 < len(losses) < found.statistics()["epochs_committed"]
     assert max(losses) == 0
+
+
+def test_agents_that_crash_come_back_with_their_money():
+    incarnations = set()
+
+    def nothing_is_lost(cut):
+        incarnations.add(cut.manifest.incarnation)
+        return conserved(cut) and not cut.losses
+
+    found = simulate(accounts, invariant=nothing_is_lost, seeds=(1, 2), faults=["crash"], durability="epoch")
+    assert all(each.probes["restore.loaded_epoch"] for each in found.outcomes)
+    assert max(incarnations) > 1
 
 
 def test_all_agents_on_two_participants_keep_the_invariant_too():
@@ -245,11 +256,13 @@ def test_a_handler_that_spins_is_stuck_and_said_to_be():
 
 
 def test_an_invariant_that_sees_no_cut_has_proved_nothing():
-    """The first crash comes before the first commit in some seed."""
+    """The first crash comes before the first commit in some seed. Where participants leave, none recovers."""
 
     def alone(seed):
         try:
-            simulate(lambda: [Starter("main", None)], invariant=lambda cut: True, seeds=[seed], faults=["crash"])
+            simulate(
+                lambda: [Starter("main", None)], invariant=lambda cut: True, seeds=[seed], faults=["crash", "leave"]
+            )
         except AssertionError as error:
             return str(error)
         return ""
@@ -265,7 +278,8 @@ def test_messages_that_were_put_aside_are_shown_to_the_invariant():
     async def work(ctx):
         raise ValueError("not this one")
 
-    run_one(work, invariant=lambda cut: seen.append(cut.put_aside))
+    with pytest.warns(RuntimeWarning, match="Starter.on_go never succeeded"):
+        run_one(work, invariant=lambda cut: seen.append(cut.put_aside))
     assert "not this one" in seen[-1][0]
 
 

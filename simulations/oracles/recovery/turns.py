@@ -440,6 +440,8 @@ class Turns:
         line = self._lines.get(key)
         agents = () if line is None else line.moments[-1].agents
         member = next(each for each in ledger.state.topology.members if each.id == key[0])
+        if not member.agents and not member.hosts:
+            return True  # it had nothing to lose, so it counts as one that has left
         if line is not None and member.resumed != line.moments[-1].resumed:
             return True  # it died before its log had the agents that it was given
         return any(
