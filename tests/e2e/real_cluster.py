@@ -25,10 +25,11 @@ from protocol.system.failpoints import EXIT_CODE, PERMISSION, VARIABLE
 from simulations.real.demo import agents, children, summary
 from simulations.real.demo.cluster import Coordinator, LocalCluster
 from tests.e2e.process import ME, OddSpec
+from tests.waiting import until
 
 if TYPE_CHECKING:
     import signal
-    from collections.abc import AsyncIterator, Callable
+    from collections.abc import AsyncIterator
 
     from protocol.ports import ObjectStore
 
@@ -44,21 +45,6 @@ MANUAL = {
     "recovery": "off",
 }
 ENDED = ("committed", "aborted")
-
-
-async def until(condition: Callable[[], Any], what: str, seconds: float = PATIENCE) -> Any:
-    """Poll what happens in another process: there is no event to wait for."""
-    try:
-        async with asyncio.timeout(seconds):
-            while True:
-                found = condition()
-                if asyncio.iscoroutine(found):
-                    found = await found
-                if found:
-                    return found
-                await asyncio.sleep(0.02)
-    except TimeoutError:
-        raise AssertionError(f"not within {seconds:.0f} s: {what}") from None
 
 
 @dataclass

@@ -10,7 +10,8 @@ from contextlib import asynccontextmanager
 from protocol.offline.reader import EpochReader
 from protocol.storage import open_store
 from simulations.real.demo import children
-from tests.integration.coordinators import CLUSTER, cluster, until
+from tests.integration.coordinators import CLUSTER, cluster
+from tests.waiting import until
 
 PATIENCE = 90
 

@@ -11,6 +11,7 @@ import pytest
 
 from participant.runtime.control.watchdog import GIL_HELD, is_stopped
 from tests.cli_cluster import CliCluster
+from tests.waiting import block_until
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -27,13 +28,6 @@ def cluster(tmp_path):
         yield cluster
     finally:
         cluster.close()
-
-
-def until(condition):
-    end = time.monotonic() + 40
-    while not condition():
-        assert time.monotonic() < end
-        time.sleep(0.2)
 
 
 @contextmanager
@@ -61,34 +55,34 @@ def log(cluster, name):
 
 
 def commit(cluster):
-    until(lambda: cluster.cleancut("epoch", "trigger").returncode == 0)
+    block_until(lambda: cluster.cleancut("epoch", "trigger").returncode == 0)
     return cluster.document("epoch", "state", "latest", "worker/a")["fields"]["done"]
 
 
 def test_a_call_that_holds_the_gil_keeps_its_session_over_a_change_of_leader(cluster):
     with held(cluster, "gil"):
-        until(lambda: alerts(cluster) == [(None, GIL_HELD)])
+        block_until(lambda: alerts(cluster) == [(None, GIL_HELD)])
         time.sleep(LONGER_THAN_A_LEASE)
         cluster.end("c1", signal.SIGKILL)
         cluster.start("c1")
-        until(lambda: alerts(cluster) == [(None, GIL_HELD)])
+        block_until(lambda: alerts(cluster) == [(None, GIL_HELD)])
     assert commit(cluster) == ["gil"]
     assert f"agent worker/a: {named('gil')}" in log(cluster, "busy")
-    until(lambda: alerts(cluster) == [])
+    block_until(lambda: alerts(cluster) == [])
 
 
 def test_short_blocks_let_epochs_commit_a_long_one_is_named_and_a_frozen_process_is_lost(cluster):
     with held(cluster, "short"):
-        until(lambda: alerts(cluster) == [("worker/a", named("short"))])
+        block_until(lambda: alerts(cluster) == [("worker/a", named("short"))])
         assert commit(cluster) == []
     process = cluster.running["busy"]
     with held(cluster, "long"):
-        until(lambda: alerts(cluster) == [("worker/a", named("long"))])
+        block_until(lambda: alerts(cluster) == [("worker/a", named("long"))])
         time.sleep(LONGER_THAN_A_LEASE)
         assert named("long") in cluster.cleancut("status").stdout
         assert "participant-lost" not in log(cluster, "c1")
         process.send_signal(signal.SIGSTOP)
-        until(lambda: "participant-lost" in log(cluster, "c1"))
+        block_until(lambda: "participant-lost" in log(cluster, "c1"))
     (watchdog,) = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
     cluster.end("busy", signal.SIGKILL)
-    until(lambda: is_stopped(int(watchdog)))
+    block_until(lambda: is_stopped(int(watchdog)))

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from tests.cli_cluster import ENVIRONMENT, ROOT
-from tests.integration.coordinators import until
 from tests.operator_world import Ask, Buyer, Order, Shop, log_turns, shop
+from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(180)
 

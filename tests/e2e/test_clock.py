@@ -12,8 +12,9 @@ import pytest
 from protocol.errors import SnapshotError
 from simulations.real.demo import summary
 from tests.e2e.odd_agents import ALARM_SECONDS
-from tests.e2e.real_cluster import real_cluster, until
+from tests.e2e.real_cluster import real_cluster
 from tests.prerequisites import program
+from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(180)
 

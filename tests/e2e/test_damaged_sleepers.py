@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.test_one_folder import cleancut, start, until  # noqa: F401 - fixtures
+from tests.e2e.test_one_folder import cleancut, start  # noqa: F401 - fixtures
+from tests.waiting import block_until
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -27,7 +28,7 @@ def test_a_restart_goes_back_behind_the_damage_in_one_step(start, cleancut, dura
     program.order("fragile a")
     for _ in range(7 if durability == "epoch" else 1):  # each reply takes an epoch
         program.order("more z")
-    until(lambda: len(cleancut("agent list --asleep")["agents"]) == 2)
+    block_until(lambda: len(cleancut("agent list --asleep")["agents"]) == 2)
     damage(b"fragile")
     cleancut("epoch restore latest --check", code=4)
     program.crash()

@@ -5,7 +5,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -13,6 +12,7 @@ import pytest
 
 from tests.conformance.cos418_runner import OTHERS, script_file
 from tests.prerequisites import program, small_disk
+from tests.waiting import block_until
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -39,13 +39,6 @@ def processes_naming(text: str) -> list[int]:
         if text in line and int(folder.name) != os.getpid():
             found.append(int(folder.name))
     return found
-
-
-def wait_until(condition, seconds: float, what: str) -> None:
-    limit = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < limit, f"{what}: not within {seconds} s"
-        time.sleep(0.05)
 
 
 def test_two_demos_side_by_side_commit_epochs_survive_every_kill_and_conserve_money(tmp_path):
@@ -140,7 +133,7 @@ def test_a_killed_demo_leaves_no_process_behind(tmp_path):
     child.kill()
     child.wait()
     child.stdout.close()
-    wait_until(lambda: processes_naming(str(tmp_path)) == [], 10, "children end with their parent")
+    block_until(lambda: processes_naming(str(tmp_path)) == [], "children end with their parent", 10)
 
 
 @pytest.mark.parametrize("case", ["ring", *OTHERS])
@@ -213,16 +206,16 @@ def test_a_demo_that_is_kept_starts_its_processes_again_after_a_full_disk(tmp_pa
             return subprocess.run(command, capture_output=True, check=False).returncode == 0
 
         try:
-            wait_until(lambda: "Ctrl-C ends it" in output.read_text(), 100, "the demo is through")
+            block_until(lambda: "Ctrl-C ends it" in output.read_text(), "the demo is through", 100)
             with suppress(OSError), (disk / "ballast").open("wb", buffering=0) as ballast:
                 while True:
                     ballast.write(bytes(1 << 20))
             for process in processes_naming(str(folder)):
                 if process != demo.pid:
                     os.kill(process, signal.SIGKILL)
-            wait_until(lambda: output.read_text().count("runs again") >= 3, 60, "all are started again")
+            block_until(lambda: output.read_text().count("runs again") >= 3, "all are started again", 60)
             (disk / "ballast").unlink()
-            wait_until(commits, 60, "an epoch commits again")
+            block_until(commits, "an epoch commits again", 60)
             demo.terminate()
             assert demo.wait(60) == 0
         finally:

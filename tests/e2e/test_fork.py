@@ -10,7 +10,8 @@ import msgspec
 import pytest
 
 from simulations.real.demo import summary
-from tests.e2e.real_cluster import ROOT, OddSpec, RealCluster, cleancut, real_cluster, until
+from tests.e2e.real_cluster import ROOT, OddSpec, RealCluster, cleancut, real_cluster
+from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(240)
 

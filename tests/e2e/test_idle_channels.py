@@ -5,7 +5,8 @@ import signal
 import msgspec
 import pytest
 
-from tests.e2e.real_cluster import real_cluster, until
+from tests.e2e.real_cluster import real_cluster
+from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(240)
 

@@ -6,8 +6,9 @@ import pytest
 
 from protocol.offline.reader import EpochReader
 from simulations.real.demo import summary
-from tests.e2e.real_cluster import cleancut, real_cluster, until
+from tests.e2e.real_cluster import cleancut, real_cluster
 from tests.e2e.test_recovery import kill, recovered
+from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(300)
 

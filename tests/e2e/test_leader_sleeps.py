@@ -8,7 +8,8 @@ import aiohttp
 import pytest
 
 from protocol.errors import SnapshotError
-from tests.e2e.real_cluster import MANUAL, RealCluster, real_cluster, until
+from tests.e2e.real_cluster import MANUAL, RealCluster, real_cluster
+from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(240)
 

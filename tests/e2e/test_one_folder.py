@@ -3,7 +3,6 @@
 import json
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -11,6 +10,7 @@ import pytest
 from coordinator.cli.root import run
 from protocol.limits import LEASE_NS
 from simulations.real.demo.ports import free_ports
+from tests.waiting import block_until
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -59,21 +59,13 @@ def cleancut(capsys):
     return cleancut
 
 
-def until(condition):
-    end = time.monotonic() + 60
-    while not (found := condition()):
-        assert time.monotonic() < end
-        time.sleep(0.02)
-    return found
-
-
 def lines(name):
     return Path(name).read_text().replace('"', "").split() if Path(name).exists() else []
 
 
 def epoch(cleancut):
     """Take one after the one that follows the first start."""
-    until(lambda: cleancut("status")["epochs"]["committed"])
+    block_until(lambda: cleancut("status")["epochs"]["committed"])
     cleancut("epoch trigger")
 
 
@@ -90,7 +82,7 @@ def test_it_goes_on_after_each_kill_also_with_more_agents_and_a_new_version(star
     assert not {"aiohttp", "networkx"} & {*program.order("-")["modules"]}, "a start has no time for them"
     before = program.order("o1 o2")
     if durability == "turn":
-        until(lambda: lines("receipts") == ["o1", "o2"])  # so the turn is on the disk
+        block_until(lambda: lines("receipts") == ["o1", "o2"])  # so the turn is on the disk
     program.crash()
     program = again("agents=a,b")
     more = program.order("o3")
@@ -110,7 +102,7 @@ def test_a_second_process_is_refused_and_neither_a_held_loop_nor_a_forked_child_
     program = start(folder)
     assert program.order("block") == "blocking"
     assert f"is in use by process {program.pid}; for several processes" in start(folder).end()
-    until(lambda: cleancut("participants", folder)["participants"][0]["heartbeat_age_ms"] > 1.2 * LEASE_NS / 1e6)
+    block_until(lambda: cleancut("participants", folder)["participants"][0]["heartbeat_age_ms"] > 1.2 * LEASE_NS / 1e6)
     assert list(program.order()["buyer/a"]) == ["block"]
     assert [(each["session"], each["state"]) for each in cleancut("participants", folder)["participants"]] == [
         (1, "member")
@@ -154,7 +146,7 @@ def test_the_commands_say_the_same_whether_it_runs_or_not(start, cleancut):
     program = start("shop")
     program.order()
     cleancut(f"questions answer {token} true")
-    until(lambda: lines("receipts") == ["o1", "large"])
+    block_until(lambda: lines("receipts") == ["o1", "large"])
     assert program.end() == ""
     assert look()["letters"] == running["letters"]
     assert [(each["agent"], each["participant_state"]) for each in cleancut("agent list")["agents"]] == [
@@ -185,7 +177,7 @@ def test_it_grows_into_a_cluster_with_its_epochs_steps_and_questions(start, clea
     (question,) = cleancut("questions list")["questions"]
     assert f"in use by process {program.pid}" in cleancut(grow, None, code=6)["error"]["message"]
     if durability == "turn":
-        until(lambda: "o2" in lines("receipts"))
+        block_until(lambda: "o2" in lines("receipts"))
     end(program)
     epochs = cleancut("epoch list")["epochs"]
     cleancut(grow, None)
@@ -195,15 +187,15 @@ def test_it_grows_into_a_cluster_with_its_epochs_steps_and_questions(start, clea
     assert "has grown into a cluster" in start("shop").end()
 
     program = start("big")
-    until(lambda: program.order() == before)
+    block_until(lambda: program.order() == before)
     assert cleancut("epoch list", "big")["epochs"][-len(epochs) :] == epochs
     assert cleancut("status", "big")["policy"]["max_rollbacks"] == 10
     cleancut(f"questions answer {question['token']} true", "big")
-    until(lambda: "large" in program.order("o1")["buyer/a"])
+    block_until(lambda: "large" in program.order("o1")["buyer/a"])
     other = start("big", "id=other", "agents=b")
     assert list(other.order("o3")["buyer/b"]) == ["o3"]
     cleancut("epoch restore 1 --yes", "big")
-    until(lambda: (now := program.order())["incarnation"] == 2 and len(now["buyer/a"]) == 3)
+    block_until(lambda: (now := program.order())["incarnation"] == 2 and len(now["buyer/a"]) == 3)
     assert lines("charges") == ["o1", "o2", "large", "o3"]
 
 

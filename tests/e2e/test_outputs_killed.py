@@ -15,7 +15,8 @@ import aiohttp
 import pytest
 
 from protocol.system.failpoints import EXIT_CODE, PERMISSION, VARIABLE
-from tests.integration.coordinators import CLUSTER, cluster, until
+from tests.integration.coordinators import CLUSTER, cluster
+from tests.waiting import until
 
 if TYPE_CHECKING:
     from asyncio.subprocess import Process

@@ -9,7 +9,8 @@ from coordinator.cli.root import run
 from participant import Participant
 from protocol.errors import ConfigError
 from protocol.system.failpoints import EXIT_CODE, PERMISSION, VARIABLE
-from tests.e2e.test_one_folder import cleancut, lines, start, until  # noqa: F401 - fixtures
+from tests.e2e.test_one_folder import cleancut, lines, start  # noqa: F401 - fixtures
+from tests.waiting import block_until
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -38,18 +39,20 @@ class Shop:
         replayed = self.order("replayed - 0")
         if points != NO_EPOCH:
             self.command("policy set --kind manual")
-            until(lambda: (epochs := self.command("status")["epochs"])["committed"] > before and not epochs["open"])
+            block_until(
+                lambda: (epochs := self.command("status")["epochs"])["committed"] > before and not epochs["open"]
+            )
         return replayed
 
     def count(self, name, more):
         total = self.order(f"count {name} {more}") - 1 + more
-        until(lambda: self.order(f"count {name} 0") == total)
+        block_until(lambda: self.order(f"count {name} 0") == total)
 
     def restart(self):
-        return until(lambda: self.command("status")["restarts"])[0]
+        return block_until(lambda: self.command("status")["restarts"])[0]
 
     def wait_saved(self):
-        until(lambda: (row := self.restart())["own_checkpoint"] and row["replay_bytes"] < 20_000)
+        block_until(lambda: (row := self.restart())["own_checkpoint"] and row["replay_bytes"] < 20_000)
 
 
 @pytest.fixture
@@ -68,7 +71,7 @@ def test_a_restart_replays_little_and_a_damaged_checkpoint_only_costs_time(shop,
     epochs = shop.command("status")["epochs"]["committed"]
     shop.count("a", 5000)
     shop.wait_saved()
-    until(lambda: len(files()) == 2)
+    block_until(lambda: len(files()) == 2)
     for command in ("status", "doctor"):
         run([command, "--dir", "shop"])
         assert "MB after its own checkpoint" in capsys.readouterr().out
@@ -92,7 +95,7 @@ def test_an_idle_one_is_encrypted_as_the_store_is_and_the_next_epoch_does_not_ne
     shop.wait_saved()
     assert not any(b"book/a" in (data := each.read_bytes()) or b"secret" in data for each in files())
     assert shop.start() < 300
-    until(lambda: not files())
+    block_until(lambda: not files())
     assert len(shop.command("epoch state latest book/a")["fields"]["lines"]["pairs"]) == 300
 
 
@@ -104,7 +107,7 @@ def test_death_in_the_middle_of_one_loses_and_repeats_nothing(shop, point):
     print("count a 3000", file=shop.program.stdin, flush=True)
     assert shop.program.wait() == EXIT_CODE
     shop.start()
-    until(lambda: shop.order("count a 0") == 3300)
+    block_until(lambda: shop.order("count a 0") == 3300)
     assert shop.command("status")["incarnation"] == 1
 
 
@@ -112,7 +115,7 @@ def test_an_equal_step_after_a_restart_is_not_taken_for_one_from_before_the_chec
     shop.start()
     shop.order("pay a 0")
     shop.order("hang a 0")
-    until(lambda: [each["state"] for each in shop.command("effects list")["effects"]] == ["done"] * 2)
+    block_until(lambda: [each["state"] for each in shop.command("effects list")["effects"]] == ["done"] * 2)
     shop.count("b", 1000)
     shop.wait_saved()
     Path("go").touch()
@@ -130,7 +133,7 @@ def test_doctor_names_a_checkpoint_that_fails_and_the_agents_go_on(shop):
     Path("shop/local/main/checkpoint").touch()
     shop.start()
     shop.count("a", 1000)
-    until(lambda: shop.restart()["trouble"])
+    block_until(lambda: shop.restart()["trouble"])
     (check,) = (each for each in shop.command("doctor", code=1)["checks"] if each["name"] == "restart")
     assert not check["ok"]
     assert "EEXIST" in check["detail"]

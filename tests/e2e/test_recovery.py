@@ -11,7 +11,8 @@ import pytest_asyncio
 
 from protocol.epochs.digests import fence_key
 from tests.e2e.process import EXIT_ENDED
-from tests.e2e.real_cluster import cleancut, real_cluster, until
+from tests.e2e.real_cluster import cleancut, real_cluster
+from tests.waiting import until
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.asyncio(loop_scope="module")]
 

@@ -11,8 +11,9 @@ from simulations.real.demo.cluster import LocalCluster
 from simulations.real.demo.process import EXIT_ENDED
 from simulations.real.demo.recovery import recovery_of
 from tests.e2e.process import OddSpec
-from tests.e2e.real_cluster import cleancut, real_cluster, until
+from tests.e2e.real_cluster import cleancut, real_cluster
 from tests.e2e.test_recovery import kill, recovered
+from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -4,8 +4,9 @@ import msgspec
 import pytest
 
 from simulations.real.demo import summary
-from tests.e2e.real_cluster import cleancut, real_cluster, until
+from tests.e2e.real_cluster import cleancut, real_cluster
 from tests.e2e.test_recovery import kill
+from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(180)
 

@@ -9,8 +9,9 @@ from participant.runtime.operators.folder_reader import read_effects
 from protocol.epochs.walk import walk_epoch
 from protocol.restore.forks import make_fork
 from tests.e2e import real_cluster as real
-from tests.e2e.test_one_folder import cleancut, lines, start, until  # noqa: F401 - fixtures
+from tests.e2e.test_one_folder import cleancut, lines, start  # noqa: F401 - fixtures
 from tests.prerequisites import small_disk
+from tests.waiting import block_until, until
 
 pytestmark = pytest.mark.timeout(240)
 # ruff: noqa: F811
@@ -52,7 +53,7 @@ def test_a_dry_run_lists_what_goes_and_the_oldest_kept_epoch_restores(start, cle
     program.order()
     assert "removed by retention" in str(cleancut(f"epoch restore {saved + 1} --yes", code=6))
     cleancut("epoch restore early --yes")
-    until(lambda: len(program.order()["buyer/a"]) == 7)
+    block_until(lambda: len(program.order()["buyer/a"]) == 7)
     assert lines("charges") == lines("receipts") == list("abcdefg")
 
 
@@ -116,7 +117,7 @@ async def test_the_next_leader_finishes_a_collection_and_the_one_that_slept_does
             await cluster.call("PUT", "/v1/policy", {"keep_last": count, "keep_hourly": 0, "keep_daily": 0})
 
         async def commit_when_left(count):
-            await real.until(lambda: len(list(store.list("epochs/"))) == count, f"{count} epochs are left")
+            await until(lambda: len(list(store.list("epochs/"))) == count, f"{count} epochs are left")
             await cluster.commit_one()
 
         for _ in range(7):
@@ -131,7 +132,7 @@ async def test_the_next_leader_finishes_a_collection_and_the_one_that_slept_does
         await cluster.call("POST", "/v1/store/gc", {})
         sleeper, ticket = await cluster.leader(), cluster.ticket("collector.before_delete")
         await keep(3)
-        await real.until(lambda: not ticket.exists(), "it is about to delete")
+        await until(lambda: not ticket.exists(), "it is about to delete")
         cluster.signal(sleeper.child, signal.SIGSTOP)
         cluster.coordinators = [each for each in everybody if each is not sleeper]
         try:

@@ -6,7 +6,8 @@ import pytest
 
 from coordinator.cli.root import run
 from tests.e2e.test_long_history import PROGRAM
-from tests.e2e.test_one_folder import cleancut, start, until  # noqa: F401 - fixtures
+from tests.e2e.test_one_folder import cleancut, start  # noqa: F401 - fixtures
+from tests.waiting import block_until
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -25,7 +26,7 @@ def test_lost_packs_are_written_anew_without_a_restart(start, cleancut):  # noqa
     for pack in list(Path("shop/store").glob("*/packs/*/*")):
         pack.unlink()
     cleancut("epoch trigger")
-    until(lambda: run(["epoch", "verify", "latest", "--dir", "shop"]) == 0)
+    block_until(lambda: run(["epoch", "verify", "latest", "--dir", "shop"]) == 0)
     program.crash()
     assert "the next epoch writes its content anew" in program.stderr.read()
     assert start(program=PROGRAM).order("1") == [2, 2001, "user!!"]

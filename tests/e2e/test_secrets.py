@@ -9,7 +9,8 @@ import pytest
 
 from coordinator.cli.root import run
 from simulations.real.demo.ports import free_ports
-from tests.e2e.test_one_folder import cleancut, lines, start, until
+from tests.e2e.test_one_folder import cleancut, lines, start
+from tests.waiting import block_until
 
 __all__ = ["cleancut", "start"]
 pytestmark = pytest.mark.timeout(180)
@@ -82,7 +83,7 @@ def test_in_an_encrypted_cluster_a_canary_shows_in_no_store_log_metric_or_listin
     cleancut("epoch import shop.cleancut --trust --into big --live", None)
     coordinator = start("coordinator.cli", "coordinator", "--config", "big/c1.toml", program="-m")
     program = start("big", program=VAULT)
-    until(lambda: program.order()["notes"])
+    block_until(lambda: program.order()["notes"])
     assert program.order(f"b={CANARY}")["notes"] == {"a": CANARY, "b": CANARY}
     cleancut("epoch trigger", "big")
     cleancut("epoch restore latest --yes", "big")

@@ -12,8 +12,8 @@ from simulations.real.demo import children
 from simulations.real.demo.ports import free_ports
 from tests.e2e.real_cluster import cleancut, cleancut_command
 from tests.e2e.services import PATIENCE, ended, services
-from tests.integration.coordinators import until
 from tests.integration.in_process.test_on_demand import NAMES, Customer, Note
+from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(600)
 

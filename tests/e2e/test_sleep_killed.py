@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.test_one_folder import cleancut, start, until  # noqa: F401 - fixtures
+from tests.e2e.test_one_folder import cleancut, start  # noqa: F401 - fixtures
+from tests.waiting import block_until
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -25,7 +26,7 @@ def test_sleepers_go_on_after_a_kill_and_the_forgotten_stay_gone(start, cleancut
     program = start(durability, program=PROGRAM)
     program.order("hi a b c d@example.com ё")
     program.order("remind a")
-    until(lambda: listed("--asleep") == "a b c d@example.com ё")
+    block_until(lambda: listed("--asleep") == "a b c d@example.com ё")
     assert listed("--kind desk") == "main"
     assert cleancut("agent forget chat/d@example.com")["forgotten"]
     cleancut("agent forget chat/d@example.com", code=3)
@@ -37,7 +38,7 @@ def test_sleepers_go_on_after_a_kill_and_the_forgotten_stay_gone(start, cleancut
 
     program = start(durability, program=PROGRAM)
     assert program.order("x b c ё") == [["hi", "again", "x"], ["x"], ["hi", "x"]]
-    until(lambda: cleancut("epoch state latest chat/a")["fields"]["said"] == ["hi", "remind", "due"])
+    block_until(lambda: cleancut("epoch state latest chat/a")["fields"]["said"] == ["hi", "remind", "due"])
     assert listed("--kind chat") == "a b c new ё"
 
 
@@ -49,12 +50,12 @@ def test_a_forgotten_agent_leaves_the_store_that_it_shares_with_sleepers(start, 
     program = start("turn", program=PROGRAM)
     program.order("hi a b c")
     program.order("s3cret ann")
-    until(lambda: len(cleancut("agent list --asleep")["agents"]) == 4)
+    block_until(lambda: len(cleancut("agent list --asleep")["agents"]) == 4)
     assert stored()
     cleancut("agent forget chat/ann")
     cleancut("policy set --keep-last 2 --keep-hourly 0 --keep-daily 0")
     for _ in range(3):
         program.order("more b")  # two epochs that differ are always kept
         cleancut("epoch trigger")
-    until(lambda: cleancut("store gc --thorough") and not stored())
+    block_until(lambda: cleancut("store gc --thorough") and not stored())
     assert program.order("x a") == [["hi", "x"]]

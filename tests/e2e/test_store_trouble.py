@@ -4,8 +4,9 @@ import asyncio
 
 import pytest
 
-from tests.e2e.real_cluster import real_cluster, until
+from tests.e2e.real_cluster import real_cluster
 from tests.prerequisites import small_disk
+from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(180)
 

@@ -20,7 +20,8 @@ from protocol.ids import ChannelId, ParticipantId, cluster_name
 from protocol.keys import ClusterKeys
 from protocol.limits import FRAME_BYTES_MAX
 from simulations.real.demo.ports import free_ports
-from tests.e2e.real_cluster import real_cluster, until
+from tests.e2e.real_cluster import real_cluster
+from tests.waiting import until
 
 pytestmark = [pytest.mark.timeout(120), pytest.mark.asyncio(loop_scope="module")]
 

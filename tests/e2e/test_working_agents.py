@@ -8,7 +8,8 @@ import pytest_asyncio
 
 from protocol.offline.reader import EpochReader
 from simulations.real.demo import summary
-from tests.e2e.real_cluster import real_cluster, until
+from tests.e2e.real_cluster import real_cluster
+from tests.waiting import until
 
 pytestmark = [pytest.mark.timeout(240), pytest.mark.asyncio(loop_scope="module")]
 

@@ -48,28 +48,14 @@ from protocol.keys import ClusterKeys, read_secret
 from protocol.snapshot.topology import Topology
 from protocol.storage import open_store
 from simulations.real.demo.ports import free_ports
+from tests.waiting import until
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
+    from collections.abc import AsyncIterator
 
 ROOT = Path(__file__).resolve().parents[2]
 CLUSTER = "shop"
 PATIENCE = 20.0
-
-
-async def until(condition: Callable[[], Any], what: str, seconds: float = PATIENCE) -> Any:
-    """Poll a condition of another process: there is no event to wait for."""
-    try:
-        async with asyncio.timeout(seconds):
-            while True:
-                result = condition()
-                if asyncio.iscoroutine(result):
-                    result = await result
-                if result:
-                    return result
-                await asyncio.sleep(0.02)
-    except TimeoutError:
-        raise AssertionError(f"not within {seconds} s: {what}") from None
 
 
 class Line:

@@ -17,9 +17,10 @@ from protocol.keys import ClusterKeys
 from protocol.offline.reader import EpochReader
 from protocol.storage.memory import MemoryStore
 from tests.integration.broker import Broker
+from tests.waiting import until
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
     from pathlib import Path
 
     from protocol.ports import ObjectStore
@@ -142,13 +143,4 @@ class Fleet:
 
     async def idle(self) -> None:
         """Until nothing moves any more."""
-        async with asyncio.timeout(30):
-            while any(one.busy or one.outgoing_bytes for one in self.participants.values()):  # noqa: ASYNC110
-                await asyncio.sleep(0.005)
-
-
-async def until(condition: Callable[[], object], seconds: float = 20) -> None:
-    """Poll: what is waited for has no event of its own."""
-    async with asyncio.timeout(seconds):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.002)
+        await until(lambda: not any(one.busy or one.outgoing_bytes for one in self.participants.values()), "idle")

@@ -15,16 +15,12 @@ import os
 import signal
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from coordinator.certificates import make_certificates
 from coordinator.runtime.raft import RaftConfig, RaftGroup, TlsFiles, timing_preset
 from protocol.errors import Refused, SnapshotError, Unreachable
 from protocol.ids import ClusterName, CoordinatorId
 from simulations.real.demo.ports import free_ports
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
 
 ROOT = Path(__file__).parents[2]
 
@@ -79,15 +75,6 @@ def group_configs(folder: Path, size: int = 3, **settings) -> dict[str, RaftConf
 
 def tls_files(folder: Path, name: str) -> TlsFiles:
     return TlsFiles(ca=folder / "ca.pem", certificate=folder / f"{name}.pem", key=folder / f"{name}.key")
-
-
-async def eventually(condition: Callable[[], Awaitable[bool]], timeout: float = 20.0) -> None:
-    """Wait until an asynchronous condition holds; TimeoutError if it does not in time."""
-    async with asyncio.timeout(timeout):
-        while True:
-            if await condition():
-                return
-            await asyncio.sleep(0.01)
 
 
 class RaftProcess:

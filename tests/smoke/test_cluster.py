@@ -2,7 +2,8 @@
 
 import pytest
 
-from tests.e2e.real_cluster import cleancut, real_cluster, until
+from tests.e2e.real_cluster import cleancut, real_cluster
+from tests.waiting import until
 
 
 @pytest.mark.timeout(240)

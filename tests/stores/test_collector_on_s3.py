@@ -3,7 +3,8 @@
 import pytest
 
 from protocol.epochs.walk import walk_epoch
-from tests.e2e.real_cluster import real_cluster, until
+from tests.e2e.real_cluster import real_cluster
+from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(240)
 

@@ -16,9 +16,9 @@ from protocol.offline.usage import measure_usage
 from protocol.offline.verify import verify_all
 from protocol.storage import MemoryStore, clusters_in, connect
 from protocol.storage.listing import list_sizes
-from tests.e2e.real_cluster import until
 from tests.stores.crashes import cleancut, publish
 from tests.stores.shelves import BOOK_BYTES, CLUSTER, HARMS, Book, Shelf, contents, damage, new_in
+from tests.waiting import until
 
 ORPHAN = pack_key(digest(b"orphan"))
 KINDS = ["packs/", "snapshots/", "epochs/"]

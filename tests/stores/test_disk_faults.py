@@ -8,9 +8,10 @@ import pytest
 
 from protocol.epochs.digests import manifest_key
 from simulations.real.demo import children
-from tests.e2e.real_cluster import cleancut, real_cluster, until
+from tests.e2e.real_cluster import cleancut, real_cluster
 from tests.e2e.test_store_trouble import fill, turns
 from tests.prerequisites import program, small_disk
+from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(300)
 

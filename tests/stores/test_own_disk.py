@@ -21,12 +21,13 @@ from participant.effects.entries import State
 from protocol.errors import ConfigError
 from protocol.system.disk_space import DiskSpace
 from tests.e2e import real_cluster as real
-from tests.e2e.test_one_folder import cleancut, start, until  # noqa: F401 - fixtures
+from tests.e2e.test_one_folder import cleancut, start  # noqa: F401 - fixtures
 from tests.e2e.test_retention import FEW, work
 from tests.e2e.test_store_trouble import fill
 from tests.prerequisites import program as program_path
 from tests.prerequisites import small_disk
 from tests.stores.test_disk_faults import no_inodes, no_space, rest
+from tests.waiting import block_until, until
 
 pytestmark = pytest.mark.timeout(180)
 # ruff: noqa: F811
@@ -67,7 +68,7 @@ def test_a_program_waits_goes_on_and_ends_by_sigterm_with_all_that_it_acknowledg
         command = [sys.executable, Path(__file__).with_name("counting_program.py"), folder, durability]
         with out.open("w") as one, log.open("w") as two, subprocess.Popen(command, stdout=one, stderr=two) as program:
             try:
-                until(lambda: len(counts()) > 2)
+                block_until(lambda: len(counts()) > 2)
                 yield program
             finally:
                 program.kill()
@@ -83,13 +84,13 @@ def test_a_program_waits_goes_on_and_ends_by_sigterm_with_all_that_it_acknowledg
     with running() as program:
         cleancut("policy set --interval 100ms --deadline 300ms --tolerable-failures 100", folder)
         with no_space(disk, None):
-            until(both_wait)
+            block_until(both_wait)
             taken, epoch = counts()[-1][0], status()["epochs"]["newest"]
             assert "the disk is full" in log.read_text()
-        until(lambda: counts()[-1][1] > taken + 5 and (status()["epochs"]["newest_committed"] or 0) > epoch)
-        until(lambda: not full(status()) & {"journal", "disk-full"})
+        block_until(lambda: counts()[-1][1] > taken + 5 and (status()["epochs"]["newest_committed"] or 0) > epoch)
+        block_until(lambda: not full(status()) & {"journal", "disk-full"})
         with no_space(disk, None):
-            until(both_wait)
+            block_until(both_wait)
             program.terminate()
             assert program.wait(30) == 1
         taken = counts()[-1][0]
@@ -100,10 +101,10 @@ def test_a_program_waits_goes_on_and_ends_by_sigterm_with_all_that_it_acknowledg
 def test_a_log_waits_for_an_inode(disk, start, status):
     program = start("disk/shop")
     program.order()
-    until(lambda: status()["epochs"]["committed"])
+    block_until(lambda: status()["epochs"]["committed"])
     with no_inodes(disk, None):
         print("first", file=program.stdin, flush=True)
-        until(lambda: "disk-full" in full(status()))
+        block_until(lambda: "disk-full" in full(status()))
         assert not Path("charges").exists()
     assert list(program.order()["buyer/a"]) == ["first"]
 
@@ -117,7 +118,7 @@ def test_a_program_that_waits_can_free_its_own_store(disk, start, status, cleanc
     while reserve.stat().st_size == size:  # until the journal's last block is used up
         cleancut(f"policy set --keep-last {(keep := keep + 1)}", "disk/shop")
     print(*range(20), file=program.stdin, flush=True)
-    until(lambda: "disk-full" in full(status()))
+    block_until(lambda: "disk-full" in full(status()))
     cleancut(f"policy set {FEW}", "disk/shop")
     cleancut("store gc", "disk/shop")
     assert len(program.order()["buyer/a"]) == 32
@@ -155,11 +156,11 @@ async def test_turns_do_not_pile_up_in_memory(disk, caplog):
     async with Participant(agent, folder=disk / "shop") as participant:
         await participant.ingest(agent.id, Again())
         with no_space(disk, None):
-            await real.until(lambda: "/local/" in caplog.text, "the log waits")
+            await until(lambda: "/local/" in caplog.text, "the log waits")
             before = agent.turns
             await asyncio.sleep(0.3)  # nothing must happen
             assert agent.turns <= before + 1
-        await real.until(lambda: agent.turns > before + 10, "turns go on")
+        await until(lambda: agent.turns > before + 10, "turns go on")
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
@@ -209,7 +210,7 @@ def test_a_program_that_starts_on_a_full_disk_waits_and_lets_its_store_be_cleane
     for again in (False, True):
         ballast = fill(disk)
         with running() as program:
-            until(lambda: "the disk is full" in log.read_text())
+            block_until(lambda: "the disk is full" in log.read_text())
             if again:
                 cleancut("store gc", folder)
             ballast.unlink()
@@ -219,7 +220,7 @@ def test_a_program_that_starts_on_a_full_disk_waits_and_lets_its_store_be_cleane
 async def test_sigterm_ends_a_start_that_waits(disk, caplog):
     fill(disk)
     running = asyncio.create_task(Participant(Restless("a"), folder=disk / "shop").run())
-    await real.until(lambda: "the start waits" in caplog.text, "it waits")
+    await until(lambda: "the start waits" in caplog.text, "it waits")
     signal.raise_signal(signal.SIGTERM)
     with pytest.raises(ConfigError, match="No space left"):
         await running
@@ -245,7 +246,7 @@ async def says(cluster, coordinator, problem, cause="ENOSPC"):
     async def found():
         return problem in full((await cluster.status_of(coordinator))[1], cause)
 
-    await real.until(found, f"{coordinator.id} names {problem}")
+    await until(found, f"{coordinator.id} names {problem}")
 
 
 async def sessions(cluster):

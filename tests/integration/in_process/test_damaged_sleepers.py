@@ -5,8 +5,8 @@ import pytest
 from protocol.errors import ObjectCorrupt, Refused
 from protocol.offline.reader import EpochReader
 from protocol.restore.damage import check_epoch, way_back
-from tests.integration.fleet import until
 from tests.integration.in_process.test_sleep import ANN, BOB, inn  # noqa: F401 - a fixture
+from tests.waiting import until
 
 
 def damage(store, word):

@@ -20,7 +20,8 @@ from protocol.errors import ConfigError, ObjectCorrupt
 from protocol.outputs.output import FencingToken
 from protocol.restore.forks import FORK_KEY, Fork, _signed_bytes
 from protocol.storage.memory import MemoryStore
-from tests.integration.fleet import CLUSTER, KEYS, Fleet, until
+from tests.integration.fleet import CLUSTER, KEYS, Fleet
+from tests.waiting import until
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -17,8 +17,8 @@ from participant.sinks.base import SinkOutput
 from protocol.limits import KIB
 from protocol.outputs.output import FencingToken
 from protocol.restore.ancestry import Ancestry
-from tests.e2e.real_cluster import until
 from tests.integration.in_process.test_input_log import Desk, Life, _until_deleted, closed, joined
+from tests.waiting import until
 
 
 def tokens(path):

@@ -16,7 +16,7 @@ from participant import Agent, BlockingContext, Context, DeadLetter, Participant
 from participant.runtime.base.threads import DaemonThreads
 from participant.runtime.steps import time_limit
 from participant.testing import Cluster
-from tests.integration.coordinators import until
+from tests.waiting import until
 
 
 @dataclass

@@ -13,8 +13,8 @@ from protocol.control.operator_requests import Page, agents_page
 from protocol.errors import ConfigError, LocalProtocolError, Refused, StoreError, UnknownAgent
 from protocol.ids import cluster_name
 from protocol.storage.memory import MemoryStore
-from tests.integration.fleet import until
 from tests.integration.in_process.test_on_demand import Hosts
+from tests.waiting import until
 
 ANN, BOB = "guest/ann@example.com", "guest/bob"
 

@@ -41,6 +41,7 @@ from protocol.epochs.stored import read_snapshot
 from protocol.errors import FencedError, StoreError, Unreachable
 from protocol.outputs.output import FencingToken
 from protocol.system.files import FolderFiles
+from tests.waiting import until
 
 FAST = Backoff(first=0, maximum=0)
 
@@ -121,12 +122,6 @@ def receipts(cluster: Cluster) -> dict[str, str]:
     shop = cluster["shop/main"]
     assert isinstance(shop, Shop)
     return dict(shop.receipts)
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(20):
-        while not condition():  # noqa: ASYNC110 - what is waited for has no event
-            await asyncio.sleep(0.001)
 
 
 async def test_after_a_rollback_the_same_place_has_its_receipt_and_the_bank_sees_one_call():

@@ -19,7 +19,8 @@ from participant.runtime.transports.memory import MemoryHub, MemoryTransport
 from participant.runtime.turn_log.log import TurnLog
 from participant.sinks.memory import MemorySink
 from protocol.errors import ConfigError, FencedError
-from tests.integration.fleet import CLUSTER, KEYS, SECRET, until
+from tests.integration.fleet import CLUSTER, KEYS, SECRET
+from tests.waiting import until
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -10,9 +10,9 @@ from participant import Agent, Context, DeadLetter, Retry, Stop, handler
 from participant.agents.failures.policies import Backoff
 from participant.runtime.alerts import retry_alerts
 from participant.testing import Cluster
-from tests.integration.coordinators import until
 from tests.integration.with_servers.test_targets import Archive, Clerk, Forward, Note
 from tests.operator_world import shop
+from tests.waiting import until
 
 ERROR = "<b>down</b> \x1b[31m"
 

@@ -7,10 +7,10 @@ import asyncio
 import pytest
 
 from participant import CallFailed
-from tests.integration.coordinators import until
 from tests.integration.in_process.test_calls import Buyer, Link, Pass, Price, Pricer, Quote, Run
 from tests.integration.with_servers.test_alerts import cleancut
 from tests.operator_world import shop
+from tests.waiting import until
 
 POST = "/v1/agents/pricer/main/messages"
 

@@ -13,9 +13,10 @@ from coordinator.certificates import VALID_DAYS, add_certificate, make_certifica
 from coordinator.config import HttpTlsConfig
 from coordinator.runtime.http.listener import https_context
 from protocol.errors import ConfigError
-from tests.integration.coordinators import cluster, until
+from tests.integration.coordinators import cluster
 from tests.integration.raft_process import group_configs, tls_files
 from tests.integration.with_servers.test_raft_network import Running
+from tests.waiting import until
 
 
 def ending(folder, name, days):

@@ -9,7 +9,8 @@ import msgspec
 
 from participant import Agent, Context, Participant, handler, keyed, migration, value
 from participant.sinks import MemorySink
-from tests.integration.coordinators import CLUSTER, cluster, until
+from tests.integration.coordinators import CLUSTER, cluster
+from tests.waiting import until
 
 
 class Sale(msgspec.Struct, frozen=True):

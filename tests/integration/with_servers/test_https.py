@@ -11,7 +11,7 @@ import pytest
 from participant import Agent, Participant, value
 from protocol.keys import trust
 from tests.cli_cluster import CliCluster
-from tests.integration.coordinators import until
+from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(120)
 

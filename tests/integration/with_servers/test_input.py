@@ -13,7 +13,8 @@ from participant.logs.inputs import token_message_id
 from participant.sinks import MemorySink
 from participant.testing import Cluster
 from protocol.errors import LimitExceeded, Overloaded, Refused
-from tests.integration.coordinators import CLUSTER, cluster, until
+from tests.integration.coordinators import CLUSTER, cluster
+from tests.waiting import until
 
 
 class Pay(msgspec.Struct, frozen=True):

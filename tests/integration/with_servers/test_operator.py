@@ -9,9 +9,10 @@ from typing import Any
 
 import pytest
 
-from tests.integration.coordinators import Scripted, until
+from tests.integration.coordinators import Scripted
 from tests.operator_world import Ask, Buyer, Order, log_turns, shop
 from tests.redis_server import RedisServer
+from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(120)
 

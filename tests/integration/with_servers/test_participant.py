@@ -35,7 +35,8 @@ from protocol.ids import coordinator_id
 from protocol.keys import ClusterKeys
 from protocol.storage import open_store
 from tests.integration.broker import Broker
-from tests.integration.fleet import CLUSTER, KEYS, SECRET, Fleet, Holder, Token, until
+from tests.integration.fleet import CLUSTER, KEYS, SECRET, Fleet, Holder, Token
+from tests.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -17,8 +17,9 @@ from protocol.control.same_version import WAY_OUT, other_version
 from protocol.errors import ConfigError, FencedError, Refused
 from protocol.offline.reader import EpochReader
 from protocol.storage import open_store
-from tests.integration.coordinators import CLUSTER, cluster, until
+from tests.integration.coordinators import CLUSTER, cluster
 from tests.integration.fleet import Holder, Token
+from tests.waiting import until
 
 if TYPE_CHECKING:
     from pathlib import Path

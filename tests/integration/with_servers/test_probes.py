@@ -11,8 +11,9 @@ import pytest
 from coordinator.runtime.participants import probes
 from coordinator.runtime.participants.probes import probe
 from simulations.real.demo.ports import free_ports
-from tests.integration.coordinators import Line, cluster, until
+from tests.integration.coordinators import Line, cluster
 from tests.integration.with_servers.test_participant_coordinators import make
+from tests.waiting import until
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -21,7 +21,8 @@ from coordinator.runtime.raft.messages import LENGTH, Hello, decode_hello, encod
 from protocol.control.same_version import PROTOCOL_VERSION, WAY_OUT
 from protocol.errors import ConfigError, LimitExceeded, Refused, StoreError, Unreachable, UnsupportedVersion
 from protocol.limits import COMMAND_BYTES_MAX, RAFT_UNKNOWN_CONNECTIONS_MAX
-from tests.integration.raft_process import Ledger, eventually, group_configs, tls_files
+from tests.integration.raft_process import Ledger, group_configs, tls_files
+from tests.waiting import until
 
 
 class Running:
@@ -52,7 +53,7 @@ class Running:
         async def leads() -> bool:
             return self.group.is_leader
 
-        await eventually(leads)
+        await until(leads)
 
     async def wait_refused(self, reason: str) -> None:
         """Until a connection was refused for that reason."""
@@ -61,7 +62,7 @@ class Running:
             return reason in "; ".join(self.group.status()["refused_connections"]).lower()
 
         reason = reason.lower()
-        await eventually(refused, timeout=5)
+        await until(refused, seconds=5)
 
 
 @pytest.fixture
@@ -393,7 +394,7 @@ async def test_a_rotten_or_missing_snapshot_is_refused(tmp_path):
         await running.wait_leading()
         await running.group.submit("one")
         running.group.compact()
-        await eventually(lambda: has_snapshot(running))
+        await until(lambda: has_snapshot(running))
         await running.group.submit("two")
     snapshot = config.folder / "snapshot"
     good = snapshot.read_bytes()

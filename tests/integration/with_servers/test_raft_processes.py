@@ -8,7 +8,8 @@ from dataclasses import replace
 
 import pytest
 
-from tests.integration.raft_process import RaftProcess, RaftProcesses, eventually, raft_processes
+from tests.integration.raft_process import RaftProcess, RaftProcesses, raft_processes
+from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -32,7 +33,7 @@ class Load:
         async def enough() -> bool:
             return len(self.acknowledged) >= count
 
-        await eventually(enough, timeout=30)
+        await until(enough, seconds=30)
 
     async def end(self) -> None:
         for task in self._tasks:
@@ -113,7 +114,7 @@ async def test_killing_a_follower_inside_compactions_loses_nothing_it_acknowledg
             applied = (await victim.ask("status"))["applied"]
             await victim.kill()
             await victim.start()
-            await eventually(lambda victim=victim, applied=applied: has_applied(victim, applied))
+            await until(lambda victim=victim, applied=applied: has_applied(victim, applied))
         snapshot_at = (await followers[0].ask("status"))["snapshot_at"]
         await load.end()
         await group.wait_leader()
@@ -168,7 +169,7 @@ async def test_a_leader_without_quorum_stops_answering_within_its_fallback_time(
         for member in others:
             member.pause()
         cut_at = time.monotonic()
-        await eventually(lambda: leads_no_more(leader))
+        await until(lambda: leads_no_more(leader))
         print(f"stopped leading after {time.monotonic() - cut_at:.2f} s")
         assert (await leader.ask("barrier", timeout=0.5))["outcome"] != "ok"
         assert await leader.submit("nobody-hears", timeout=0.5) != "ok"
@@ -208,7 +209,7 @@ async def test_a_coordinator_whose_disk_is_lost_rejoins_empty_and_votes_once_it_
         lost.config = replace(lost.config, rejoin=True)
         await lost.start()
         assert set(load.acknowledged) <= set(await group.wait_equal())
-        await eventually(lambda: has_rejoined(lost))
+        await until(lambda: has_rejoined(lost))
         await leader.kill()
         await group.wait_leader()
         assert set(load.acknowledged) <= set(await group.wait_equal())
@@ -226,7 +227,7 @@ async def first_read(member: RaftProcess) -> list[str]:
         answers.append(await member.ask("read", timeout=2.0))
         return answers[-1]["outcome"] == "ok"
 
-    await eventually(answered)
+    await until(answered)
     return answers[-1]["sequence"]
 
 

@@ -12,8 +12,9 @@ import msgspec
 from participant import Agent, Context, handler, keyed, migration, value
 from participant.sinks import MemorySink
 from tests.cli_cluster import ENVIRONMENT, ROOT
-from tests.integration.coordinators import cluster, until
+from tests.integration.coordinators import cluster
 from tests.integration.with_servers.test_deploy import connected, running
+from tests.waiting import until
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.integration.coordinators import Scripted, cluster, until
+from tests.integration.coordinators import Scripted, cluster
+from tests.waiting import until
 
 if TYPE_CHECKING:
     from tests.integration.coordinators import Cluster

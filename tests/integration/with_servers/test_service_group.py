@@ -13,7 +13,8 @@ from protocol.control.messages import Register, RegisterRefused, decode_to_parti
 from protocol.epochs.digests import manifest_key
 from protocol.ids import ClusterName
 from protocol.storage import open_store
-from tests.integration.coordinators import CLUSTER, Scripted, cluster, until
+from tests.integration.coordinators import CLUSTER, Scripted, cluster
+from tests.waiting import until
 
 
 def manifests(running) -> list[str]:

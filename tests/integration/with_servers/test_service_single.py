@@ -21,7 +21,8 @@ from protocol.epochs.documents import decode_manifest, verify_signature
 from protocol.epochs.manifest import IncomingCut
 from protocol.ids import ClusterName
 from protocol.storage import open_store
-from tests.integration.coordinators import CLUSTER, Scripted, cluster, until
+from tests.integration.coordinators import CLUSTER, Scripted, cluster
+from tests.waiting import until
 
 
 def stored_manifest(running, epoch):

@@ -13,8 +13,9 @@ from protocol.epochs.digests import digest, manifest_key, pack_key, snapshot_key
 from protocol.epochs.documents import encode_local_snapshot
 from protocol.epochs.manifest import AgentSnapshot, ChunkRef, FieldRef
 from protocol.epochs.packs import PackBuilder
-from tests.integration.coordinators import CLUSTER, Scripted, cluster, until
+from tests.integration.coordinators import CLUSTER, Scripted, cluster
 from tests.prerequisites import small_disk
+from tests.waiting import until
 
 if TYPE_CHECKING:
     from pathlib import Path

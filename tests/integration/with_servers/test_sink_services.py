@@ -22,8 +22,8 @@ from participant.sinks.expiry import Expiry
 from protocol.errors import ConfigError, FencedError
 from protocol.restore.ancestry import Ancestry
 from tests import databases
-from tests.integration.coordinators import until
 from tests.operator_world import shop
+from tests.waiting import until
 
 WRITER = FencingToken("p1", 1, 1)
 LONG = "k" * 63 + "/" + "安".ljust(252, "n")

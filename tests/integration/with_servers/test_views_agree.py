@@ -11,8 +11,9 @@ import pytest
 
 from participant import Agent, Context, Participant, keyed, value
 from protocol.keys import ClusterKeys, read_secret
-from tests.integration.coordinators import CLUSTER, Scripted, cluster, until
+from tests.integration.coordinators import CLUSTER, Scripted, cluster
 from tests.integration.with_servers.test_alerts import cleancut, metrics
+from tests.waiting import until
 
 
 async def committed(made, at):

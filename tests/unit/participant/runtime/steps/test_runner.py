@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import TYPE_CHECKING, cast
 
 import pytest
@@ -14,6 +13,7 @@ from participant.runtime.base.clock import LoopClock
 from participant.runtime.steps.runner import StepRunner
 from protocol.errors import FencedError, SnapshotError, Unreachable
 from protocol.outputs.output import FencingToken
+from tests.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -21,12 +21,6 @@ if TYPE_CHECKING:
     from participant.agents.context import Context
 
 TOKEN = "t" * 32
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(20):
-        while not condition():  # noqa: ASYNC110 - any condition
-            await asyncio.sleep(0.001)
 
 
 class FarEffects(MemoryEffects):
