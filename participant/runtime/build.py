@@ -52,6 +52,11 @@ class Resources:
     wire: Transport
     clock: Clock
 
+    @property
+    def dry_run(self) -> bool:
+        """See `Participant.dry_run`."""
+        return self.fork is not None and self.fork.dry_run
+
 
 async def open_resources(
     config: ParticipantConfig,

@@ -7,6 +7,8 @@ In each turn of the event loop, callbacks first feed what has arrived: frames, c
 `_tick` runs agents' turns for a slice of time, and flushes: everything that was sent leaves in one frame for each peer.
 """
 
+# ruff: noqa: PLW0108 - a lambda puts off the look for a part that is made later
+
 from __future__ import annotations
 
 import asyncio
@@ -53,8 +55,11 @@ from participant.runtime.base.tasks import TaskSet
 from participant.runtime.control.activity import ActivityReporter
 from participant.runtime.control.connection import ControlClient
 from participant.runtime.control.coordinator_link import CoordinatorLink
+from participant.runtime.control.heartbeats import Heartbeats
 from participant.runtime.control.loop_watch import LoopWatch
+from participant.runtime.control.requests import Requests
 from participant.runtime.control.retention import Retention
+from participant.runtime.core import Core
 from participant.runtime.disk.processes import NOTED, FolderProcesses
 from participant.runtime.epochs.scrubber import Scrubber
 from participant.runtime.epochs.writer import EpochWriter
@@ -79,7 +84,8 @@ from participant.runtime.observer import observed
 from participant.runtime.operators.agent_list import list_agents
 from participant.runtime.operators.answers import OperatorAnswers
 from participant.runtime.operators.failures import Failures
-from participant.runtime.operators.state_check import check_states
+from participant.runtime.operators.inspection import Inspection
+from participant.runtime.outside.backpressure import Backpressure
 from participant.runtime.outside.caller import OutsideCaller
 from participant.runtime.outside.input_gate import InputGate
 from participant.runtime.outside.output_delivery import OutputDelivery
@@ -91,7 +97,6 @@ from participant.runtime.turns.targets import TargetCheck
 from protocol.channels.frames import FrameCodec
 from protocol.errors import FencedError, Refused
 from protocol.limits import FULL_DISK_RETRY_SECONDS
-from protocol.restore.ancestry import identity_of
 from protocol.system.disk_space import DiskSpace, start_with_room
 
 if TYPE_CHECKING:
@@ -108,7 +113,6 @@ if TYPE_CHECKING:
     from participant.runtime.turn_log.log import TurnLog
     from participant.runtime.turn_log.own_checkpoints import OwnCheckpoints
     from protocol.errors import SnapshotError
-    from protocol.ids import ClusterIdentity
 
 log = logging.getLogger("cleancut.participant")
 
@@ -148,16 +152,13 @@ class Driver:
         self.id = config.participant_id
         self.config = config
         self.program = program
-        self.hosts = program.hosts
-        """Hosts of the agents that are here now."""
+        self.roster = program.roster
         self.sinks = resources.sinks
-        self.dry_run = resources.fork is not None and resources.fork.dry_run
+        self.dry_run = resources.dry_run
         self.clock = resources.clock
         self.lifetime = lifetime
         self.events = events
         self.observer = observer
-        self.closed = False
-        """The participant has ended. Nothing here has an effect any more."""
         self.record_ns_max = 0
         """The longest time for which a cut has blocked the event loop, in nanoseconds."""
         self.tasks = TaskSet(self._crashed)
@@ -170,39 +171,20 @@ class Driver:
             logged=config.durability == "turn",
             digests=digests_with(program.registry),
         )
-        self.alerts = AlertCollector(lambda: self.scheduler.troubled(), self.machine, self.clock)  # noqa: PLW0108 - it is made later
+        self.core = Core(
+            id=self.id,
+            cluster=config.cluster,
+            machine=self.machine,
+            clock=self.clock,
+            tasks=self.tasks,
+            roster=self.roster,
+            lifetime=lifetime,
+            feed=self.feed,
+            wake=self.wake,
+            end=self.end,
+        )
         self.space = DiskSpace() if resources.folder is None else resources.folder.space
         self._room_timer: asyncio.TimerHandle | None = None
-        self.alerts.sources.append(partial(disk_alerts, self.space))
-        self._make_parts(resources, boot_id)
-        self.targets = TargetCheck(program, self.machine.router, self.scheduler.look_at)
-        parts = (
-            self.steps,
-            self.restorer,
-            self.arrival,
-            self.release,
-            self.sleepers,
-            self.waker,
-            self.forgetting,
-            self.scheduler,
-            self.epoch_writer,
-            self.scrubber,
-            self.output_delivery,
-            self.turn_log,
-            self.checkpoints,
-            self.input.log,
-            self.failures,
-            self.replies,
-            self.caller,
-            self.activity,
-            self.retention,
-        )
-        self._parts = [part for part in parts if part is not None]
-        """The parts, in the order in which they learn of epochs and rollbacks. They are closed in the reverse order."""
-        self._carry = self._table()
-
-    def _make_parts(self, resources: Resources, boot_id: str) -> None:
-        config, hosts, clock, tasks = self.config, self.hosts, self.clock, self.tasks
         folder = self._folder = resources.folder
         self._processes = None if folder is None or not boot_id.endswith(NOTED) else FolderProcesses(folder, boot_id)
         self.wire = resources.wire
@@ -213,7 +195,6 @@ class Driver:
             feed=self.feed,
         )
         self.control = resources.control
-        self.coordinators = CoordinatorLink(self, resources.control, boot_id=boot_id)
         self._loop_watch = LoopWatch(
             self.id,
             boot_id,
@@ -222,125 +203,312 @@ class Driver:
             ca_file=config.ca_file,
             wake=self.wake,
         )
-        self.activity = ActivityReporter(self)
-        self.retention = Retention(self)
-        self.membership = Membership(self)
-        self.arrival = Arrival(self)
-        self.departure = Departure(self)
-        self.on_demand = OnDemand(self)
-        self.sleepers = Sleepers(self)
-        self.waker = Waker(self, resources.store)
-        self.forgetting = Forgetting(self)
-        self.release = ShardRelease(self)
-        self.check_states = partial(
-            check_states,
-            store=resources.store,
-            keys=resources.keys,
-            registry=self.program.registry,
-            allow_cloudpickle=config.allow_cloudpickle,
+        # A part gets the parts that were made before it. Of a later one it gets a single function, in a lambda.
+        self._make_effects(resources)
+        self._make_turns(resources, boot_id)
+        self._make_hosting(resources)
+        self._make_control(resources, boot_id)
+        parts = (
+            self.membership,  # first, since the agents start when it enters a topology
+            self.targets,
+            self.steps,
+            self.restorer,
+            self.arrival,
+            self.sleepers,
+            self.waker,
+            self.release,
+            self.forgetting,
+            self.scheduler,
+            self.epoch_writer,
+            self.scrubber,
+            self.output_delivery,
+            self.turn_log,
+            self.checkpoints,
+            self.input.log,
+            self.failures,  # after the scheduler, which must have an added agent before this starts it again
+            self.replies,
+            self.caller,
+            self.activity,
+            self.retention,
         )
-        """Checks whether agents of an epoch could be restored with the code that is here. Blocks."""
+        self._parts = [part for part in parts if part is not None]
+        """In the order in which they learn of agents, epochs and rollbacks. They are closed in the reverse order."""
+        self.alerts.sources += (partial(disk_alerts, self.space), *(part.alerts for part in self._parts))
+        self.roster.serve(self._parts)
+        self._carry = self._table()
+
+    def _make_effects(self, resources: Resources) -> None:
+        """The parts through which turns reach the world outside: steps and outputs."""
+        core = self.core
         self.steps: StepRunner | None = None
         """None: there is no effect ledger."""
         if resources.effects is not None:
             self.steps = StepRunner(
                 resources.effects,
-                hosts,
-                cluster=self.cluster_identity,
+                self.roster.hosts,
+                cluster=core.cluster_identity,
                 fence=lambda: self.machine.fence,
                 epoch=lambda: self.machine.newest_epoch,
-                clock=clock,
-                listener=StepOutcomes(self),
+                clock=self.clock,
+                listener=StepOutcomes(core, settled=self.settled, events=self.events),
             )
-        self.scheduler = TurnScheduler(hosts, clock=clock, listener=TurnOutcomes(self), tasks=tasks, steps=self.steps)
-        self.failures = Failures(self)
-        self.scheduler.begin_agent = self.on_demand.begin
-        self.scheduler.forget_agent = self.forgetting.after_turn
-        self.scheduler.calls.around = CallSurroundings(self)
-        self.replies = Replies(self)
-        self.caller = OutsideCaller(self, resources.keys.participant_token(self.id))
-        self.alerts.sources += (self.waker.alerts, self.failures.alerts, self.scheduler.calls.alerts)
-        self.alerts.sources.append(lambda: self.output_delivery.alerts())  # noqa: PLW0108 - it is made below
-        self.operator_answers = OperatorAnswers(
-            hosts,
-            self.steps,
-            participant=self.id,
-            folder=None if folder is None else folder.path,
-            resume=self.scheduler.resume,
-            failures=self.failures,
-            list_agents=partial(list_agents, self),
-            clock=clock,
-        )
         self.output_delivery = OutputDelivery(
             resources.sinks,
-            hosts,
-            cluster=self.cluster_identity,
-            fenced_as=self.minted_identity,
+            self.roster,
+            cluster=core.cluster_identity,
+            fenced_as=core.minted_identity,
             participant=self.id,
-            durability="turn" if config.durability == "turn" else "epoch",
-            clock=clock,
-            tasks=tasks,
-            listener=DeliveryOutcomes(self),
+            durability="turn" if self.config.durability == "turn" else "epoch",
+            clock=self.clock,
+            tasks=self.tasks,
+            listener=DeliveryOutcomes(core, events=self.events),
             changed=self._outputs_news.set,
             delivered=self._outputs_delivered,
         )
-        self.epoch_writer = EpochWriter(
-            hosts=hosts,
-            cut_clock=self.program.cut_clock,
-            cluster=config.cluster_name,
-            participant=self.id,
-            store=resources.store,
-            clock=clock,
-            tasks=tasks,
-            listener=EpochOutcomes(self),
-            ledger=self._ledger,
-        )
-        self.scrubber = Scrubber(self, resources.store)
-        self.input = InputGate(self, folder, boot_id=boot_id)
+
+    def _make_turns(self, resources: Resources, boot_id: str) -> None:
+        """The parts that run turns, bring their input, and save what they did."""
+        core, config = self.core, self.config
         self.turn_log: TurnLog | None = None
-        self.checkpoints: OwnCheckpoints | None = None
-        """Both are set with durability ``turn``."""
+        """Set with durability ``turn``."""
         if config.durability == "turn":
             from participant.runtime.turn_log import log as turns_log
-            from participant.runtime.turn_log import own_checkpoints
 
-            assert folder is not None, "the configuration was checked"
-            turn_log = self.turn_log = turns_log.TurnLog(
-                folder,
+            assert resources.folder is not None, "the configuration was checked"
+            turn_log: TurnLog = turns_log.TurnLog(
+                resources.folder,
                 cluster=config.cluster,
                 participant=self.id,
-                listener=TurnLogOutcomes(self),
-                tasks=tasks,
+                listener=TurnLogOutcomes(
+                    core,
+                    output_delivery=self.output_delivery,
+                    outputs_through=lambda number: turn_log.outputs_through(number),
+                ),
+                tasks=self.tasks,
                 ledger=self._ledger,
                 store=resources.store,
                 observer=self.observer,
             )
-            self.checkpoints = own_checkpoints.OwnCheckpoints(self, turn_log)
-            self.scheduler.log_turns = lambda turns: turn_log.turns(turns, self.machine)
-        self.restorer = Restorer(
-            hosts,
-            factories=self.program.factories,
-            make=self.program.make,
-            sleeps=config.idle_after is not None,
-            placed=self.on_demand.replace,
-            registry=self.program.registry,
-            cut_clock=self.program.cut_clock,
-            scheduler=self.scheduler,
-            epoch_writer=self.epoch_writer,
+            self.turn_log = turn_log
+        self.activity = ActivityReporter(
+            core, control=self.control, turns=lambda: self.scheduler.turns, logged=self.turn_log is not None
+        )
+        outcomes = TurnOutcomes(
+            core,
+            step=self.step,
             output_delivery=self.output_delivery,
-            input_log=self.input.log,
-            folder=folder,
-            turns=self.turn_log,
-            covers=self._covers,
-            came_late=self._came_late,
-            store=resources.store,
-            keys=resources.keys,
+            activity=self.activity,
+            steps=self.steps,
+            turn_log=self.turn_log,
+            failed=lambda outcome: self.failures.turn_failed(outcome),
+            say_who_waits=lambda: self.heartbeats.say_who_waits(),
+            events=self.events,
+            observer=self.observer,
+        )
+        self.scheduler: TurnScheduler = TurnScheduler(
+            (), clock=self.clock, listener=outcomes, tasks=self.tasks, steps=self.steps
+        )
+        if self.turn_log is not None:
+            self.scheduler.log_turns = lambda turns: turn_log.turns(turns, self.machine)
+        self.targets = TargetCheck(self.program, self.machine.router, self.scheduler.look_at)
+        self.input = InputGate(
+            core,
+            program=self.program,
+            backpressure=Backpressure(core, scheduler=self.scheduler, bytes_max=config.in_flight_bytes_max),
+            turn_log=self.turn_log,
+            about=lambda agent, message: self.failures.about(agent, message),
+            taken=lambda: self.departure.look(),
+            wait_idle=self.wait_idle,
+            config=config,
+            folder=resources.folder,
+            boot_id=boot_id,
+        )
+        self.epoch_writer = EpochWriter(
+            hosts=self.roster.hosts,
+            cut_clock=self.program.cut_clock,
             cluster=config.cluster_name,
             participant=self.id,
+            store=resources.store,
+            clock=self.clock,
+            tasks=self.tasks,
+            listener=EpochOutcomes(core, input_log=self.input.log, turn_log=self.turn_log),
+            ledger=self._ledger,
+        )
+
+    def _make_hosting(self, resources: Resources) -> None:
+        """The parts with which agents come and go."""
+        core, config, program, store = self.core, self.config, self.program, resources.store
+        scheduler, steps, turn_log, observer = self.scheduler, self.steps, self.turn_log, self.observer
+        gate, epoch_writer, output_delivery = self.input, self.epoch_writer, self.output_delivery
+        self.waker = Waker(
+            core,
+            program=program,
+            scheduler=scheduler,
+            turn_log=turn_log,
+            observer=observer,
+            awake=lambda agent: self.replies.look_again(agent),
+            store=store,
             allow_cloudpickle=config.allow_cloudpickle,
-            clock=clock,
-            tasks=tasks,
-            listener=self,
+        )
+        sleepers = self.sleepers = Sleepers(
+            core,
+            program=program,
+            scheduler=scheduler,
+            epoch_writer=epoch_writer,
+            waker=self.waker,
+            observer=observer,
+            busy=lambda: self.busy,
+            guarded=self.guarded,
+            idle_after=config.idle_after,
+        )
+        self.replies: Replies = Replies(
+            core, scheduler=scheduler, sleepers=sleepers, gate=gate, turn_log=turn_log, store=store
+        )
+        self.forgetting = Forgetting(
+            core, scheduler=scheduler, sleepers=sleepers, replies=self.replies, turn_log=turn_log, observer=observer
+        )
+        self.departure: Departure = Departure(
+            core,
+            program=program,
+            scheduler=scheduler,
+            gate=gate,
+            output_delivery=output_delivery,
+            steps=steps,
+            turn_log=turn_log,
+            drained=self._drained,
+        )
+        self.release = ShardRelease(
+            core, program=program, scheduler=scheduler, departure=self.departure, turn_log=turn_log
+        )
+        self.on_demand = OnDemand(
+            core,
+            program=program,
+            sleepers=sleepers,
+            forgetting=self.forgetting,
+            turn_log=turn_log,
+            released=self.release.done,
+        )
+        self.failures: Failures = Failures(
+            core,
+            scheduler=scheduler,
+            on_demand=self.on_demand,
+            sleepers=sleepers,
+            forgetting=self.forgetting,
+            turn_log=turn_log,
+            events=self.events,
+            say_who_waits=lambda: self.heartbeats.say_who_waits(),
+        )
+        self.restorer = Restorer(
+            core,
+            program=program,
+            config=config,
+            sleepers=sleepers,
+            epoch_writer=epoch_writer,
+            output_delivery=output_delivery,
+            input_log=gate.log,
+            folder=resources.folder,
+            turns=turn_log,
+            covers=self._covers,
+            came_late=self._came_late,
+            store=store,
+            keys=resources.keys,
+        )
+        self.arrival = Arrival(
+            core,
+            restorer=self.restorer,
+            sleepers=sleepers,
+            output_delivery=output_delivery,
+            steps=steps,
+            turn_log=turn_log,
+        )
+        self.scrubber = Scrubber(core, scheduler=scheduler, epoch_writer=epoch_writer, sleepers=sleepers, store=store)
+        self.checkpoints: OwnCheckpoints | None = None
+        if turn_log is not None:
+            from participant.runtime.turn_log import own_checkpoints
+
+            self.checkpoints = own_checkpoints.OwnCheckpoints(
+                core,
+                turn_log,
+                scheduler=scheduler,
+                epoch_writer=epoch_writer,
+                sleepers=sleepers,
+                restorer=self.restorer,
+                gate=gate,
+                limit=config.own_checkpoints,
+            )
+        scheduler.begin_agent = self.on_demand.begin
+        scheduler.forget_agent = self.forgetting.after_turn
+        scheduler.calls.around = CallSurroundings(core, replies=self.replies, turn_log=turn_log)
+
+    def _make_control(self, resources: Resources, boot_id: str) -> None:
+        """The parts that obey the coordinators, and answer them."""
+        core, config, program, control = self.core, self.config, self.program, self.control
+        scheduler, steps, turn_log, gate = self.scheduler, self.steps, self.turn_log, self.input
+        inspection = Inspection(program, resources, steps, allow_cloudpickle=config.allow_cloudpickle)
+        self.retention = Retention(
+            core, output_delivery=self.output_delivery, steps=steps, turn_log=turn_log, expire_keys=config.expire_keys
+        )
+        self.membership = Membership(
+            core,
+            program=program,
+            restorer=self.restorer,
+            scheduler=scheduler,
+            failures=self.failures,
+            gate=gate,
+            output_delivery=self.output_delivery,
+            retention=self.retention,
+            steps=steps,
+            turn_log=turn_log,
+            inspection=inspection,
+            wire=self.wire,
+            events=self.events,
+        )
+        self.caller = OutsideCaller(
+            core, gate=gate, replies=self.replies, control=control, token=resources.keys.participant_token(self.id)
+        )
+        self.operator_answers = OperatorAnswers(
+            self.roster.hosts,
+            steps,
+            participant=self.id,
+            folder=None if resources.folder is None else resources.folder.path,
+            resume=scheduler.resume,
+            failures=self.failures,
+            list_agents=partial(list_agents, core, scheduler, self.sleepers),
+            clock=self.clock,
+        )
+        self.alerts = AlertCollector(scheduler.troubled, self.machine, self.clock)
+        self.heartbeats: Heartbeats = Heartbeats(
+            core,
+            control=control,
+            scheduler=scheduler,
+            alerts=self.alerts,
+            scrubber=self.scrubber,
+            retention=self.retention,
+            checkpoints=self.checkpoints,
+        )
+        requests = Requests(
+            core,
+            control=control,
+            gate=gate,
+            inspection=inspection,
+            replies=self.replies,
+            operator_answers=self.operator_answers,
+            heartbeats=self.heartbeats,
+        )
+        self.coordinators = CoordinatorLink(
+            core,
+            config=config,
+            program=program,
+            heartbeats=self.heartbeats,
+            requests=requests,
+            retention=self.retention,
+            activity=self.activity,
+            departure=self.departure,
+            input_log=gate.log,
+            turn_log=turn_log,
+            events=self.events,
+            resources=resources,
+            boot_id=boot_id,
         )
 
     def _table(self) -> dict[type[Any], Callable[[Any], None]]:
@@ -374,14 +542,6 @@ class Driver:
         if self.observer is not None:
             table = {kind: observed(self.observer, carry_out) for kind, carry_out in table.items()}
         return table
-
-    def minted_identity(self) -> str:
-        """The cluster's identity; "": it has only a name."""
-        return "" if self.machine.ancestry is None else self.machine.ancestry.identity
-
-    def cluster_identity(self) -> ClusterIdentity:
-        """The cluster's identity. It is known once this is a member."""
-        return identity_of(self.machine.ancestry, self.config.cluster)
 
     # --- life ---------------------------------------------------------------------------------------------------------
 
@@ -418,7 +578,7 @@ class Driver:
         if error is not None:
             log.error("participant %s ends: %s", self.id, error)
             # A fenced participant must have no effect any more: no turn, no frame, no upload, no heartbeat.
-            self.closed = True
+            self.lifetime.closed = True
             self._loop_watch.stop()
             for part in self._parts:
                 part.stop()
@@ -433,9 +593,9 @@ class Driver:
         """Send what still waits to be sent, and close everything."""
         if not self.lifetime.ended.is_set():
             self.end(None)
-        if self.machine.flush_wanted and not self.closed:
+        if self.machine.flush_wanted and not self.lifetime.closed:
             self._carry_out(self.machine.flush(self.clock.now()))
-        self.closed = True
+        self.lifetime.closed = True
         self._loop_watch.stop()
         self.scheduler.stop()
         if self._timer is not None:
@@ -460,7 +620,7 @@ class Driver:
 
     def feed(self, event: Event) -> None:
         """Give the machine an event, and carry out its effects."""
-        if self.closed:
+        if self.lifetime.closed:
             return
         try:
             self.step(event)
@@ -502,7 +662,7 @@ class Driver:
 
     def wake(self) -> None:
         """Let `_tick` run in this turn of the event loop or the next."""
-        if not self._tick_due and not self.closed:
+        if not self._tick_due and not self.lifetime.closed:
             self._tick_due = True
             # A handler's task may call this. The tick and its turns must not see the context variables of that task.
             self._loop.call_soon(self._tick, context=self._context)
@@ -518,7 +678,7 @@ class Driver:
 
     def _tick(self) -> None:
         self._tick_due = False
-        if self.closed:
+        if self.lifetime.closed:
             return
         try:
             more = not self._loop_watch.resting() and not self._waits_for_room() and self.scheduler.run()
@@ -569,8 +729,9 @@ class Driver:
             self._idle_news.clear()
             await self._idle_news.wait()
 
-    async def wait_outputs(self) -> None:
-        """Wait until all outputs have reached their sinks. An epoch releases them."""
+    async def _drained(self) -> None:
+        """Wait until all messages are handled, and all outputs have reached their sinks. An epoch releases them."""
+        await self.wait_idle(retries=True)
         asked = False
         while self.output_delivery.waiting and not self.lifetime.ended.is_set():
             if not asked and self.lifetime.member.is_set():
@@ -582,7 +743,7 @@ class Driver:
 
     def settled(self, token: str) -> None:
         """A step was settled. If a turn is parked on it, let that turn run again."""
-        for host in self.hosts:
+        for host in self.roster.hosts:
             if host.parked is not None and host.parked.token == token:
                 self.scheduler.resume(host.id)
 
@@ -597,22 +758,11 @@ class Driver:
             **self.peers.statistics(),
             "events_lost": self.events.lost,
             **self.machine.statistics(),
-            **self.epoch_writer.statistics(),
-            **self.output_delivery.statistics(),
-            **({} if self.input.log is None else self.input.log.statistics()),
-            **({} if self.steps is None else self.steps.statistics()),
-            "turns": self.scheduler.turns,
-            "own_checkpoints": 0 if self.checkpoints is None else self.checkpoints.taken,
-            "agents_asleep": len(self.sleepers.asleep),
-            "agents_woken": self.waker.woken,
-            "scrub_rounds": self.scrubber.rounds,
-            "turns_failed": self.scheduler.turns_failed,
-            "mailbox_bytes": self.scheduler.mailbox_bytes,
-            "timers_noted": self.scheduler.timers_noted,
-            "dead_letters": self.failures.count,
             "record_ns_max": self.record_ns_max,
-            "turn_slice_ns_max": self.scheduler.slice_ns_max,
+            "own_checkpoints": 0,  # without a log of turns, no part counts them
         }
+        for each in self._parts:
+            found |= each.statistics()
         for prefix, part in (("transport", self.wire), ("control", self.control)):
             statistics = getattr(part, "statistics", None)
             if statistics is not None:
@@ -651,11 +801,8 @@ class Driver:
         self.scheduler.deliver(effect.deliveries)
 
     def _enter_topology(self, effect: EnterTopology) -> None:
-        self.membership.enter(effect)
-        self.targets.enter()
-        self.on_demand.enter()
-        self.release.enter()
-        self.replies.enter()
+        for part in self._parts:
+            part.entered(effect)
 
     def _set_timer(self, effect: SetTimer) -> None:
         if self._timer is not None:
@@ -674,8 +821,8 @@ class Driver:
             effect,
             began,
             input_position=self.input.position,
-            shards=self.on_demand.shards,
-            shard_notes=self.on_demand.notes.all,
+            shards=self.machine.router.shards,
+            shard_notes=self.roster.notes.all,
         )
         self.record_ns_max = max(self.record_ns_max, self.clock.now() - began)
 

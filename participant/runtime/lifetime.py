@@ -19,6 +19,8 @@ class Lifetime:
         self.member = asyncio.Event()
         """Set when the participant is a member of the cluster, and its agents run."""
         self.ended = asyncio.Event()
+        self.closed = False
+        """Nothing has an effect any more. An end without an error first sends what waits to be sent."""
         self.failure: SnapshotError | None = None
         """Why the participant ended; None: it runs, or it was told to end."""
 

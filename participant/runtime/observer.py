@@ -11,9 +11,7 @@ if TYPE_CHECKING:
     from participant.agents.host import AgentHost
     from participant.effects.parked import Parked
     from participant.machine.events import Effect, Event
-    from participant.runtime.driver import Driver
-    from participant.runtime.turn_log.base import TurnBase
-    from participant.runtime.turn_log.log import Recovered
+    from participant.runtime.turn_log.base import Recovered, TurnBase
 
 
 class TurnLogObserver(Protocol):
@@ -50,7 +48,7 @@ class Observer(TurnLogObserver, Protocol):
     That is in the middle of the participant's work, so a method must return at once and change nothing.
     """
 
-    def begins(self, driver: Driver) -> None:
+    def begins(self, driver: Any) -> None:  # noqa: ANN401 - the `Driver`, whose module imports this one
         """The participant's parts were made. Nothing else has happened yet."""
         ...
 

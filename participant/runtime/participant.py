@@ -5,36 +5,22 @@ from __future__ import annotations
 import asyncio
 import os
 import secrets
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing, nullcontext
-from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, overload
 
-from participant.agents.agent import Agent
-from participant.agents.failures.policies import DeadLettered, Retrying
 from participant.config import ParticipantConfig, check_interpreter
-from participant.effects.backend import EffectBackend
-from participant.effects.entries import Entry, State
-from participant.effects.parked import Parked
-from participant.events import ParticipantEvent
-from participant.runtime.base.clock import Clock
 from participant.runtime.build import open_resources
-from participant.runtime.control.connection import Control
-from participant.runtime.disk.folder import LocalFolder
 from participant.runtime.disk.processes import NOTED
 from participant.runtime.driver import Driver
 from participant.runtime.event_stream import EventStream
 from participant.runtime.lifetime import Lifetime
-from participant.runtime.observer import Observer
 from participant.runtime.one_folder.open_folder import OpenFolder
 from participant.runtime.one_folder.settings import NamedFolder
 from participant.runtime.operators.failures import Decided, dead_lettered, stop_reason
-from participant.runtime.outside.input_log import Taken
 from participant.runtime.program import Program
 from participant.runtime.signals import SIGNALS
 from participant.runtime.steps.settlement import AnswerResult, Question, Settlement, answer, settle
-from participant.sinks.base import Sink
 from protocol.errors import ConfigError, Refused
 from protocol.limits import (
     CONCURRENT_EPOCHS_MAX,
@@ -45,14 +31,28 @@ from protocol.limits import (
     OWN_CHECKPOINT_BYTES,
     RECORDING_BYTES_MAX,
 )
-from protocol.ports import ObjectStore, Transport
 from protocol.system.disk_space import start_with_room
 
 if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+    from datetime import timedelta
     from types import TracebackType
 
+    from participant.agents.agent import Agent
+    from participant.agents.failures.policies import DeadLettered, Retrying
+    from participant.effects.backend import EffectBackend
+    from participant.effects.entries import Entry, State
+    from participant.effects.parked import Parked
+    from participant.events import ParticipantEvent
+    from participant.runtime.base.clock import Clock
+    from participant.runtime.control.connection import Control
+    from participant.runtime.disk.folder import LocalFolder
+    from participant.runtime.observer import Observer
+    from participant.runtime.outside.input_log import Taken
     from participant.runtime.steps.runner import StepRunner
+    from participant.sinks.base import Sink
     from protocol.ids import ParticipantId
+    from protocol.ports import ObjectStore, Transport
 
 LEAVE_SECONDS: Final = 30.0
 
@@ -275,7 +275,7 @@ class Participant:
             wire=wire,
             clock=self._clock,
             folder=self._folder,
-            identity=lambda: self._running().cluster_identity(),
+            identity=lambda: self._running().core.cluster_identity(),  # noqa: PLW0108 - made below
         )
         resources = await start_with_room(asyncio.sleep, opening, self._given_up)
         self._driver = Driver(
@@ -476,7 +476,9 @@ class Participant:
             return ()
         now = self._driver.clock.now()
         return tuple(
-            Question.of(host.id, question, now) for host in self._program.hosts for question in host.questions.values()
+            Question.of(host.id, question, now)
+            for host in self._program.roster.hosts
+            for question in host.questions.values()
         )
 
     async def answer(self, token: str, value: object) -> AnswerResult:
@@ -507,7 +509,7 @@ class Participant:
             Refused: There is no such step, no turn is parked on it, or there is no effect ledger.
             Unsavable: The result does not have the type that the step returns. Nothing is settled.
         """
-        entry = await settle(self._effect_ledger(), self._program.hosts, token, settlement)
+        entry = await settle(self._effect_ledger(), self._program.roster.hosts, token, settlement)
         self._running().settled(token)
         return entry
 
@@ -527,7 +529,7 @@ class Participant:
     @property
     def parked(self) -> tuple[Parked, ...]:
         """Turns here that wait for a decision from outside."""
-        return tuple(host.parked for host in self._program.hosts if host.parked is not None)
+        return tuple(host.parked for host in self._program.roster.hosts if host.parked is not None)
 
     def _effect_ledger(self) -> StepRunner:
         steps = self._running().steps
@@ -540,13 +542,13 @@ class Participant:
     @property
     def dead_letters(self) -> tuple[DeadLettered, ...]:
         """Dead letters of the agents here, oldest first."""
-        found = [(host, letter) for host in self._program.hosts for letter in host.letters.all()]
+        found = [(host, letter) for host in self._program.roster.hosts for letter in host.letters.all()]
         return tuple(dead_lettered(*each) for each in sorted(found, key=lambda each: each[1].at))
 
     @property
     def stopped(self) -> dict[str, str]:
         """Agents here that have stopped, each with the reason."""
-        return {host.id: stop_reason(host) for host in self._program.hosts if host.dead}
+        return {host.id: stop_reason(host) for host in self._program.roster.hosts if host.dead}
 
     async def retry_dead_letters(
         self, ids: Iterable[str] | None = None, *, agent: str = "", timeout: float = DECISION_SECONDS
@@ -599,12 +601,12 @@ class Participant:
     @property
     def agents(self) -> tuple[Agent, ...]:
         """The agents that are hosted here. Read them only."""
-        return tuple(host.agent for host in self._program.hosts if host.stored is None and not host.forgotten)
+        return tuple(host.agent for host in self._program.roster.hosts if host.stored is None and not host.forgotten)
 
     @property
     def retrying(self) -> tuple[Retrying, ...]:
         """Messages to agents here that have failed and wait for their next attempt."""
-        return tuple(each for host in self._program.hosts for each in host.retrying())
+        return tuple(each for host in self._program.roster.hosts for each in host.retrying())
 
     @property
     def incarnation(self) -> int:

@@ -12,6 +12,7 @@ from participant.agents.agent import Agent
 from participant.agents.host import AgentHost
 from participant.agents.messages import MessageRegistry
 from participant.agents.unmade import Unmade
+from participant.runtime.roster import Roster
 from participant.state.fields import CutClock
 from protocol.errors import ConfigError, RecoveryError, SnapshotError
 from protocol.ids import check_name
@@ -75,8 +76,7 @@ class Program:
         self.messages = tuple(messages)
         self.registry = MessageRegistry.of_agents((*agents, *classes), self.messages)
         self.cut_clock = CutClock()
-        self.hosts = [AgentHost(agent, self.registry, self.cut_clock) for agent in agents]
-        """Hosts of the agents that are here: at first the declared ones. All parts of the participant share this list."""
+        self.roster = Roster(AgentHost(agent, self.registry, self.cut_clock) for agent in agents)
 
     @property
     def declared(self) -> tuple[str, ...]:

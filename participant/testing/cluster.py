@@ -22,43 +22,43 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from heapq import heappop, heappush
 from time import monotonic_ns
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from participant.agents.agent import Agent
 from participant.agents.calls.errors import CallTimeout
-from participant.agents.failures.policies import DeadLettered
 from participant.agents.message_types import RESERVED_PREFIX
 from participant.agents.messages import MessageRegistry
 from participant.effects.backend import MemoryEffects
-from participant.events import ParticipantEvent
 from participant.runtime.control.local import LocalControl
-from participant.runtime.operators.failures import Decided
 from participant.runtime.participant import Participant
 from participant.runtime.program import hosted_classes
-from participant.runtime.steps.settlement import AnswerResult, Question, Settlement
 from participant.runtime.transports.memory import Faults, MemoryHub, MemoryTransport
-from participant.sinks.base import Sink
 from participant.testing.coordinator import coordinator_in_memory
 from protocol.epochs.contents import decode_value
-from protocol.epochs.journal import FinishedStep
-from protocol.epochs.manifest import Manifest
 from protocol.errors import ConfigError, LimitExceeded, Refused, UnknownAgent
 from protocol.ids import Instant, cluster_name
 from protocol.keys import ClusterKeys
 from protocol.limits import IDLE_AFTER_SECONDS
 from protocol.offline.reader import EpochReader
-from protocol.ports import ObjectStore
 from protocol.storage.memory import MemoryStore
 from protocol.values.arrays import with_arrays
 
 if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
     from types import TracebackType
 
+    from participant.agents.failures.policies import DeadLettered
+    from participant.events import ParticipantEvent
     from participant.runtime.driver import Driver
+    from participant.runtime.operators.failures import Decided
+    from participant.runtime.steps.settlement import AnswerResult, Question, Settlement
+    from participant.sinks.base import Sink
     from protocol.envelope import Envelope
+    from protocol.epochs.journal import FinishedStep
+    from protocol.epochs.manifest import Manifest
+    from protocol.ports import ObjectStore
 
 log = logging.getLogger("cleancut.testing")
 
@@ -234,7 +234,7 @@ def _writes_turns(participant: Participant) -> bool:
 
 
 def _named(participant: Participant) -> list[Agent]:
-    return [host.agent for host in _driver(participant).hosts if not host.on_demand]
+    return [host.agent for host in _driver(participant).roster.hosts if not host.on_demand]
 
 
 class Cluster:
@@ -369,7 +369,7 @@ class Cluster:
         if agent in self._agents:
             return self._agents[agent]
         driver = _driver(self.participant_of(agent))
-        host = driver.scheduler.host_of(agent)
+        host = driver.roster.get(agent)
         if agent in driver.sleepers.asleep:
             host = driver.waker.copy_of(driver.sleepers.record(agent))
         elif host is not None and host.stored is not None:
@@ -381,7 +381,7 @@ class Cluster:
     def participant_of(self, agent: str) -> Participant:
         """The participant that hosts an agent."""
         by_shard = (
-            each for each in self.participants.values() if self._hosted and agent in _driver(each).on_demand.shards
+            each for each in self.participants.values() if self._hosted and agent in _driver(each).machine.router.shards
         )
         found = self._hosts.get(agent) or next(by_shard, None)
         if found is None:

@@ -46,8 +46,7 @@ if TYPE_CHECKING:
     from participant.machine.events import Effect, Event
     from participant.runtime.disk.folder import LocalFolder
     from participant.runtime.driver import Driver
-    from participant.runtime.turn_log.base import TurnBase
-    from participant.runtime.turn_log.log import Recovered
+    from participant.runtime.turn_log.base import Recovered, TurnBase
     from protocol.control.messages import Restore
     from simulations.cluster.participant import ParticipantLife
 

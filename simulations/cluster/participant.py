@@ -244,7 +244,7 @@ class ParticipantLife(Process):
 
     def has_begun(self, driver: Driver) -> None:
         """The participant has started, and has its parts."""
-        self.driver, self.machine, self.hosts = driver, driver.machine, driver.hosts
+        self.driver, self.machine, self.hosts = driver, driver.machine, driver.roster.hosts
 
     def entered(self) -> None:
         """The participant has restored its agents and turns to the others."""

@@ -16,8 +16,8 @@ def works_on(patcher: Patcher) -> None:
     from participant.runtime.hosting.departure import Departure
 
     def restless(self: Any, _need_ledger: object) -> None:  # noqa: ANN401 - as the method
-        self._driver.scheduler.paused = False
-        self._driver.feed(SuspendRequested())
+        self._scheduler.paused = False
+        self._core.feed(SuspendRequested())
 
     patcher.method(Departure, "_suspend", lambda _: restless)
 

@@ -83,7 +83,7 @@ def input_by_its_place(patcher: Patcher) -> None:
 
     def make(mint: Any) -> Any:  # noqa: ANN401 - the patched method
         del mint
-        return lambda self: process_message_id(self._driver.id, self.log._log.next)  # noqa: SLF001 - as the method
+        return lambda self: process_message_id(self._core.id, self.log._log.next)  # noqa: SLF001 - as the method
 
     patcher.method(InputGate, "_mint", make)
 

@@ -47,7 +47,7 @@ def never_released(patcher: Patcher) -> None:
     """A host that joins gets no shards."""
     from participant.runtime.hosting.release import ShardRelease
 
-    patcher.method(ShardRelease, "enter", lambda _: lambda _self: None)
+    patcher.method(ShardRelease, "entered", lambda _: lambda _self, _effect: None)
 
 
 def begins_without_doubt(patcher: Patcher) -> None:

@@ -8,11 +8,12 @@ from participant.machine.activity import ActivityMeter, Counts
 from participant.runtime.base.part import Part
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from participant.machine.events import Delivery
     from participant.runtime.base.clock import Cancellable
-    from participant.runtime.driver import Driver
+    from participant.runtime.control.connection import Control
+    from participant.runtime.core import Core
     from protocol.control.triggers import Triggers
     from protocol.ids import Epoch
 
@@ -20,9 +21,14 @@ if TYPE_CHECKING:
 class ActivityReporter(Part):
     """The reports of one participant. The driver calls `received` and `look` only while `on` is set."""
 
-    def __init__(self, driver: Driver) -> None:
+    def __init__(self, core: Core, *, control: Control, turns: Callable[[], int], logged: bool) -> None:
+        self._core = core
+        self._control = control
+        self._turns = turns
+        """Returns the number of committed turns."""
+        self._logged = logged
+        """Turns are logged, so outputs wait for no epoch."""
         self.on = False
-        self._driver = driver
         self._meter = ActivityMeter()
         self._bytes = 0
         self._outputs = 0
@@ -41,26 +47,25 @@ class ActivityReporter(Part):
 
     def emitted(self) -> None:
         """A turn has emitted outputs."""
-        if self._driver.turn_log is None:
+        if not self._logged:
             self._outputs += 1
 
     def look(self) -> None:
         """Report what the leader does not know yet."""
         if not self.on:
             return
-        driver = self._driver
-        report = self._meter.look(driver.machine.session, self._counts(), driver.clock.now())
+        report = self._meter.look(self._core.machine.session, self._counts(), self._core.clock.now())
         if report is not None:
-            driver.control.send(report)
+            self._control.send(report)
         if self._timer is None and (at := self._meter.look_at) is not None:
-            self._timer = driver.clock.call_at(at, self._time_came)
+            self._timer = self._core.clock.call_at(at, self._time_came)
 
     def _time_came(self) -> None:
         self._timer = None
         self.look()
 
     def _counts(self) -> Counts:
-        return Counts(self._driver.scheduler.turns, self._bytes, self._outputs)
+        return Counts(self._turns(), self._bytes, self._outputs)
 
     def cut(self, epoch: Epoch) -> None:
         """See `Part`."""

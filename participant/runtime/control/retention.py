@@ -7,7 +7,10 @@ from typing import TYPE_CHECKING, Final
 from participant.runtime.base.part import Part
 
 if TYPE_CHECKING:
-    from participant.runtime.driver import Driver
+    from participant.runtime.core import Core
+    from participant.runtime.outside.output_delivery import OutputDelivery
+    from participant.runtime.steps.runner import StepRunner
+    from participant.runtime.turn_log.log import TurnLog
     from protocol.control.messages import EpochCommitted
     from protocol.ids import Epoch
 
@@ -18,8 +21,20 @@ EXPIRY_PAUSE_NS: Final = 5_000_000_000
 class Retention(Part):
     """Follows the epochs of one participant."""
 
-    def __init__(self, driver: Driver) -> None:
-        self._driver = driver
+    def __init__(
+        self,
+        core: Core,
+        *,
+        output_delivery: OutputDelivery,
+        steps: StepRunner | None,
+        turn_log: TurnLog | None,
+        expire_keys: bool,
+    ) -> None:
+        self._core = core
+        self._output_delivery = output_delivery
+        self._steps = steps
+        self._turn_log = turn_log
+        self._expire_keys = expire_keys
         self._began = 0
         self._committed = 0
         self._open: dict[int, int] = {}
@@ -30,7 +45,7 @@ class Retention(Part):
     @property
     def base(self) -> int:
         """See `protocol.control.messages.Heartbeat.base`."""
-        turn_log = self._driver.turn_log
+        turn_log = self._turn_log
         logged = self._committed if turn_log is None else turn_log.base_epoch
         return max(self._began, min(self._committed, logged, *self._open.values()))
 
@@ -58,11 +73,11 @@ class Retention(Part):
 
     def told(self, message: EpochCommitted) -> None:
         """The machine has had this message. It counts if the agents that run now were in its epoch."""
-        driver, horizon = self._driver, message.horizon
-        ancestry, now = driver.machine.ancestry, driver.clock.now()
+        horizon = message.horizon
+        ancestry, now = self._core.machine.ancestry, self._core.clock.now()
         if message.epoch != self._committed or ancestry is None:
             return
-        driver.output_delivery.expiry.advance(horizon, ancestry)
-        if driver.steps is not None and horizon and horizon > self._expired_before and now >= self._expires_at:
+        self._output_delivery.expiry.advance(horizon, ancestry)
+        if self._steps is not None and horizon and horizon > self._expired_before and now >= self._expires_at:
             self._expired_before, self._expires_at = horizon, now + EXPIRY_PAUSE_NS
-            driver.steps.expire(horizon, keys=driver.config.expire_keys)
+            self._steps.expire(horizon, keys=self._expire_keys)

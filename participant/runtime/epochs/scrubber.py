@@ -29,7 +29,10 @@ from protocol.limits import (
 if TYPE_CHECKING:
     from collections.abc import Generator
 
-    from participant.runtime.driver import Driver
+    from participant.runtime.core import Core
+    from participant.runtime.epochs.writer import EpochWriter
+    from participant.runtime.hosting.sleepers import Sleepers
+    from participant.runtime.turns.scheduler import TurnScheduler
     from participant.snapshots.capture import Capturer
     from protocol.epochs.manifest import ChunkRef
     from protocol.ids import Epoch
@@ -43,10 +46,15 @@ _DAMAGE: Final = (ObjectCorrupt, ObjectMissing)
 class Scrubber(Part):
     """Works in rounds. A round reads the local snapshot with all its layers, and the next few packs."""
 
-    def __init__(self, driver: Driver, store: ObjectStore) -> None:
-        self._driver = driver
+    def __init__(
+        self, core: Core, *, scheduler: TurnScheduler, epoch_writer: EpochWriter, sleepers: Sleepers, store: ObjectStore
+    ) -> None:
+        self._core = core
+        self._scheduler = scheduler
+        self._epoch_writer = epoch_writer
+        self._sleepers = sleepers
         self._store = store
-        self._due: int | None = driver.clock.now() + SCRUB_NS
+        self._due: int | None = core.clock.now() + SCRUB_NS
         """None: a round is under way."""
         self._last_pack = ""
         """Packs are read in the order of their digests."""
@@ -57,16 +65,19 @@ class Scrubber(Part):
         del epoch
         self._begin(0)
 
+    def statistics(self) -> dict[str, int]:
+        """See `Part`."""
+        return {"scrub_rounds": self.rounds}
+
     def look(self) -> None:
         """Call this now and then. A cluster at rest takes no epochs, and its objects can be damaged all the same."""
-        if self._driver.scheduler.running:
+        if self._scheduler.running:
             self._begin(SCRUB_AT_REST * SCRUB_NS)
 
     def _begin(self, delay: int) -> None:
-        driver = self._driver
-        if self._due is not None and driver.clock.now() >= self._due + delay:
+        if self._due is not None and self._core.clock.now() >= self._due + delay:
             self._due = None
-            driver.tasks.spawn(self._round(driver.epoch_writer.capturer), name="scrub")
+            self._core.tasks.spawn(self._round(self._epoch_writer.capturer), name="scrub")
 
     async def _round(self, capturer: Capturer) -> None:
         # To list the packs costs time for each record. With many agents, rounds are longer and rarer.
@@ -77,7 +88,7 @@ class Scrubber(Part):
         except SnapshotError as error:
             log.info("the objects of the last epoch were not checked: %s", error)
         self.rounds += 1
-        self._due = self._driver.clock.now() + max(SCRUB_NS, SCRUB_NS * spent // SCRUB_BYTES)
+        self._due = self._core.clock.now() + max(SCRUB_NS, SCRUB_NS * spent // SCRUB_BYTES)
 
     async def _check_layers(self, capturer: Capturer) -> None:
         for name in capturer.snapshot_objects():
@@ -91,7 +102,7 @@ class Scrubber(Part):
 
     async def _check_packs(self, capturer: Capturer, budget: int) -> int:
         """Returns the bytes that were read."""
-        users = await self._driver.epoch_writer.in_slices(capturer.pack_users())
+        users = await self._epoch_writer.in_slices(capturer.pack_users())
         capturer.damaged_packs.intersection_update(users)
         packs = sorted(users)
         first, spent = bisect_right(packs, self._last_pack), 0
@@ -116,11 +127,11 @@ class Scrubber(Part):
                 "%s; the next epoch writes its content anew. `cleancut store check` names the epochs that need it",
                 error,
             )
-            self._driver.feed(EpochWanted(reason="an object of the last epoch is damaged"))
+            self._core.feed(EpochWanted(reason="an object of the last epoch is damaged"))
 
     async def _check_sleepers(self, capturer: Capturer, pack: str, agents: list[str], error: SnapshotError) -> None:
         """The store has the only copy of their state, so only an operator can help."""
-        refs = await self._driver.epoch_writer.in_slices(self._refs_of_sleepers(pack, agents))
+        refs = await self._epoch_writer.in_slices(self._refs_of_sleepers(pack, agents))
         hit = await in_thread(self._unreadable, pack, refs) if refs else []
         if hit and self._is_current(capturer):
             log.error(
@@ -129,10 +140,10 @@ class Scrubber(Part):
                 len(hit),
                 hit[0],
             )
-            self._driver.sleepers.show_damaged(hit)
+            self._sleepers.show_damaged(hit)
 
     def _refs_of_sleepers(self, pack: str, agents: list[str]) -> Generator[None, None, dict[str, list[ChunkRef]]]:
-        sleepers, found = self._driver.sleepers, {}
+        sleepers, found = self._sleepers, {}
         for agent in agents:
             if agent in sleepers.asleep:
                 if refs := [ref for ref in agent_refs(sleepers.record(agent)) if ref.pack == pack]:
@@ -142,7 +153,7 @@ class Scrubber(Part):
 
     def _is_current(self, capturer: Capturer) -> bool:
         """False after a rollback, and while one is under way."""
-        return capturer is self._driver.epoch_writer.capturer and self._driver.scheduler.running
+        return capturer is self._epoch_writer.capturer and self._scheduler.running
 
     # --- in a thread --------------------------------------------------------------------------------------------------
 

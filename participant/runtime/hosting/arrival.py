@@ -14,7 +14,12 @@ if TYPE_CHECKING:
 
     from participant.agents.host import AgentHost
     from participant.machine.events import AnnounceEarly, LoadSuspended, ResumeAgents
-    from participant.runtime.driver import Driver
+    from participant.runtime.core import Core
+    from participant.runtime.hosting.restorer import Restorer
+    from participant.runtime.hosting.sleepers import Sleepers
+    from participant.runtime.outside.output_delivery import OutputDelivery
+    from participant.runtime.steps.runner import StepRunner
+    from participant.runtime.turn_log.log import TurnLog
     from protocol.control.messages import Resume
     from protocol.epochs.manifest import AgentSnapshot
     from protocol.shards import Shards
@@ -25,8 +30,22 @@ log = logging.getLogger("cleancut.participant")
 class Arrival(Part):
     """The agents that are on their way to one participant."""
 
-    def __init__(self, driver: Driver) -> None:
-        self._driver = driver
+    def __init__(
+        self,
+        core: Core,
+        *,
+        restorer: Restorer,
+        sleepers: Sleepers,
+        output_delivery: OutputDelivery,
+        steps: StepRunner | None,
+        turn_log: TurnLog | None,
+    ) -> None:
+        self._core = core
+        self._restorer = restorer
+        self._sleepers = sleepers
+        self._output_delivery = output_delivery
+        self._steps = steps
+        self._turn_log = turn_log
         self._loading: asyncio.Task[None] | None = None
         self._failure = ""
         self._notes: dict[str, Shards] = {}
@@ -37,9 +56,9 @@ class Arrival(Part):
     def load(self, effect: LoadSuspended) -> None:
         """Load the agents of an order, then tell the machine."""
         self.halt()
-        if self._driver.turn_log is not None:
-            self._driver.turn_log.resume_ordered()
-        self._loading = self._driver.tasks.spawn(self._load(effect.order), name="load suspended agents")
+        if self._turn_log is not None:
+            self._turn_log.resume_ordered()
+        self._loading = self._core.tasks.spawn(self._load(effect.order), name="load suspended agents")
 
     def halt(self) -> None:
         """Give up the last order."""
@@ -48,45 +67,45 @@ class Arrival(Part):
             self._loading.cancel()
 
     async def _load(self, order: Resume) -> None:
-        driver = self._driver
         try:
-            loaded = await driver.restorer.load_suspended(order)
+            loaded = await self._restorer.load_suspended(order)
         except Exception as error:  # an agent's own restore() may raise anything
             ours = isinstance(error, SnapshotError)
             failure = str(error) if ours else f"{type(error).__name__}: {error}"
             log.log(
                 logging.INFO if failure == self._failure else logging.ERROR,
                 "%s cannot load the agents that %s has left. They are kept, and it is tried again: %s",
-                driver.id,
+                self._core.id,
                 order.part.participant or "a participant that never came",
                 failure,
                 exc_info=None if ours else error,
             )
             self._failure = failure
-            driver.feed(SuspendedLoaded(ticket=order.ticket, failure=failure))
+            self._core.feed(SuspendedLoaded(ticket=order.ticket, failure=failure))
         else:
             self.loaded, self._notes, self.asleep = loaded.hosts, loaded.notes.all, loaded.asleep
-            driver.feed(SuspendedLoaded(ticket=order.ticket, unrouted=loaded.unrouted, inputs=loaded.input_tokens))
+            self._core.feed(SuspendedLoaded(ticket=order.ticket, unrouted=loaded.unrouted, inputs=loaded.input_tokens))
 
     def resume(self, effect: ResumeAgents) -> None:
         """Let the loaded agents run."""
-        driver, order = self._driver, effect.order
+        core = self._core
+        order = effect.order
         hosts, self.loaded = self.loaded, []
-        if driver.turn_log is not None:
-            driver.turn_log.resumed(order, hosts)
-        if driver.steps is not None:
-            driver.steps.resumed(hosts, order.ancestry, logged=driver.turn_log is not None, shards=order.shards)
-        driver.on_demand.notes.extend(self._notes)
-        driver.restorer.add(hosts, epoch=order.part.epoch)
-        driver.failures.add_hosts(hosts)
+        if self._turn_log is not None:
+            self._turn_log.resumed(order, hosts)
+        if self._steps is not None:
+            self._steps.resumed(hosts, order.ancestry, logged=self._turn_log is not None, shards=order.shards)
+        core.roster.notes.extend(self._notes)
+        core.roster.add(hosts)
+        self._output_delivery.release(hosts, epoch=order.part.epoch)
         asleep, self.asleep = self.asleep, {}
-        driver.on_demand.add(hosts, asleep)
+        self._sleepers.adopt(asleep.values())
         if not order.part.snapshot:
             why = "it takes the kind, and nobody declares it. With hosts= agents begin at once"
-            log.warning("%s begins %s: %s", driver.id, ", ".join(order.agents), why)
+            log.warning("%s begins %s: %s", core.id, ", ".join(order.agents), why)
             return
         log.info(
-            "%s goes on with %d agents that %s has left", driver.id, len(hosts) + len(asleep), order.part.participant
+            "%s goes on with %d agents that %s has left", core.id, len(hosts) + len(asleep), order.part.participant
         )
 
     def early(self, effect: AnnounceEarly) -> None:

@@ -15,10 +15,16 @@ from participant.machine.events import EpochWanted, LeaveRequested, SuspendReque
 from protocol.shards import NO_SHARDS, Shards
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable
 
     from participant.machine.events import EndSuspended
-    from participant.runtime.driver import Driver
+    from participant.runtime.core import Core
+    from participant.runtime.outside.input_gate import InputGate
+    from participant.runtime.outside.output_delivery import OutputDelivery
+    from participant.runtime.program import Program
+    from participant.runtime.steps.runner import StepRunner
+    from participant.runtime.turn_log.log import TurnLog
+    from participant.runtime.turns.scheduler import TurnScheduler
 
 log = logging.getLogger("cleancut.participant")
 
@@ -35,8 +41,27 @@ _LOOK_SECONDS: Final = 0.1
 class Departure:
     """The orderly end of one participant."""
 
-    def __init__(self, driver: Driver) -> None:
-        self._driver = driver
+    def __init__(
+        self,
+        core: Core,
+        *,
+        program: Program,
+        scheduler: TurnScheduler,
+        gate: InputGate,
+        output_delivery: OutputDelivery,
+        steps: StepRunner | None,
+        turn_log: TurnLog | None,
+        drained: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._core = core
+        self._program = program
+        self._scheduler = scheduler
+        self._gate = gate
+        self._output_delivery = output_delivery
+        self._steps = steps
+        self._turn_log = turn_log
+        self._drained = drained
+        """Waits until no message is left to handle, and all outputs have reached their sinks."""
         self._news = asyncio.Event()
         self._one_caller = asyncio.Lock()
         self.waits = False
@@ -50,72 +75,72 @@ class Departure:
 
     async def discard(self, *, seconds: float, drain: bool) -> None:
         """Leave, and take the agents out of the cluster. See `Participant.leave`."""
-        driver = self._driver
+        core = self._core
         async with asyncio.timeout(seconds), self._one_caller:
-            if not driver.machine.suspending:
+            if not core.machine.suspending:
                 if drain:
-                    await driver.wait_idle(retries=True)
-                    await driver.wait_outputs()
-                driver.feed(LeaveRequested())
-            await driver.lifetime.wait(driver.lifetime.ended)
+                    await self._drained()
+                core.feed(LeaveRequested())
+            await core.lifetime.wait(core.lifetime.ended)
 
     async def hand_over(self, *, seconds: float, drain: bool) -> None:
         """Leave, and have the agents kept. See `Participant.leave`."""
-        driver = self._driver
         began = asyncio.get_running_loop().time()
         try:
             async with asyncio.timeout(seconds), self._one_caller:
                 await self._hand_over(lambda share: began + share * seconds, drain=drain)
         except TimeoutError:
-            missing = "it is no member" if driver.machine.topology is None else "no epoch has taken its agents"
+            missing = "it is no member" if self._core.machine.topology is None else "no epoch has taken its agents"
             raise TimeoutError(
-                f"{driver.id} has not left within {seconds:g} s: {missing}; `cleancut doctor` says why. "
+                f"{self._core.id} has not left within {seconds:g} s: {missing}; `cleancut doctor` says why. "
                 "If it ends now, it is recovered as after a crash"
             ) from None
-        driver.lifetime.check()
+        self._core.lifetime.check()
 
     async def _hand_over(self, after: Callable[[float], float], *, drain: bool) -> None:
-        driver, machine = self._driver, self._driver.machine
-        driver.input.closed = self.waits = True
+        machine = self._core.machine
+        self._gate.closed = self.waits = True
         try:
             # A rollback starts the agents again. Then they are brought to rest once more.
             while await self._until(lambda: self._settled() and not machine.suspending):
                 incarnation = machine.incarnation
-                if drain and not driver.scheduler.paused:
+                if drain and not self._scheduler.paused:
                     await self._drain(after(_MESSAGES_UNTIL))
-                driver.scheduler.paused = True
-                await self._until(lambda: not driver.scheduler.active, after(_TURNS_UNTIL))
+                self._scheduler.paused = True
+                await self._until(lambda: not self._scheduler.active, after(_TURNS_UNTIL))
                 await self._release_outputs(after(_OUTPUTS_UNTIL))
                 need_ledger = await self._need_ledger(after(_OUTPUTS_UNTIL))
-                if machine.incarnation == incarnation and not driver.lifetime.ended.is_set():
+                if machine.incarnation == incarnation and not self._core.lifetime.ended.is_set():
                     self._suspend(need_ledger)
         finally:
             # Once the agents are suspended, the halted scheduler and the machine keep them so.
-            driver.input.closed = driver.scheduler.paused = self.waits = False
-            driver.wake()
+            self._gate.closed = self._scheduler.paused = self.waits = False
+            self._core.wake()
 
     def _settled(self) -> bool:
         """Whether this is a member, and all input that it has accepted has entered."""
-        gate = self._driver.input
-        return self._driver.machine.topology is not None and not gate.taking and not (gate.log and gate.log.busy)
+        gate = self._gate
+        return self._core.machine.topology is not None and not gate.taking and not (gate.log and gate.log.busy)
 
     async def _drain(self, end: float) -> None:
-        scheduler = self._driver.scheduler
-        goal = scheduler.turns + sum(len(host.mailbox) for host in self._driver.hosts)
+        scheduler = self._scheduler
+        goal = scheduler.turns + sum(len(host.mailbox) for host in self._core.roster.hosts)
         soon = asyncio.get_running_loop().time() + _FOLLOW_UP_SECONDS
         await self._until(lambda: not scheduler.active or scheduler.turns >= goal, end)
         await self._until(lambda: not scheduler.active, min(soon, end))
 
     async def _release_outputs(self, end: float) -> None:
         """Outputs would otherwise wait until their agents have a host again."""
-        driver, outputs = self._driver, self._driver.output_delivery
-        if outputs.waiting and driver.turn_log is None:
-            driver.feed(EpochWanted(reason=f"{driver.id} leaves, and {outputs.waiting} outputs are to be released"))
+        outputs = self._output_delivery
+        if outputs.waiting and self._turn_log is None:
+            self._core.feed(
+                EpochWanted(reason=f"{self._core.id} leaves, and {outputs.waiting} outputs are to be released")
+            )
         await self._until(lambda: not outputs.waiting, end)
 
     async def _need_ledger(self, end: float) -> tuple[str, ...] | None:
         """See `SuspendedPart.need_ledger`. Without it, each step at a host with another ledger would be in doubt."""
-        steps, ancestry = self._driver.steps, self._driver.machine.ancestry
+        steps, ancestry = self._steps, self._core.machine.ancestry
         if steps is None or steps.ledger_name == SHARED or ancestry is None or ancestry.named:
             return None
         if not await self._until(lambda: not steps.busy, end):
@@ -125,40 +150,39 @@ class Departure:
     @property
     def has_own_ledger(self) -> bool:
         """Whether the steps here are in an effect ledger that other participants cannot ask."""
-        return self._driver.steps is not None and self._driver.steps.ledger_name not in {"", SHARED}
+        return self._steps is not None and self._steps.ledger_name not in {"", SHARED}
 
     async def agents_in_ledger(self) -> tuple[str, ...]:
         """Agents that may still ask the effect ledger here for a step, if they begin no further turn."""
-        driver, steps = self._driver, self._driver.steps
+        steps = self._steps
         assert steps is not None, "there is an effect ledger"
-        agents = await steps.places.agents_with_undone()
+        agents = await steps.agents_with_undone()
         # Only turns that run now can add entries while the ledger is read.
-        agents.update(host.id for host in driver.hosts if host.turn is not None or host.letters)
+        agents.update(host.id for host in self._core.roster.hosts if host.turn is not None or host.letters)
         agents.update(await steps.search(lambda view: view.unspent_agents()))
         return tuple(sorted(agents))
 
     def _suspend(self, need_ledger: tuple[str, ...] | None) -> None:
-        driver = self._driver
-        if driver.scheduler.active:
-            running = [host.id for host in driver.hosts if host.turn is not None]
+        if self._scheduler.active:
+            running = [host.id for host in self._core.roster.hosts if host.turn is not None]
             log.warning(
                 "%s leaves, and %d turns have not ended (%s). They run again from their start; a longer timeout lets them end",
-                driver.id,
+                self._core.id,
                 len(running),
                 ", ".join(running[:5]),
             )
-        driver.scheduler.halt()
-        if driver.steps is not None:
-            driver.steps.stay(())
-        bound = Shards.all_of(driver.program.hosted) if self.has_own_ledger else NO_SHARDS
+        self._scheduler.halt()
+        if self._steps is not None:
+            self._steps.stay(())
+        bound = Shards.all_of(self._program.hosted) if self.has_own_ledger else NO_SHARDS
         if bound and need_ledger is not None:
             bound &= Shards.around(need_ledger)
-        driver.feed(SuspendRequested(need_ledger=need_ledger, bound=bound))
+        self._core.feed(SuspendRequested(need_ledger=need_ledger, bound=bound))
 
     async def _until(self, condition: Callable[[], bool], end: float = float("inf")) -> bool:
         """Wait for a condition. Returns False if the loop's time has reached `end` before, or the participant has ended."""
         loop = asyncio.get_running_loop()
-        while not self._driver.lifetime.ended.is_set():
+        while not self._core.lifetime.ended.is_set():
             if condition():
                 return True
             if loop.time() >= end:
@@ -172,10 +196,9 @@ class Departure:
     def end(self, _effect: EndSuspended) -> None:
         """The coordinators have answered, so the participant ends."""
         self.over = True
-        self._driver.tasks.spawn(self._end(), name="end in order")
+        self._core.tasks.spawn(self._end(), name="end in order")
 
     async def _end(self) -> None:
-        driver = self._driver
-        if driver.turn_log is not None:
-            await driver.turn_log.left()
-        driver.end(None)
+        if self._turn_log is not None:
+            await self._turn_log.left()
+        self._core.end(None)

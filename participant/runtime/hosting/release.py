@@ -16,7 +16,12 @@ from protocol.errors import SnapshotError
 from protocol.shards import NO_SHARDS, Shards, fair_share
 
 if TYPE_CHECKING:
-    from participant.runtime.driver import Driver
+    from participant.machine.events import EnterTopology
+    from participant.runtime.core import Core
+    from participant.runtime.hosting.departure import Departure
+    from participant.runtime.program import Program
+    from participant.runtime.turn_log.log import TurnLog
+    from participant.runtime.turns.scheduler import TurnScheduler
 
 log = logging.getLogger("cleancut.participant")
 
@@ -30,8 +35,14 @@ _PAUSE_SECONDS_MAX: Final = 60.0
 class ShardRelease(Part):
     """Gives shards of one participant to hosts that have joined."""
 
-    def __init__(self, driver: Driver) -> None:
-        self._driver = driver
+    def __init__(
+        self, core: Core, *, program: Program, scheduler: TurnScheduler, departure: Departure, turn_log: TurnLog | None
+    ) -> None:
+        self._core = core
+        self._program = program
+        self._scheduler = scheduler
+        self._departure = departure
+        self._turn_log = turn_log
         self._task: asyncio.Task[None] | None = None
         self._gone = asyncio.Event()
         self._hosts: tuple[int, ...] = ()
@@ -40,32 +51,29 @@ class ShardRelease(Part):
         """Before the next attempt. It grows until these members change, since shards come back if nobody can load them."""
         self._warned = False
 
-    def holds(self, agent: str) -> bool:
-        """Whether an agent is stopped for a move. Nothing may change it then."""
-        return agent in self._driver.scheduler.held
-
-    def enter(self) -> None:
-        """A topology begins."""
-        driver, topology = self._driver, self._driver.machine.topology
-        if not driver.program.hosted or topology is None:
+    def entered(self, effect: EnterTopology) -> None:
+        """See `Part`."""
+        del effect
+        topology = self._core.machine.topology
+        if not self._program.hosted or topology is None:
             return
         hosts = tuple(member.session for member in topology.members if member.hosts)
         if hosts != self._hosts:
             self._hosts, self._pause = hosts, 0.0
-            if not driver.scheduler.held:
+            if not self._scheduler.held:
                 self._cancel()
-        if (self._task is None or self._task.done()) and self._surplus(driver.on_demand.shards):
-            self._task = driver.tasks.spawn(self._run(), name="release shards")
+        if (self._task is None or self._task.done()) and self._surplus(self._core.machine.router.shards):
+            self._task = self._core.tasks.spawn(self._run(), name="release shards")
 
     def done(self) -> None:
         """The released shards have left."""
-        self._driver.scheduler.hold(NO_SHARDS)
+        self._scheduler.hold(NO_SHARDS)
         self._gone.set()
 
     def halt(self) -> None:
         """See `Part`."""
         self._cancel()
-        self._driver.scheduler.held, self._pause = NO_SHARDS, 0.0
+        self._scheduler.held, self._pause = NO_SHARDS, 0.0
 
     def stop(self) -> None:
         """See `Part`."""
@@ -78,16 +86,15 @@ class ShardRelease(Part):
 
     def _surplus(self, among: Shards) -> Shards:
         """As many of these shards as this participant has too many."""
-        machine, mine = self._driver.machine, self._driver.on_demand.shards
-        if machine.topology is None or machine.leaving or machine.suspending or self._driver.departure.waits:
+        machine, mine = self._core.machine, self._core.machine.router.shards
+        if machine.topology is None or machine.leaving or machine.suspending or self._departure.waits:
             return NO_SHARDS
         hosted = [kind for member in machine.topology.members if not member.leaving for kind in member.hosts]
         return Shards.union(among.first(kind, mine.count(kind) - fair_share(hosted.count(kind))) for kind in mine.kinds)
 
     async def _run(self) -> None:
-        on_demand = self._driver.on_demand
         try:
-            while self._surplus(on_demand.shards):
+            while self._surplus(self._core.machine.router.shards):
                 await asyncio.sleep(self._pause)
                 self._pause = min(2 * self._pause or _FIRST_PAUSE_SECONDS, _PAUSE_SECONDS_MAX)
                 await self._attempt()
@@ -95,9 +102,9 @@ class ShardRelease(Part):
             log.info("no shards are released: %s", error)  # the effect ledger has failed, which ends the participant
 
     async def _attempt(self) -> None:
-        driver, scheduler = self._driver, self._driver.scheduler
+        scheduler = self._scheduler
         bound = await self._bound()
-        movable = driver.on_demand.shards - bound
+        movable = self._core.machine.router.shards - bound
         chosen = self._surplus(movable - self._busy(movable)) or self._surplus(movable)
         if not chosen:
             self._warn(bound)
@@ -111,36 +118,38 @@ class ShardRelease(Part):
         chosen = self._surplus(chosen - await self._bound())
         scheduler.hold(chosen)
         if chosen:
-            log.info("%s hands %s over to other hosts", driver.id, chosen)
+            log.info("%s hands %s over to other hosts", self._core.id, chosen)
             self._gone.clear()
-            driver.feed(ReleaseRequested(shards=chosen, shared_ledger=not driver.departure.has_own_ledger))
+            self._core.feed(ReleaseRequested(shards=chosen, shared_ledger=not self._departure.has_own_ledger))
             await self._gone.wait()
 
     async def _rest(self, shards: Shards) -> None:
-        driver, loop = self._driver, asyncio.get_running_loop()
+        loop = asyncio.get_running_loop()
         end = loop.time() + _REST_SECONDS
         while self._busy(shards) and loop.time() < end:
-            waiting = driver.turn_log is None and any(host.outputs and host.id in shards for host in driver.hosts)
-            if waiting and not driver.machine.open_epochs:
-                driver.feed(EpochWanted(reason="outputs are to be released before their shards move"))
+            waiting = self._turn_log is None and any(
+                host.outputs and host.id in shards for host in self._core.roster.hosts
+            )
+            if waiting and not self._core.machine.open_epochs:
+                self._core.feed(EpochWanted(reason="outputs are to be released before their shards move"))
             await asyncio.sleep(_LOOK_SECONDS)
 
     def _busy(self, among: Shards) -> Shards:
         """Shards with a turn that does more than wait for an answer, or with outputs that no sink has yet."""
-        driver = self._driver
-        return among & Shards.around((*driver.scheduler.at_work(), *(host.id for host in driver.hosts if host.outputs)))
+        return among & Shards.around(
+            (*self._scheduler.at_work(), *(host.id for host in self._core.roster.hosts if host.outputs))
+        )
 
     async def _bound(self) -> Shards:
-        departure = self._driver.departure
+        departure = self._departure
         return Shards.around(await departure.agents_in_ledger()) if departure.has_own_ledger else NO_SHARDS
 
     def _warn(self, bound: Shards) -> None:
-        driver = self._driver
-        if not self._warned and self._surplus(driver.on_demand.shards):
+        if not self._warned and self._surplus(self._core.machine.router.shards):
             self._warned = True
             log.warning(
                 "%s keeps more than its share: %s have steps with keys, open questions or dead letters in its own effect "
                 "ledger. With effects=redis://... from the start, all shards can move",
-                driver.id,
-                driver.on_demand.shards & bound,
+                self._core.id,
+                self._core.machine.router.shards & bound,
             )

@@ -17,11 +17,17 @@ from participant.runtime.hosting.sleep_order import SleeperOrder
 from participant.snapshots.sleepers import first_timer, is_quiet, waking
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable, Sequence
 
     from participant.agents.host import AgentHost
+    from participant.machine.events import EnterTopology
     from participant.runtime.base.clock import Cancellable
-    from participant.runtime.driver import Driver
+    from participant.runtime.core import Core
+    from participant.runtime.epochs.writer import EpochWriter
+    from participant.runtime.hosting.waker import Waker
+    from participant.runtime.observer import Observer
+    from participant.runtime.program import Program
+    from participant.runtime.turns.scheduler import TurnScheduler
     from protocol.epochs.manifest import AgentSnapshot
 
 _LOOKS: Final = 4
@@ -37,12 +43,35 @@ _DAMAGED_SHOWN: Final = 10
 class Sleepers(Part):
     """The sleeping agents of one participant. Their records are with its `Capturer`."""
 
-    def __init__(self, driver: Driver) -> None:
-        self._driver = driver
-        self._idle_ns = round((driver.config.idle_after or 0) * 1e9)
+    def __init__(
+        self,
+        core: Core,
+        *,
+        program: Program,
+        scheduler: TurnScheduler,
+        epoch_writer: EpochWriter,
+        waker: Waker,
+        observer: Observer | None,
+        busy: Callable[[], bool],
+        guarded: Callable[[Callable[[], None]], Callable[[], None]],
+        idle_after: float | None,
+    ) -> None:
+        self._core = core
+        self._program = program
+        self._scheduler = scheduler
+        self._epoch_writer = epoch_writer
+        self._waker = waker
+        self._observer = observer
+        self._busy = busy
+        """See `Participant.busy`."""
+        self._guarded = guarded
+        """See `Driver.guarded`."""
+        self._idle_ns = round((idle_after or 0) * 1e9)
         self.asleep: dict[str, int | None] = {}
         """Agent -> when its first timer is due."""
         self.order = SleeperOrder()
+        self.unread_replies: dict[str, None] = {}
+        """Agents that have fallen asleep with replies. `StoredReplies` takes them out when it reads those."""
         self._due: list[tuple[int, str]] = []
         """A heap of these. An entry counts only while `asleep` says the same."""
         self._alarm: Cancellable | None = None
@@ -55,7 +84,7 @@ class Sleepers(Part):
 
     def adopt(self, records: Iterable[AgentSnapshot]) -> None:
         """These agents of an epoch sleep here from now on."""
-        capturer = self._driver.epoch_writer.capturer
+        capturer = self._epoch_writer.capturer
         with collector_off():
             for record in records:
                 # The id stays and the decoded record goes. Without a copy, ids would pin all memory between them.
@@ -65,7 +94,7 @@ class Sleepers(Part):
 
     def record(self, agent: str) -> AgentSnapshot:
         """The record of a sleeping agent."""
-        record = self._driver.epoch_writer.capturer.record(agent)
+        record = self._epoch_writer.capturer.record(agent)
         assert record is not None, f"{agent} sleeps without a record"
         return record
 
@@ -73,27 +102,33 @@ class Sleepers(Part):
         """Begin to wake an agent, and return its host. None: it does not sleep."""
         if agent not in self.asleep:
             return None
-        driver = self._driver
-        host = waking(driver.program.make(agent, new=True), self.record(agent))
+        host = waking(self._program.make(agent, new=True), self.record(agent))
         del self.asleep[agent]
-        driver.on_demand.attach(host)
-        driver.waker.add(host)
+        self._core.roster.add((host,))
+        self._waker.add(host)
         return host
 
     def remove(self, agent: str) -> None:
         """Leave an agent out of all later epochs, whether it sleeps or not."""
         self.asleep.pop(agent, None)
         self.order.changed(agent)
-        self._driver.replies.stored.remove(agent)
-        self._driver.epoch_writer.capturer.remove(agent)
+        self.unread_replies.pop(agent, None)
+        self._epoch_writer.capturer.remove(agent)
 
-    def enter(self) -> None:
-        """A topology begins. The agents run, and some may have come."""
-        loader = self._driver.restorer.loader
-        damaged, loader.damaged = loader.damaged, []
-        self.show_damaged(damaged)
+    def added(self, hosts: Sequence[AgentHost]) -> None:
+        """See `Part`. After a restore, the looks begin with `entered`."""
+        if self._core.machine.topology is not None and any(host.on_demand for host in hosts):
+            self.watch()
+
+    def entered(self, effect: EnterTopology) -> None:
+        """See `Part`."""
+        del effect
         self._set_alarm()
         self.watch()
+
+    def statistics(self) -> dict[str, int]:
+        """See `Part`."""
+        return {"agents_asleep": len(self.asleep)}
 
     def show_damaged(self, agents: list[str]) -> None:
         """Try to wake some agents whose state is damaged. An agent that cannot wake is shown to operators."""
@@ -102,10 +137,9 @@ class Sleepers(Part):
 
     def watch(self) -> None:
         """There may be agents in memory that become idle."""
-        driver = self._driver
-        if self._look is None and self._idle_ns and driver.program.hosted:
-            at = driver.clock.now() + max(_LOOK_NS_MIN, self._idle_ns // _LOOKS)
-            self._look = driver.clock.call_at(at, driver.guarded(self._look_at_all))
+        if self._look is None and self._idle_ns and self._program.hosted:
+            at = self._core.clock.now() + max(_LOOK_NS_MIN, self._idle_ns // _LOOKS)
+            self._look = self._core.clock.call_at(at, self._guarded(self._look_at_all))
 
     def committed(self, epoch: int) -> None:
         """See `Part`."""
@@ -128,44 +162,43 @@ class Sleepers(Part):
 
     def _look_at_all(self) -> None:
         before, self._seen, self._look = self._seen, {}, None
-        self._look_at([host for host in self._driver.hosts if host.on_demand], before)
+        self._look_at([host for host in self._core.roster.hosts if host.on_demand], before)
 
     def _look_at(self, hosts: list[AgentHost], before: dict[AgentHost, tuple[int, int]]) -> None:
-        driver, now, self._look = self._driver, self._driver.clock.now(), None
-        if not hosts or not driver.scheduler.running:
+        now, self._look = self._core.clock.now(), None
+        if not hosts or not self._scheduler.running:
             return
         idle = []
         for host in hosts[-_LOOKED_AT_ONCE:]:
-            if driver.scheduler.host_of(host.id) is host and is_quiet(host):
+            if self._core.roster.get(host.id) is host and is_quiet(host):
                 turns, since = before.get(host, (-1, now))
                 self._seen[host] = host.turns, (since := since if turns == host.turns else now)
-                if now - since >= self._idle_ns and not driver.release.holds(host.id):
+                if now - since >= self._idle_ns and host.id not in self._scheduler.held:
                     idle.append(host)
         del hosts[-_LOOKED_AT_ONCE:]
         if hosts:
-            self._look = driver.clock.call_at(now, driver.guarded(lambda: self._look_at(hosts, before)))
+            self._look = self._core.clock.call_at(now, self._guarded(lambda: self._look_at(hosts, before)))
         # If all agents wait, for people perhaps, the looks go on with the next epoch or the next agent.
-        if self._seen or self._turns != driver.scheduler.turns or driver.busy:
-            self._turns = driver.scheduler.turns
+        if self._seen or self._turns != self._scheduler.turns or self._busy():
+            self._turns = self._scheduler.turns
             self.watch()
         if idle:
             self._put_to_sleep(idle, now)
 
     def _put_to_sleep(self, idle: list[AgentHost], now: int) -> None:
-        driver = self._driver
-        saved = [host for host in idle if driver.epoch_writer.capturer.rest(host)]
-        driver.on_demand.detach(saved)
+        saved = [host for host in idle if self._epoch_writer.capturer.rest(host)]
+        self._core.roster.remove(saved)
         for host in saved:
-            if driver.observer is not None:
-                driver.observer.fell_asleep(host)
+            if self._observer is not None:
+                self._observer.fell_asleep(host)
             del self._seen[host]
             self._add(host.id, host.timers[0][0] if host.timers else None, replies=host.replies is not None)
             # Its fields point back to it, and an idle process would not collect such a circle for a long time.
             host.state.cells = {}
         self._set_alarm()
-        if len(saved) < len(idle) and now >= self._ask_at and not driver.machine.open_epochs:
+        if len(saved) < len(idle) and now >= self._ask_at and not self._core.machine.open_epochs:
             self._ask_at = now + max(_ASK_NS, self._idle_ns)
-            driver.feed(EpochWanted(reason="idle agents are to leave memory"))
+            self._core.feed(EpochWanted(reason="idle agents are to leave memory"))
 
     # --- timers -------------------------------------------------------------------------------------------------------
 
@@ -173,7 +206,7 @@ class Sleepers(Part):
         self.asleep[agent] = due
         self.order.changed(agent)
         if replies:
-            self._driver.replies.stored.add(agent)
+            self.unread_replies[agent] = None
         if due is not None:
             heappush(self._due, (due, agent))
             if len(self._due) > 2 * len(self.asleep):
@@ -182,13 +215,12 @@ class Sleepers(Part):
     def _set_alarm(self) -> None:
         if self._alarm is not None:
             self._alarm.cancel()
-        driver = self._driver
-        self._alarm = driver.clock.call_at(self._due[0][0], driver.guarded(self._ring)) if self._due else None
+        self._alarm = self._core.clock.call_at(self._due[0][0], self._guarded(self._ring)) if self._due else None
 
     def _ring(self) -> None:
-        if not self._driver.scheduler.running:
+        if not self._scheduler.running:
             return
-        now = self._driver.clock.now()
+        now = self._core.clock.now()
         for _ in range(_WOKEN_AT_ONCE):
             if not self._due or self._due[0][0] > now:
                 break

@@ -22,10 +22,15 @@ from protocol.errors import SnapshotError, describe
 from protocol.limits import CONTENT_BYTES_MAX, WAKE_PAUSE_NS_MAX, WAKE_READERS_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
     from participant.agents.host import AgentHost
-    from participant.runtime.driver import Driver
+    from participant.machine.events import EnterTopology
+    from participant.runtime.core import Core
+    from participant.runtime.observer import Observer
+    from participant.runtime.program import Program
+    from participant.runtime.turn_log.log import TurnLog
+    from participant.runtime.turns.scheduler import TurnScheduler
     from participant.snapshots.loading import SavedAgent
     from protocol.epochs.manifest import AgentSnapshot
     from protocol.ports import ObjectStore
@@ -51,10 +56,27 @@ class _Wait:
 class Waker(Part):
     """The waking agents of one participant."""
 
-    def __init__(self, driver: Driver, store: ObjectStore) -> None:
-        self._driver = driver
-        self.store = store
-        self._allowed = allow_own_pickle() if driver.config.allow_cloudpickle else None
+    def __init__(
+        self,
+        core: Core,
+        *,
+        program: Program,
+        scheduler: TurnScheduler,
+        turn_log: TurnLog | None,
+        observer: Observer | None,
+        awake: Callable[[str], None],
+        store: ObjectStore,
+        allow_cloudpickle: bool,
+    ) -> None:
+        self._core = core
+        self._program = program
+        self._scheduler = scheduler
+        self._turn_log = turn_log
+        self._observer = observer
+        self._awake = awake
+        """Called with each agent that has its state again."""
+        self._store = store
+        self._allowed = allow_own_pickle() if allow_cloudpickle else None
         self._context = contextvars.copy_context()
         self._waits: dict[AgentHost, _Wait] = {}
         self._queue: deque[AgentHost] = deque()
@@ -68,12 +90,24 @@ class Waker(Part):
     def add(self, host: AgentHost) -> None:
         """Read what this host's record names."""
         if host not in self._waits:
-            self._waits[host] = _Wait(self._driver.clock.now())
+            self._waits[host] = _Wait(self._core.clock.now())
             self._enqueue(host)
 
-    def remove(self, host: AgentHost) -> None:
-        """An agent is not here any more."""
-        self._waits.pop(host, None)
+    def removed(self, hosts: Sequence[AgentHost]) -> None:
+        """See `Part`."""
+        for host in hosts:
+            self._waits.pop(host, None)
+
+    def entered(self, effect: EnterTopology) -> None:
+        """See `Part`. A replay may have left agents that were waking."""
+        del effect
+        for host in self._core.roster.hosts:
+            if host.stored is not None:
+                self.add(host)
+
+    def statistics(self) -> dict[str, int]:
+        """See `Part`."""
+        return {"agents_woken": self.woken}
 
     def halt(self) -> None:
         """See `Part`."""
@@ -84,16 +118,16 @@ class Waker(Part):
         self._waits.clear()
 
     def alerts(self) -> Iterator[Alert]:
-        """A source for `AlertCollector`."""
-        slow = self._driver.clock.now() - _SLOW_NS
+        """See `Part`."""
+        slow = self._core.clock.now() - _SLOW_NS
         for host, wait in self._waits.items():
             if wait.reason or wait.since < slow:
                 yield Alert(kind=CANNOT_WAKE, agent=host.id, detail=wait.reason or "the store has not answered yet")
 
     def copy_of(self, record: AgentSnapshot) -> AgentHost:
         """A sleeping agent to look at. It sleeps on. Blocks."""
-        host = waking(self._driver.program.make(record.id), record)
-        load_stored(host, _read(record, ChunkReader(self.store)), self._allowed)
+        host = waking(self._program.make(record.id), record)
+        load_stored(host, _read(record, ChunkReader(self._store)), self._allowed)
         return host
 
     def _enqueue(self, host: AgentHost) -> None:
@@ -102,13 +136,13 @@ class Waker(Part):
         self._queue.append(host)
         if self.reading < WAKE_READERS_MAX:
             self.reading += 1
-            self._driver.tasks.spawn(self._work(), name="wake agents", context=self._context.copy())
+            self._core.tasks.spawn(self._work(), name="wake agents", context=self._context.copy())
 
     async def _work(self) -> None:
-        driver, queue = self._driver, self._queue
+        queue = self._queue
         if not self._readers:
-            self._readers.append(ChunkReader(self.store))
-            driver.clock.call_at(driver.clock.now() + _READERS_KEPT_NS, self._drop_readers)
+            self._readers.append(ChunkReader(self._store))
+            self._core.clock.call_at(self._core.clock.now() + _READERS_KEPT_NS, self._drop_readers)
         pool = self._readers
         reader = pool.pop()
         try:
@@ -117,22 +151,23 @@ class Waker(Part):
                 batch = {host: host.stored for host in taken if host in self._waits and host.stored is not None}
                 for host, saved in zip(batch, await in_thread(_read_all, [*batch.values()], reader), strict=True):
                     # Agents that are handed over stay as their last cut has them.
-                    if host in self._waits and driver.scheduler.running:
+                    if host in self._waits and self._scheduler.running:
                         self._load(host, saved)
             pool.append(reader)
         finally:
             self.reading -= 1
-            driver.wake()
+            self._core.wake()
 
     def _drop_readers(self) -> None:
         self._readers = []
 
     def _load(self, host: AgentHost, saved: SavedAgent | SnapshotError) -> None:
+        core = self._core
         if isinstance(saved, SnapshotError):
             self._drop_readers()  # a pack that is put back may have another index
             self._failed(host, saved)
             return
-        driver, now, size = self._driver, self._driver.clock.now(), sum(len(data) for _, data in host.mailbox)
+        now, size = core.clock.now(), sum(len(data) for _, data in host.mailbox)
         try:
             load_stored(host, saved, self._allowed)
         except Exception as error:  # noqa: BLE001 - an agent's own restore() may raise anything
@@ -142,33 +177,33 @@ class Waker(Part):
             self._warned = 0
             log.info("agent %s is awake now", host.id)
         self.woken += 1
-        if driver.observer is not None:
-            driver.observer.woke(host)
-        if driver.turn_log is not None:
-            driver.turn_log.add(WokenRecord(host.id, host.agent.state_version))
+        if self._observer is not None:
+            self._observer.woke(host)
+        if self._turn_log is not None:
+            self._turn_log.add(WokenRecord(host.id, host.agent.state_version))
         overdue = sum(timer[0] <= now for timer in host.timers)
         what = Restoration(
-            epoch=driver.machine.newest_epoch,
-            incarnation=driver.machine.incarnation,
-            host=driver.id,
+            epoch=core.machine.newest_epoch,
+            incarnation=core.machine.incarnation,
+            host=core.id,
             waiting=len(host.mailbox),
             timers=len(host.timers) - overdue,
             overdue=overdue,
-            session=driver.machine.session,
+            session=core.machine.session,
             slept=True,
         )
-        host.come_back(driver.cluster_identity(), what, (), number=self.woken)
-        driver.scheduler.woken(host, size)
-        driver.replies.look_again(host.id)
+        host.come_back(core.cluster_identity(), what, (), number=self.woken)
+        self._scheduler.woken(host, size)
+        self._awake(host.id)
 
     def _failed(self, host: AgentHost, error: Exception) -> None:
-        wait, driver = self._waits[host], self._driver
+        wait = self._waits[host]
         wait.reason = one_line(describe(error))
         if not wait.pause and self._warned < _WARNED_MAX:
             self._warned += 1
             log.warning("agent %s cannot wake; its messages wait, and it is tried again: %s", host.id, wait.reason)
         wait.pause = min(2 * wait.pause or _FIRST_PAUSE_NS, WAKE_PAUSE_NS_MAX)
-        driver.clock.call_at(driver.clock.now() + wait.pause, partial(self._enqueue, host))
+        self._core.clock.call_at(self._core.clock.now() + wait.pause, partial(self._enqueue, host))
 
 
 def _read(record: AgentSnapshot, reader: ChunkReader) -> SavedAgent:

@@ -18,6 +18,7 @@ from participant.runtime.disk.processes import NOTED
 from participant.runtime.driver import Driver
 from participant.runtime.event_stream import EventStream
 from participant.runtime.lifetime import Lifetime
+from participant.runtime.roster import Roster
 from participant.runtime.turn_log.base import BASE_NAME, decode_base
 from protocol.system.folder import local_root
 
@@ -59,14 +60,14 @@ async def hand_over_logged_agents(
         return
     earlier = copy.copy(program)
     earlier.agents = tuple(agent for agent in program.agents if agent.id in known)
-    earlier.hosts = [host for host in program.hosts if host.id in known]
+    earlier.roster = Roster(host for host in program.roster.declared if host.id in known)
     sinks = tuple(cast("Sink", _KeptOpen(sink)) for sink in program.sinks)
     resources = await open_resources(
         config,
         sinks,
         control=control,
         wire=wire,
-        identity=lambda: driver.cluster_identity(),  # noqa: PLW0108 - made below
+        identity=lambda: driver.core.cluster_identity(),  # noqa: PLW0108 - made below
     )
     lifetime, boot_id = Lifetime(config.id), secrets.token_hex(16) + NOTED
     driver: Driver = Driver(

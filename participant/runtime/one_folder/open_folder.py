@@ -138,6 +138,6 @@ async def _wait_for_agents(driver: Driver) -> None:
     """Agents that had left in order come with a later topology than the first."""
     declared = set(driver.program.declared)
     async with aclosing(driver.events.listen()) as events:
-        while not (driver.lifetime.member.is_set() and declared <= {host.id for host in driver.hosts}):
+        while not (driver.lifetime.member.is_set() and declared <= driver.roster.by_id.keys()):
             if await anext(events, None) is None:
                 return

@@ -28,11 +28,17 @@ from protocol.plain import Plain
 from protocol.system.uptime import read_clocks
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from participant.agents.host import AgentHost
     from participant.machine.events import DeadLetter
-    from participant.runtime.driver import Driver
+    from participant.runtime.core import Core
+    from participant.runtime.event_stream import EventStream
+    from participant.runtime.hosting.forgetting import Forgetting
+    from participant.runtime.hosting.on_demand import OnDemand
+    from participant.runtime.hosting.sleepers import Sleepers
+    from participant.runtime.turn_log.log import TurnLog
+    from participant.runtime.turns.scheduler import TurnScheduler
 
 log = logging.getLogger("cleancut.participant")
 
@@ -52,9 +58,27 @@ class Decided(Plain, frozen=True, kw_only=True):
 class Failures(Part):
     """See the module."""
 
-    def __init__(self, driver: Driver) -> None:
-        self._driver = driver
-        self._hosts: dict[str, AgentHost] = {}
+    def __init__(
+        self,
+        core: Core,
+        *,
+        scheduler: TurnScheduler,
+        on_demand: OnDemand,
+        sleepers: Sleepers,
+        forgetting: Forgetting,
+        turn_log: TurnLog | None,
+        events: EventStream,
+        say_who_waits: Callable[[], None],
+    ) -> None:
+        self._core = core
+        self._scheduler = scheduler
+        self._on_demand = on_demand
+        self._sleepers = sleepers
+        self._forgetting = forgetting
+        self._turn_log = turn_log
+        self._events = events
+        self._say_who_waits = say_who_waits
+        """Sends a heartbeat at once."""
         self._running = False
         self._waiting: dict[asyncio.Future[bool], set[int]] = {}
         """Decisions that wait to be durable, each with the epochs whose cuts have it."""
@@ -64,15 +88,14 @@ class Failures(Part):
 
     def begin(self) -> None:
         """The agents start."""
-        self._hosts = {}
         self._running = True
-        self.add_hosts(self._driver.hosts)
+        self.added(self._core.roster.hosts)
 
-    def add_hosts(self, hosts: Iterable[AgentHost]) -> None:
-        """These agents run here from now on. Stopped ones go on if their code is not the one that failed."""
+    def added(self, hosts: Sequence[AgentHost]) -> None:
+        """See `Part`. Stopped agents go on if their code is not the one that failed."""
+        if not self._running:
+            return  # it is too early to log that, and `begin` comes back here
         for host in hosts:
-            if not host.forgotten:
-                self._hosts[host.id] = host
             if not host.dead:
                 continue
             cause = host.stop_cause
@@ -81,15 +104,11 @@ class Failures(Part):
             else:
                 log.warning("agent %s is still stopped: %s", host.id, _way_out(host))
 
-    def remove_host(self, host: AgentHost) -> None:
-        """An agent is not here any more."""
-        self._hosts.pop(host.id, None)
-
     # --- what fails ---------------------------------------------------------------------------------------------------
 
     def turn_failed(self, outcome: DeadLettered | Stopped) -> None:
         """A message has left its mailbox unhandled, or has stopped its agent."""
-        host, turn_log = self._hosts[outcome.agent], self._driver.turn_log
+        host, turn_log = self._core.roster.by_id[outcome.agent], self._turn_log
         reason = one_line(outcome.reason, REASON_CHARS_MAX)
         if isinstance(outcome, DeadLettered):
             letter = Letter(outcome.message, reason, outcome.attempts, read_clocks().wall, outcome.at, outcome.steps)
@@ -105,33 +124,34 @@ class Failures(Part):
 
     def undelivered(self, effect: DeadLetter) -> None:
         """The router cannot deliver a message. Its target keeps it if that is here, and else its sender."""
+        core = self._core
         message = effect.message[0]
-        host = self._hosts.get(message.target)
-        if host is None and self._driver.machine.router.is_here(message.target):
-            host = self._driver.on_demand.begin(message)
+        host = core.roster.get(message.target)
+        if host is None and core.machine.router.is_here(message.target):
+            host = self._on_demand.begin(message)
         if host is None:
-            host = self._hosts.get(message.source) or self._driver.sleepers.wake(message.source)
+            host = core.roster.get(message.source) or self._sleepers.wake(message.source)
             if host is None:
                 log.error("a %a of %s, which is forgotten, is dropped: %s", message.type, message.source, effect.reason)
                 return
         else:
             # Another input with this token has the id, and with it the steps and outputs that are derived from it.
             message = dead_letters.with_own_id(message)
-        letter = Letter(message, effect.reason, 0, read_clocks().wall, self._driver.clock.now())
+        letter = Letter(message, effect.reason, 0, read_clocks().wall, core.clock.now())
         self._log(UndeliveredRecord(host.id, letter))
         self._keep(host, letter)
 
     def _keep(self, host: AgentHost, letter: Letter) -> None:
         was_stopped = host.dead
         dead_letters.put_aside(host, letter)
-        self._driver.scheduler.note(host)
+        self._scheduler.note(host)
         self.count += 1
         event = dead_lettered(host, letter)
         log.warning(
             "agent %s: dead letter of type %a: %s. `cleancut dead-letters retry %s` gives it again",
             host.id, letter.message.type, letter.reason, event.id,
         )  # fmt: skip
-        self._driver.events.tell(event)
+        self._events.tell(event)
         if len(host.letters) == 1:
             self._report_soon()
         if host.dead and not was_stopped:
@@ -142,7 +162,7 @@ class Failures(Part):
 
     def _tell_stopped(self, host: AgentHost, event: Stopped) -> None:
         log.error("agent %s has stopped: %s", host.id, _way_out(host))
-        self._driver.events.tell(event)
+        self._events.tell(event)
         self._report_soon()
 
     def _report_soon(self) -> None:
@@ -152,14 +172,14 @@ class Failures(Part):
 
     def _report(self) -> None:
         self._reporting = None
-        self._driver.coordinators.say_who_waits()
+        self._say_who_waits()
 
     # --- looking ------------------------------------------------------------------------------------------------------
 
     def alerts(self) -> Iterator[Alert]:
-        """A source for `AlertCollector`."""
-        scheduler = self._driver.scheduler
-        for host in scheduler.troubled() if scheduler.running else self._hosts.values():
+        """See `Part`."""
+        scheduler = self._scheduler
+        for host in scheduler.troubled() if scheduler.running else self._core.roster.hosts:
             if host.dead:
                 yield Alert(kind=STOPPED, agent=host.id, detail=stop_reason(host))
             if host.letters:
@@ -167,9 +187,13 @@ class Failures(Part):
                 detail = f"{newest.message.type} from {newest.message.source}: {newest.reason}"
                 yield Alert(kind=DEAD_LETTERS, agent=host.id, count=len(host.letters), detail=detail)
 
+    def statistics(self) -> dict[str, int]:
+        """See `Part`."""
+        return {"dead_letters": self.count}
+
     def about(self, agent: str, message: bytes) -> str:
         """A sentence for whoever gives an input again that is a dead letter here; "": it is none."""
-        host = self._hosts.get(agent)
+        host = self._core.roster.get(agent)
         letter = None if host is None else host.letters.get(message)
         if letter is None:
             return ""
@@ -188,7 +212,7 @@ class Failures(Part):
         wanted = None if ids is None else frozenset((ids,) if isinstance(ids, str) else ids)
         return [
             (host, letter)
-            for host in self._hosts.values()
+            for host in self._core.roster.hosts
             if not agent or host.id == agent
             for letter in host.letters.all()
             if wanted is None or letter.message.id.hex() in wanted
@@ -198,7 +222,6 @@ class Failures(Part):
 
     async def decide(self, found: list[tuple[AgentHost, Letter]], *, retry: bool, seconds: float) -> Decided:
         """Retry or drop what `find` has just returned, and wait for so long that it is durable."""
-        driver = self._driver
         self._demand_staying()
         by_host: dict[AgentHost, list[bytes]] = {}
         for host, letter in found:
@@ -207,7 +230,7 @@ class Failures(Part):
         for host, identities in by_host.items():
             was_stopped = host.dead
             event = DeadLettersRetried if retry else DeadLettersDropped
-            driver.events.tell(event(agent=host.id, ids=tuple(identity.hex() for identity in identities)))
+            self._events.tell(event(agent=host.id, ids=tuple(identity.hex() for identity in identities)))
             log.info("agent %s: %d dead letters are %s", host.id, len(identities), "retried" if retry else "dropped")
             for identity in identities:
                 self._log(DecidedRecord(host.id, identity, retry))
@@ -224,19 +247,19 @@ class Failures(Part):
         assert delivery is not None, "it was found just now"
         if delivery[0].target == host.id:
             # The router would take input with a token for a repetition.
-            self._driver.scheduler.deliver((delivery,))
+            self._scheduler.deliver((delivery,))
         else:
-            self._driver.feed(MessageIngested(delivery))
+            self._core.feed(MessageIngested(delivery))
 
     async def resume(self, agent: str, *, seconds: float) -> Decided:
         """See `Participant.resume_agent`."""
         self._demand_running()
         self._demand_staying()
-        host = self._hosts.get(agent)
-        if agent in self._driver.sleepers.asleep:
+        host = self._core.roster.get(agent)
+        if agent in self._sleepers.asleep:
             return Decided(count=0, durable=True)
         if host is None:
-            raise Refused("no-agent", f"{self._driver.id} does not host {agent[:200]!a}")
+            raise Refused("no-agent", f"{self._core.id} does not host {agent[:200]!a}")
         self._demand_not_moving(agent)
         if not host.dead:
             return Decided(count=0, durable=True)
@@ -256,11 +279,11 @@ class Failures(Part):
         """See `Participant.forget_agent`."""
         self._demand_running()
         self._demand_staying()
-        if agent not in self._driver.on_demand.shards:
-            raise Refused("no-agent", f"{self._driver.id} does not host {agent[:200]!a} on demand")
+        if agent not in self._core.machine.router.shards:
+            raise Refused("no-agent", f"{self._core.id} does not host {agent[:200]!a} on demand")
         self._demand_not_moving(agent)
         # Also wait if there is none: it may have been forgotten a moment ago.
-        return Decided(count=int(self._driver.forgetting.at_once(agent)), durable=await self._durable(seconds))
+        return Decided(count=int(self._forgetting.at_once(agent)), durable=await self._durable(seconds))
 
     def _resume(self, host: AgentHost, reason: str) -> None:
         self._log(ResumedRecord(host.id))
@@ -269,39 +292,38 @@ class Failures(Part):
 
     def _goes_on(self, host: AgentHost, reason: str) -> None:
         log.warning("agent %s starts again: %s", host.id, reason)
-        self._driver.events.tell(AgentResumed(agent=host.id, reason=reason))
-        self._driver.scheduler.look_at(host.id)
+        self._events.tell(AgentResumed(agent=host.id, reason=reason))
+        self._scheduler.look_at(host.id)
 
     def _log(self, record: UndeliveredRecord | DecidedRecord | ResumedRecord) -> None:
-        if self._driver.turn_log is not None:
-            self._driver.turn_log.add(record)
+        if self._turn_log is not None:
+            self._turn_log.add(record)
 
     def _demand_running(self) -> None:
         if not self._running:
-            raise Refused("not-running", f"the agents of {self._driver.id} do not run at the moment")
+            raise Refused("not-running", f"the agents of {self._core.id} do not run at the moment")
 
     def _demand_not_moving(self, agent: str) -> None:
-        if self._driver.release.holds(agent):
+        if agent in self._scheduler.held:
             raise Refused("not-running", f"{agent} is moving to another host; try again in a moment")
 
     def _demand_staying(self) -> None:
-        if self._driver.machine.leaving or self._driver.machine.suspending:
-            raise Refused("not-running", f"{self._driver.id} is leaving the cluster")
+        if self._core.machine.leaving or self._core.machine.suspending:
+            raise Refused("not-running", f"{self._core.id} is leaving the cluster")
 
     # --- until it is durable ------------------------------------------------------------------------------------------
 
     async def _durable(self, seconds: float) -> bool:
         """Wait until no crash undoes what was decided so far. False: the time is over, or the agents were halted."""
-        driver = self._driver
-        driver.wake()
+        self._core.wake()
         if seconds <= 0:
             return False
         outcome: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._waiting[outcome] = set()
         try:
             async with asyncio.timeout(seconds):
-                if driver.turn_log is not None:
-                    await driver.turn_log.covered()
+                if self._turn_log is not None:
+                    await self._turn_log.covered()
                     return not outcome.done() or outcome.result()
                 self._want_epoch()
                 return await outcome
@@ -311,7 +333,7 @@ class Failures(Part):
             del self._waiting[outcome]
 
     def _want_epoch(self) -> None:
-        self._driver.feed(EpochWanted(reason="to keep a decision about dead letters or an agent"))
+        self._core.feed(EpochWanted(reason="to keep a decision about dead letters or an agent"))
 
     def cut(self, epoch: int) -> None:
         """See `Part`."""

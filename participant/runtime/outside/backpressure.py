@@ -13,7 +13,8 @@ from protocol.errors import Overloaded
 from protocol.limits import UNROUTED_BYTES_MAX, UNROUTED_MESSAGES_MAX
 
 if TYPE_CHECKING:
-    from participant.runtime.driver import Driver
+    from participant.runtime.core import Core
+    from participant.runtime.turns.scheduler import TurnScheduler
 
 _RECOUNT_FACTOR: Final = 20
 """A count of mailboxes is used for this many times as long as it took. So counting takes a twentieth of the time at most."""
@@ -24,8 +25,10 @@ _CHEAP_COUNT: Final = 1_000
 class Backpressure:
     """See the module."""
 
-    def __init__(self, driver: Driver) -> None:
-        self._driver = driver
+    def __init__(self, core: Core, *, scheduler: TurnScheduler, bytes_max: int) -> None:
+        self._core = core
+        self._scheduler = scheduler
+        self._bytes_max = bytes_max
         self._held: dict[str, int] = {}
         """Agent -> bytes that are held up for it."""
         self._held_bytes = 0
@@ -38,43 +41,43 @@ class Backpressure:
         Raises:
             Overloaded: It cannot.
         """
-        driver = self._driver
+        core = self._core
         # The router has no limit for an agent whose participant has left, since turns must not fail because of a deploy.
-        backlog = driver.machine.router.backlogs.get(agent)
+        backlog = core.machine.router.backlogs.get(agent)
         if backlog is not None and (
             backlog.size >= UNROUTED_BYTES_MAX or backlog.senders.total() >= UNROUTED_MESSAGES_MAX
         ):
             waiting = f"{backlog.senders.total()} messages of {backlog.size} bytes"
             raise Overloaded(f"nobody hosts {agent}, and {waiting} wait for it already")
-        in_flight = driver.machine.outgoing_bytes + driver.machine.unrouted_bytes + driver.scheduler.mailbox_bytes
-        most = driver.config.in_flight_bytes_max
+        in_flight = core.machine.outgoing_bytes + core.machine.unrouted_bytes + self._scheduler.mailbox_bytes
+        most = self._bytes_max
         if in_flight <= most:
             return
         self._count()
         of_others = self._held_bytes - self._held.get(agent, 0)
         if in_flight - min(of_others, UNROUTED_BYTES_MAX + 2 * most) <= most:
             return
-        sentence = f"{in_flight} bytes are in flight at {driver.id}; the limit is {most}"
+        sentence = f"{in_flight} bytes are in flight at {core.id}; the limit is {most}"
         cause = agent if agent in self._held else self._largest
         if cause:
             sentence += f". {self._held[cause]} of them wait for {cause}, {self._why(cause)}; see `cleancut doctor`"
         raise Overloaded(sentence)
 
     def _why(self, agent: str) -> str:
-        if agent in self._driver.machine.router.backlogs:
+        if agent in self._core.machine.router.backlogs:
             return "which nobody hosts"
         return "which has stopped, or waits for a retry or a decision"
 
     def _count(self) -> None:
-        driver = self._driver
-        began = driver.clock.stopwatch()
+        core = self._core
+        began = core.clock.stopwatch()
         if began < self._valid_until:
             return
-        router = driver.machine.router
+        router = core.machine.router
         # Without a topology no agent runs here yet: all messages wait, and none of them for long.
-        held = {agent: backlog.size for agent, backlog in router.backlogs.items()} if driver.machine.topology else {}
-        work = len(held) + len(driver.hosts)
-        for host in driver.hosts:
+        held = {agent: backlog.size for agent, backlog in router.backlogs.items()} if core.machine.topology else {}
+        work = len(held) + len(core.roster.hosts)
+        for host in core.roster.hosts:
             failed_before = host.mailbox and host.mailbox[0][0].attempts
             if failed_before or host.dead or host.retries or host.questions or host.parked is not None:
                 messages = host.unhandled()
@@ -83,4 +86,4 @@ class Backpressure:
         self._held, self._held_bytes = held, sum(held.values())
         self._largest = max(held, key=held.__getitem__, default="")
         if work > _CHEAP_COUNT:
-            self._valid_until = began + _RECOUNT_FACTOR * (driver.clock.stopwatch() - began)
+            self._valid_until = began + _RECOUNT_FACTOR * (core.clock.stopwatch() - began)

@@ -24,7 +24,11 @@ from protocol.errors import LocalProtocolError, Refused, describe
 if TYPE_CHECKING:
     import aiohttp
 
-    from participant.runtime.driver import Driver
+    from participant.runtime.control.connection import Control
+    from participant.runtime.core import Core
+    from participant.runtime.outside.input_gate import InputGate
+    from participant.runtime.outside.replies import Replies
+
 
 _WAIT_SECONDS: Final = 10
 """One wait. After it a coordinator that has gone silent is given up, and the next one is asked."""
@@ -36,60 +40,66 @@ class OutsideCaller(Part):
     """The calls that the program of one participant makes.
 
     Args:
-        driver: The participant's driver.
+        core: See `Core`.
+        gate: Takes the message of a call.
+        replies: Has the replies of the agents here.
+        control: Knows the coordinators' addresses.
         token: For the coordinators' API.
     """
 
-    def __init__(self, driver: Driver, token: str) -> None:
-        self._driver = driver
+    def __init__(self, core: Core, *, gate: InputGate, replies: Replies, control: Control, token: str) -> None:
+        self._core = core
+        self._gate = gate
+        self._replies = replies
+        self._control = control
         self._token = token
         self._session: aiohttp.ClientSession | None = None
         self._coordinator = 0
 
     async def call(self, agent: str, message: object, *, token: str, seconds: float | None, wanted: Any) -> Any:  # noqa: ANN401 - any type
         """See `Participant.call`."""
-        driver, turn = self._driver, TURN_CONTEXT.get(None)
-        if turn is not None and not turn.closed and getattr(turn, "host", None) in driver.hosts:
+        core = self._core
+        turn = TURN_CONTEXT.get(None)
+        if turn is not None and not turn.closed and getattr(turn, "host", None) in core.roster.hosts:
             raise LocalProtocolError("participant.call inside of a turn would be repeated with it: use ctx.call")
         if seconds is not None:
             nanoseconds(seconds, "call")
         if wanted is not None:
             schema_of(wanted)
         again = "Call again with the same token" if token else "With token=... you could ask for the reply again"
-        outcome = Outcome(PENDING, reason=f"{driver.id} is no member yet")
+        outcome = Outcome(PENDING, reason=f"{core.id} is no member yet")
         try:
             async with asyncio.timeout(seconds):
-                await driver.lifetime.wait(driver.lifetime.member)
+                await core.lifetime.wait(core.lifetime.member)
                 self._demand_way(agent)
                 outcome = Outcome(PENDING)
-                taken = await driver.input.take(agent, message, token, call=True)
-                while outcome.state == PENDING and not driver.lifetime.ended.is_set():
-                    found = await driver.replies.wait(agent, taken.id, _WAIT_SECONDS, new=not taken.duplicate)
+                taken = await self._gate.take(agent, message, token, call=True)
+                while outcome.state == PENDING and not core.lifetime.ended.is_set():
+                    found = await self._replies.wait(agent, taken.id, _WAIT_SECONDS, new=not taken.duplicate)
                     outcome = await self._fetch(agent, taken.id) if found.state == ELSEWHERE else found
         except TimeoutError:
             why = outcome.reason or "`cleancut status` says what holds it up"
             raise CallTimeout(f"{agent} has not answered within {seconds:g} s: {why}. {again}") from None
         if outcome.state == PENDING:
-            driver.lifetime.check()
-            raise Refused("ended", f"{driver.id} has ended before {agent} has answered. {again}")
+            core.lifetime.check()
+            raise Refused("ended", f"{core.id} has ended before {agent} has answered. {again}")
         if outcome.answer is None:
             raise CallFailed(outcome.reason)
         return value_of(outcome.answer, agent, wanted=wanted, request=type(message), module="__main__")
 
     def _demand_way(self, agent: str) -> None:
-        driver = self._driver
-        here = agent in driver.on_demand.shards or driver.scheduler.host_of(agent) is not None
-        if not isinstance(driver.control, ControlClient) and not here:
-            raise Refused("no-agent", f"{driver.id} does not host {agent!r:.200}, and can call only its own agents")
+        here = agent in self._core.machine.router.shards or self._core.roster.get(agent) is not None
+        if not isinstance(self._control, ControlClient) and not here:
+            raise Refused("no-agent", f"{self._core.id} does not host {agent!r:.200}, and can call only its own agents")
 
     async def _fetch(self, agent: str, request: bytes) -> Outcome:
         """Ask one coordinator. If that does not help, the outcome is pending, with the reason."""
         import aiohttp
 
         self._demand_way(agent)
-        control, chosen = self._driver.control, self._coordinator
+        control, chosen = self._control, self._coordinator
         assert isinstance(control, ControlClient), "checked just now"
-        if self._driver.lifetime.ended.is_set():
+        if self._core.lifetime.ended.is_set():
             return Outcome(PENDING)
         if self._session is None:
             self._session = aiohttp.ClientSession(

@@ -15,7 +15,6 @@ from participant.agents.context import encode_envelope, too_long
 from participant.logs.inputs import digests_with, process_message_id, token_message_id
 from participant.machine.events import MessageIngested
 from participant.runtime.disk.folder import Life
-from participant.runtime.outside.backpressure import Backpressure
 from participant.runtime.outside.input_log import InputLog, Taken, TakenInVain, refusal_code
 from participant.runtime.outside.relay import Relay
 from participant.snapshots.takeover import renamed_delivery
@@ -26,12 +25,16 @@ from protocol.ids import agent_id
 from protocol.limits import MESSAGE_BYTES_MAX, RELAY_END_SECONDS
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine, Mapping
+    from collections.abc import Awaitable, Callable, Coroutine, Mapping
     from typing import Any
 
+    from participant.config import ParticipantConfig
     from participant.machine.events import Delivery
+    from participant.runtime.core import Core
     from participant.runtime.disk.folder import LocalFolder
-    from participant.runtime.driver import Driver
+    from participant.runtime.outside.backpressure import Backpressure
+    from participant.runtime.program import Program
+    from participant.runtime.turn_log.log import TurnLog
     from protocol.control.messages import Ingest
     from protocol.ids import MessageId
 
@@ -42,56 +45,80 @@ class InputGate:
     """Takes the outside input of one participant.
 
     Args:
-        driver: The participant's driver.
+        core: See `Core`.
+        program: Knows the types of messages.
+        backpressure: Says whether there is room for more input.
+        turn_log: The log of turns; None: turns are not logged.
+        about: See `Failures.about`.
+        taken: Called when an input does not wait for the log any more.
+        wait_idle: See `Participant.wait_idle`.
+        config: The participant's settings.
         folder: Keeps the input; None: it is not kept.
         boot_id: Hex digits that name this process.
     """
 
-    def __init__(self, driver: Driver, folder: LocalFolder | None, *, boot_id: str) -> None:
-        self._driver = driver
+    def __init__(
+        self,
+        core: Core,
+        *,
+        program: Program,
+        backpressure: Backpressure,
+        turn_log: TurnLog | None,
+        about: Callable[[str, bytes], str],
+        taken: Callable[[], None],
+        wait_idle: Callable[[], Awaitable[None]],
+        config: ParticipantConfig,
+        folder: LocalFolder | None,
+        boot_id: str,
+    ) -> None:
+        self._core = core
+        self._program = program
+        self._backpressure = backpressure
+        self._turn_log = turn_log
+        self._about = about
+        self._taken = taken
+        self._wait_idle = wait_idle
         self._boot_id = boot_id
         self.closed = False
         """The participant is leaving, and takes no new input."""
         self.taking = 0
         """Inputs that were let in, and wait for the log."""
-        self._backpressure = Backpressure(driver)
         self._minted = 0
         """How many ids were made for inputs without a token."""
         self.renames: Mapping[str, str] = {}
         """Agents that the last rollback has renamed -> their new names."""
-        config = driver.config
         self.log: InputLog | None = None
         self._relay: Relay | None = None
         if folder is not None:
             self.log = InputLog(
                 folder,
                 cluster=config.cluster,
-                identity=driver.cluster_identity,
+                identity=core.cluster_identity,
                 participant=config.id,
                 enters=self._enters,
                 mint=self._mint,
                 had=self._had,
-                digests=digests_with(driver.program.registry),
-                failed=driver.end,
+                digests=digests_with(program.registry),
+                failed=core.end,
                 bytes_max=config.input_log_bytes_max,
                 allow_lost=config.allow_lost_input,
-                relays=driver.program.agentless,
+                relays=program.agentless,
             )
-            if driver.program.agentless:
-                self._relay = Relay(driver, self.log)
+            if program.agentless:
+                self._relay = Relay(core, self.log)
 
     # --- from users and coordinators ----------------------------------------------------------------------------------
 
     async def take(self, agent: str, message: object, token: str, *, call: bool = False) -> Taken:
         """See `Participant.ingest`. With `call`, the agent keeps its reply."""
         self._demand_room(agent)
-        name, version, body = self._driver.program.registry.encode(message)
+        name, version, body = self._program.registry.encode(message)
         return await self._take(agent, name, -version if call else version, body, token)
 
     def take_volatile(self, agent: str, message: object) -> None:
         """See `Participant.ingest_nowait`."""
         self._demand_room(agent)
-        self._enter_volatile(agent, *self._driver.program.registry.encode(message))
+        self._enter_volatile(agent, *self._program.registry.encode(message))
 
     async def take_asked(self, asked: Ingest) -> Ingested | None:
         """Take an input that came over the coordinators' API.
@@ -100,7 +127,7 @@ class InputGate:
             The answer; None if nobody knows whether the input was taken.
         """
         try:
-            name, version, body = self._driver.program.registry.encode_json(asked.name, asked.version, asked.body)
+            name, version, body = self._program.registry.encode_json(asked.name, asked.version, asked.body)
             taken = await self._take(asked.agent, name, -version if asked.call else version, body, asked.token)
         except SnapshotError as error:
             code = refusal_code(error)
@@ -118,16 +145,15 @@ class InputGate:
 
     async def _take(self, agent: str, name: str, version: int, body: bytes, token: str) -> Taken:
         self._demand_room(agent)
-        driver = self._driver
         if self.log is None:
             if token:
                 raise Refused(
                     "no-input-log",
-                    f"{driver.id} keeps no input: give it a folder for local files (local=...) to use tokens",
+                    f"{self._core.id} keeps no input: give it a folder for local files (local=...) to use tokens",
                 )
             return self._enter_volatile(agent, name, version, body)
         target = agent_id(agent)
-        refusal = driver.machine.refusal(target, len(body))
+        refusal = self._core.machine.refusal(target, len(body))
         if refusal is not None:
             raise refusal
         self.taking += 1
@@ -135,9 +161,9 @@ class InputGate:
             taken = await self.log.add(target, name, version, body, token=token)
         finally:
             self.taking -= 1
-            driver.departure.look()
-        driver.lifetime.check()
-        if taken.duplicate and (sentence := driver.failures.about(target, taken.id)):
+            self._taken()
+        self._core.lifetime.check()
+        if taken.duplicate and (sentence := self._about(target, taken.id)):
             log.warning("input with token %a: %s", token, sentence)
             taken = TakenInVain(*taken)
             taken.dead_letter = sentence
@@ -145,31 +171,31 @@ class InputGate:
 
     def _demand_room(self, agent: str) -> None:
         """Raise if no input can be taken now. This comes first, so that a refused input has had no effect."""
-        driver = self._driver
-        driver.lifetime.check()
-        machine = driver.machine
-        if driver.lifetime.ended.is_set() or machine.leaving or machine.suspending or self.closed:
-            raise Refused("leaving", f"{driver.id} is leaving the cluster and takes no input")
+        core = self._core
+        core.lifetime.check()
+        machine = core.machine
+        if core.lifetime.ended.is_set() or machine.leaving or machine.suspending or self.closed:
+            raise Refused("leaving", f"{core.id} is leaving the cluster and takes no input")
         self._backpressure.demand_room(agent)
 
     # --- to the machine -----------------------------------------------------------------------------------------------
 
     def _enter_volatile(self, agent: str, name: str, version: int, body: bytes) -> Taken:
-        driver = self._driver
+        core = self._core
         target = agent_id(agent)
         identity = self._mint()
-        envelope = Envelope(identity, OUTSIDE, target, name, version, body, driver.machine.incarnation)
+        envelope = Envelope(identity, OUTSIDE, target, name, version, body, core.machine.incarnation)
         data = encode_envelope(envelope)
         if len(data) > MESSAGE_BYTES_MAX:
             raise too_long(name, len(data))
-        refusal = driver.machine.refusal(target, len(data))
+        refusal = core.machine.refusal(target, len(data))
         if refusal is not None:
             raise refusal
-        if driver.turn_log is not None:
-            driver.turn_log.taken(0, data)
-        driver.feed(MessageIngested((envelope, data)))
-        if driver.closed:
-            driver.lifetime.check()
+        if self._turn_log is not None:
+            self._turn_log.taken(0, data)
+        core.feed(MessageIngested((envelope, data)))
+        if core.lifetime.closed:
+            core.lifetime.check()
         return Taken(identity, 0, duplicate=False)
 
     def _mint(self) -> MessageId:
@@ -180,62 +206,57 @@ class InputGate:
 
     def _enters(self, delivery: Delivery, taken_in: int) -> None:
         """Give a durable input to the machine. If it enters again after a rollback, its agent may have another name by now."""
-        driver = self._driver
-        ancestry = driver.machine.ancestry
+        ancestry = self._core.machine.ancestry
         if not taken_in or ancestry is None:
             delivery = renamed_delivery(delivery, self.renames)
         elif ancestry.named and taken_in != ancestry.incarnation:
             target = delivery[0].target
             called = ancestry.called(target, taken_in)
             delivery = renamed_delivery(delivery, {target: called} if called != target else {})
-        if driver.turn_log is not None and not driver.machine.has_had(delivery[0]):
-            driver.turn_log.taken(self.position, delivery[1])
-        driver.feed(MessageIngested(delivery))
+        if self._turn_log is not None and not self._core.machine.has_had(delivery[0]):
+            self._turn_log.taken(self.position, delivery[1])
+        self._core.feed(MessageIngested(delivery))
         if self._relay is not None:
             self._relay.look_soon()
 
     async def finish(self) -> None:
         """Give the input of a participant without agents a moment to arrive, before the participant stops."""
-        driver = self._driver
-        if driver.program.agentless and not driver.hosts and not driver.lifetime.ended.is_set():
+        core = self._core
+        if self._program.agentless and not core.roster.hosts and not core.lifetime.ended.is_set():
             with suppress(TimeoutError):
-                await asyncio.wait_for(driver.wait_idle(), RELAY_END_SECONDS)
-            if driver.machine.outgoing_bytes or driver.machine.unrouted_bytes:
+                await asyncio.wait_for(self._wait_idle(), RELAY_END_SECONDS)
+            if core.machine.outgoing_bytes or core.machine.unrouted_bytes:
                 fate = "is lost" if self.log is None else "is sent when it starts again"
-                log.warning("%s stops without leave() before all its input has arrived; the rest %s", driver.id, fate)
+                log.warning("%s stops without leave() before all its input has arrived; the rest %s", core.id, fate)
         if self._relay is not None:
             self._relay.close()
 
     def _had(self, message: MessageId) -> bytes | None:
         """Digest of an input that an agent here has received; None: no agent here has received it."""
-        return self._driver.machine.inputs.digest(message)
+        return self._core.machine.inputs.digest(message)
 
     # --- beginnings ---------------------------------------------------------------------------------------------------
 
-    def begin(self, epoch: int | None) -> None:
+    def begin(self, epoch: int | None, *, position: int | None, began: int | None) -> None:
         """Let input enter, because the agents start: first the input after the epoch's cut again, then new input.
 
         Call this in the same step in which the agents start, since a cut may follow before any input has entered.
 
         Args:
             epoch: The epoch from which the agents come; None: they are fresh.
+            position: See `Restorer.input_position`.
+            began: See `Restorer.input_from`.
         """
         if self.log is None:
             return
-        driver = self._driver
-        machine, restorer = driver.machine, driver.restorer
+        machine = self._core.machine
         if epoch is None:
             ticket = self.log.hold(epoch=None, ancestry=machine.ancestry)
         else:
-            ticket = self.log.hold(
-                epoch=epoch,
-                position=restorer.input_position,
-                began=restorer.input_from,
-                ancestry=machine.ancestry,
-            )
+            ticket = self.log.hold(epoch=epoch, position=position, began=began, ancestry=machine.ancestry)
         life = Life(machine.incarnation, machine.session)
         restoring = self.log.restore(life, ticket, newest_epoch=machine.newest_epoch)
-        driver.tasks.spawn(self._let_in(restoring), name="input begins" if epoch is None else "input comes again")
+        self._core.tasks.spawn(self._let_in(restoring), name="input begins" if epoch is None else "input comes again")
 
     async def _let_in(self, work: Coroutine[Any, Any, int]) -> None:
         try:
@@ -243,17 +264,17 @@ class InputGate:
         except RecoveryError as error:
             log.info("%s", error)
         except SnapshotError as error:
-            self._driver.end(error)
+            self._core.end(error)
         else:
             if count:
                 log.info("%d inputs came again", count)
         # Callers that wait until the participant is idle waited for this, too.
-        self._driver.wake()
+        self._core.wake()
 
     @property
     def busy(self) -> bool:
         """Whether input is on its way from the log to the agents."""
-        return self.log is not None and self.log.busy and self._driver.lifetime.member.is_set()
+        return self.log is not None and self.log.busy and self._core.lifetime.member.is_set()
 
     @property
     def position(self) -> int:

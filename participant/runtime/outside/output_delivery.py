@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from participant.machine.outbox import Durability, OutboxEffect, OutboxEvent, Receipt
     from participant.runtime.base.clock import Cancellable, Clock
     from participant.runtime.base.tasks import TaskSet
+    from participant.runtime.roster import Roster
     from participant.sinks.base import Sink
     from protocol.ids import ClusterIdentity
     from protocol.outputs.output import Output
@@ -88,7 +89,7 @@ class OutputDelivery(Part):
     def __init__(
         self,
         sinks: Sequence[Sink],
-        hosts: Sequence[AgentHost],
+        roster: Roster,
         *,
         cluster: Callable[[], ClusterIdentity],
         fenced_as: Callable[[], str],
@@ -103,7 +104,7 @@ class OutputDelivery(Part):
         self._sinks = {each.name: each for each in sinks}
         if len(self._sinks) < len(sinks):
             raise ConfigError("sinks", "two of them have the same name")
-        self._hosts = {host.id: host for host in hosts}
+        self._hosts = roster.by_id
         self._cluster = cluster
         self._fenced_as = fenced_as
         """Returns the cluster's identity for fencing tokens; "": the cluster has only a name."""
@@ -126,8 +127,6 @@ class OutputDelivery(Part):
         """Batches that were ordered before this participant had a fencing token."""
         self._timer: Cancellable | None = None
         self._closed = False
-        for host in hosts:
-            host.sinks = self._sinks
 
     # --- from the participant -----------------------------------------------------------------------------------------
 
@@ -188,32 +187,25 @@ class OutputDelivery(Part):
                         f"(its sinks: {known})"
                     )
 
-    def restored(self, hosts: Iterable[AgentHost], *, epoch: int) -> None:
+    def restored(self, hosts: Sequence[AgentHost], *, epoch: int) -> None:
         """Agents were loaded from a committed epoch. Drop all older outputs, and release those that came with the agents.
 
         Args:
             hosts: All agents that are here now. `AgentHost.load` has given them their outputs from the epoch.
             epoch: The epoch from which they come; 0: the start of the cluster.
         """
-        hosts = list(hosts)
         self.check(hosts)
-        self._hosts = {host.id: host for host in hosts}
         self._step(OutboxReset())
-        self.add_hosts(hosts, epoch=epoch)
+        self.release(hosts, epoch=epoch)
 
-    def attach(self, host: AgentHost) -> None:
-        """An agent may emit here from now on."""
-        self._hosts[host.id] = host
-        host.sinks, host.emits_refused = self._sinks, self._emits_refused
+    def added(self, hosts: Sequence[AgentHost]) -> None:
+        """See `Part`."""
+        for host in hosts:
+            host.sinks, host.emits_refused = self._sinks, self._emits_refused
 
-    def detach(self, host: AgentHost) -> None:
-        """An agent is not here any more."""
-        del self._hosts[host.id]
-
-    def add_hosts(self, hosts: Iterable[AgentHost], *, epoch: int) -> None:
+    def release(self, hosts: Iterable[AgentHost], *, epoch: int) -> None:
         """Release the outputs that these agents have brought from a committed epoch."""
         for host in hosts:
-            self.attach(host)
             held, host.outputs = tuple(host.outputs.values()), {}
             self._step(OutputsRestored(agent=host.id, outputs=held, through=epoch))
 

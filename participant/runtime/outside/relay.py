@@ -16,7 +16,7 @@ from protocol.limits import RELAY_NOTE_NS, RELAY_WAITING_NOTE_NS
 
 if TYPE_CHECKING:
     from participant.runtime.base.clock import Cancellable
-    from participant.runtime.driver import Driver
+    from participant.runtime.core import Core
     from participant.runtime.outside.input_log import InputLog
     from protocol.channels.fifo import SendingEnd
     from protocol.snapshot.topology import Topology
@@ -37,8 +37,8 @@ class _Sample(NamedTuple):
 class Relay:
     """The notes of one participant."""
 
-    def __init__(self, driver: Driver, log: InputLog) -> None:
-        self._driver = driver
+    def __init__(self, core: Core, log: InputLog) -> None:
+        self._core = core
         self._log = log
         self._timer: Cancellable | None = None
         self._sample: _Sample | None = None
@@ -46,16 +46,16 @@ class Relay:
     def look_soon(self, after_ns: int = RELAY_NOTE_NS) -> None:
         """Input has entered."""
         if self._timer is None:
-            clock = self._driver.clock
+            clock = self._core.clock
             self._timer = clock.call_at(Instant(clock.now() + after_ns), self._look)
 
     def _look(self) -> None:
         self._timer = None
-        if self._driver.lifetime.ended.is_set():
+        if self._core.lifetime.ended.is_set():
             return
         self._note()
         if self._log.passed != Passed(self._log.position):
-            self.look_soon(RELAY_WAITING_NOTE_NS if self._driver.machine.unrouted_bytes else RELAY_NOTE_NS)
+            self.look_soon(RELAY_WAITING_NOTE_NS if self._core.machine.unrouted_bytes else RELAY_NOTE_NS)
 
     def close(self) -> None:
         """Make the last note."""
@@ -66,7 +66,7 @@ class Relay:
     def _note(self) -> None:
         if not self._log.takes_input:
             return
-        machine = self._driver.machine
+        machine = self._core.machine
         waiting = tuple(message.id for message, _ in machine.router.unrouted if message.source == OUTSIDE)
         peers = machine.router.peers()
         sent = [(peer.sending, peer.sending.sent + len(peer.waiting)) for peer in peers if peer.sending]

@@ -33,10 +33,16 @@ if TYPE_CHECKING:
 
     from participant.agents.agent import Agent
     from participant.agents.host import AgentHost
-    from participant.runtime.driver import Driver
+    from participant.machine.events import EnterTopology
+    from participant.runtime.core import Core
+    from participant.runtime.hosting.sleepers import Sleepers
+    from participant.runtime.outside.input_gate import InputGate
+    from participant.runtime.turn_log.log import TurnLog
+    from participant.runtime.turns.scheduler import TurnScheduler
     from protocol.calls import Answer
     from protocol.control.messages import Consult
     from protocol.control.operator_requests import ReadReply
+    from protocol.ports import ObjectStore
 
 _ASK_AGAIN_SECONDS: Final = 1.0
 """A wish for an epoch is lost with a connection or a leader."""
@@ -67,8 +73,21 @@ class _Left(NamedTuple):
 class Replies(Part):
     """See the module."""
 
-    def __init__(self, driver: Driver) -> None:
-        self._driver = driver
+    def __init__(
+        self,
+        core: Core,
+        *,
+        scheduler: TurnScheduler,
+        sleepers: Sleepers,
+        gate: InputGate,
+        turn_log: TurnLog | None,
+        store: ObjectStore,
+    ) -> None:
+        self._core = core
+        self._scheduler = scheduler
+        self._sleepers = sleepers
+        self._gate = gate
+        self._turn_log = turn_log
         self._running = False
         self._halts = 0
         self._waiting: dict[bytes, list[asyncio.Event]] = {}
@@ -78,7 +97,7 @@ class Replies(Part):
         self._cuts: dict[int, int] = {}
         """Open epoch -> number of calls that had ended at its cut."""
         self._ask_at = 0.0
-        self.stored = StoredReplies(driver)
+        self._stored = StoredReplies(core, sleepers, store)
         self._left: OrderedDict[bytes, _Left] = OrderedDict()
         self._waking: dict[str, dict[bytes, None]] = {}
         """Agent -> calls whose callers wait until it is awake."""
@@ -95,7 +114,7 @@ class Replies(Part):
         Raises:
             SnapshotError: The log of turns does not work.
         """
-        driver, loop, news = self._driver, asyncio.get_running_loop(), asyncio.Event()
+        loop, news = asyncio.get_running_loop(), asyncio.Event()
         began = loop.time()
         end = began + seconds
         self._expire()
@@ -112,7 +131,7 @@ class Replies(Part):
                     until = min(end, loop.time() + _ASK_AGAIN_SECONDS)
                 elif agent in self._waking:
                     until = max(end, began + _STORE_SECONDS)
-                if loop.time() >= max(end, until) or driver.lifetime.ended.is_set():
+                if loop.time() >= max(end, until) or self._core.lifetime.ended.is_set():
                     return Outcome(PENDING)
                 with suppress(TimeoutError):
                     async with asyncio.timeout_at(until):
@@ -123,22 +142,18 @@ class Replies(Part):
                 del self._waiting[request]
 
     def _look(self, agent: str, request: bytes, *, new: bool) -> Outcome:
+        core = self._core
         if not self._running:
             return Outcome(PENDING)
-        driver = self._driver
         if (left := self._left_of(request)) is not None and left.agent == agent:
             return left.outcome
-        host = driver.scheduler.host_of(agent)
-        if host is None and driver.scheduler.running:
-            host = driver.sleepers.wake(agent)
-            if (
-                host is None
-                and driver.machine.router.is_here(agent)
-                and driver.machine.inputs.digest(request) is not None
-            ):
+        host = core.roster.get(agent)
+        if host is None and self._scheduler.running:
+            host = self._sleepers.wake(agent)
+            if host is None and core.machine.router.is_here(agent) and core.machine.inputs.digest(request) is not None:
                 return Outcome(NO_REPLY, reason=NO_REPLY_REASON)
         if host is None:
-            return Outcome(PENDING if agent in driver.on_demand.shards else ELSEWHERE)
+            return Outcome(PENDING if agent in core.machine.router.shards else ELSEWHERE)
         if host.stored is not None:
             self._waking.setdefault(agent, {})[request] = None
             return Outcome(PENDING)
@@ -147,26 +162,26 @@ class Replies(Part):
             return Outcome(ANSWERED, answer)
         if letter := host.letters.get(request):
             return Outcome(FAILED, reason=failure_sentence(agent, request, letter.reason))
-        if new or self._driver.machine.inputs.digest(request) is None or _waits_at(host, request):
+        if new or core.machine.inputs.digest(request) is None or _waits_at(host, request):
             return Outcome(PENDING)
         return Outcome(NO_REPLY, reason=NO_REPLY_REASON)
 
     async def _is_safe(self, request: bytes) -> bool:
         """Whether no crash undoes the end of this call. If an epoch is needed for that, it is asked for."""
-        driver, halts = self._driver, self._halts
-        if driver.turn_log is not None:
-            if driver.lifetime.ended.is_set():
+        halts = self._halts
+        if self._turn_log is not None:
+            if self._core.lifetime.ended.is_set():
                 return False
             try:
                 async with asyncio.timeout(_LOG_SECONDS):
-                    await driver.turn_log.covered()
+                    await self._turn_log.covered()
             except TimeoutError:
                 return False
             return halts == self._halts
         number, now = self._unsaved.get(request, 0), asyncio.get_running_loop().time()
         if number > max(self._cuts.values(), default=0) and now >= self._ask_at:
             self._ask_at = now + _ASK_AGAIN_SECONDS
-            driver.feed(EpochWanted(reason="a caller waits for a reply"))
+            self._core.feed(EpochWanted(reason="a caller waits for a reply"))
         return not number
 
     # --- over the coordinators' API -----------------------------------------------------------------------------------
@@ -181,21 +196,21 @@ class Replies(Part):
 
     async def _find(self, token: str, *, may_read: bool = True) -> dict[str, Any]:
         """Which agent here has the call with this token."""
-        driver = self._driver
-        if not self._running or driver.input.busy:
+        core = self._core
+        if not self._running or self._gate.busy:
             return {"state": PENDING}
-        request = token_message_id(token_hash(driver.cluster_identity(), token))
-        for host in driver.hosts:
+        request = token_message_id(token_hash(core.cluster_identity(), token))
+        for host in core.roster.hosts:
             if (host.replies and host.replies.get(request)) or host.letters.get(request) or _waits_at(host, request):
                 return {"state": PENDING, "agent": host.id, "message": request.hex()}
-        for message, _ in driver.machine.router.unrouted:
+        for message, _ in core.machine.router.unrouted:
             if message.id == request:
                 return {"state": PENDING, "agent": message.target, "message": request.hex()}
-        if driver.machine.inputs.digest(request) is None:
+        if core.machine.inputs.digest(request) is None:
             return {"state": ELSEWHERE}
-        agent = left.agent if (left := self._left_of(request)) is not None else self.stored.agent_of(request)
+        agent = left.agent if (left := self._left_of(request)) is not None else self._stored.agent_of(request)
         if agent is None and may_read:
-            await self.stored.read(_STORE_SECONDS)
+            await self._stored.read(_STORE_SECONDS)
             return await self._find(token, may_read=False)
         if agent:
             return {"state": PENDING, "agent": agent, "message": request.hex()}
@@ -203,7 +218,7 @@ class Replies(Part):
 
     async def _read(self, what: ReadReply) -> dict[str, Any]:
         state, answer, reason = await self.wait(what.agent, what.message, what.wait_ms / 1000)
-        host, left = self._driver.scheduler.host_of(what.agent), self._left.get(what.message)
+        host, left = self._core.roster.get(what.agent), self._left.get(what.message)
         cls = type(host.agent) if host is not None else None if left is None else left.cls
         if answer is None or cls is None:
             return {"state": state if answer is None else ELSEWHERE, "reason": reason}
@@ -213,7 +228,7 @@ class Replies(Part):
 
     def ended(self, request: bytes) -> None:
         """A call has its reply, or is a dead letter."""
-        if self._driver.turn_log is None:
+        if self._turn_log is None:
             self._ended += 1
             self._unsaved[request] = self._ended
         self._wake((request,))
@@ -231,7 +246,7 @@ class Replies(Part):
             if not awaited_only or each.request in self._waiting
         }
         outcomes |= {each: Outcome(FAILED, reason=failure_sentence(host.id, each, FORGOTTEN)) for each in dropped}
-        until = self._driver.clock.now() + FORGOTTEN_REPLY_NS
+        until = self._core.clock.now() + FORGOTTEN_REPLY_NS
         self._expire()
         self._left.update(
             (request, _Left(host.id, type(host.agent), each, until)) for request, each in outcomes.items()
@@ -245,12 +260,13 @@ class Replies(Part):
     def _expire(self) -> None:
         while self._left:
             request, oldest = next(iter(self._left.items()))
-            if request in self._waiting or (len(self._left) <= REPLIES_MAX and oldest.until > self._driver.clock.now()):
+            if request in self._waiting or (len(self._left) <= REPLIES_MAX and oldest.until > self._core.clock.now()):
                 return
             del self._left[request]
 
-    def enter(self) -> None:
-        """A topology begins. The agents run, and some may have come."""
+    def entered(self, effect: EnterTopology) -> None:
+        """See `Part`."""
+        del effect
         self._running = True
         self._waking.clear()
         self._wake(self._waiting)

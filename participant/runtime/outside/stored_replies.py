@@ -15,8 +15,10 @@ from protocol.epochs.packs import ChunkReader
 from protocol.errors import SnapshotError
 
 if TYPE_CHECKING:
-    from participant.runtime.driver import Driver
+    from participant.runtime.core import Core
+    from participant.runtime.hosting.sleepers import Sleepers
     from protocol.epochs.manifest import AgentSnapshot
+    from protocol.ports import ObjectStore
 
 log = logging.getLogger("cleancut.participant")
 
@@ -26,20 +28,14 @@ _BATCH: Final = 256
 class StoredReplies:
     """See the module."""
 
-    def __init__(self, driver: Driver) -> None:
-        self._driver = driver
-        self._unread: dict[str, None] = {}
+    def __init__(self, core: Core, sleepers: Sleepers, store: ObjectStore) -> None:
+        self._core = core
+        self._sleepers = sleepers
+        self._store = store
+        self._unread = sleepers.unread_replies
         self._agents: dict[bytes, str] = {}
         """By request, as long as its token is remembered."""
         self._task: asyncio.Task[None] | None = None
-
-    def add(self, agent: str) -> None:
-        """An agent with replies has fallen asleep."""
-        self._unread[agent] = None
-
-    def remove(self, agent: str) -> None:
-        """An agent is not here any more."""
-        self._unread.pop(agent, None)
 
     def agent_of(self, request: bytes) -> str | None:
         """The agent that had this reply. "": no sleeping one has it. None: not all are read."""
@@ -48,24 +44,25 @@ class StoredReplies:
     async def read(self, seconds: float) -> None:
         """Read what is not known yet. That goes on when the time is over."""
         if self._task is None:
-            self._task = self._driver.tasks.spawn(self._read(), name="read the replies of sleeping agents")
+            self._task = self._core.tasks.spawn(self._read(), name="read the replies of sleeping agents")
         await asyncio.wait({self._task}, timeout=seconds)
 
     async def _read(self) -> None:
-        driver, reader = self._driver, ChunkReader(self._driver.waker.store)
+        reader = ChunkReader(self._store)
         failed: list[str] = []
         while self._unread:
             agents = [self._unread.popitem()[0] for _ in range(min(_BATCH, len(self._unread)))]
-            records = [driver.sleepers.record(agent) for agent in agents if agent in driver.sleepers.asleep]
+            records = [self._sleepers.record(agent) for agent in agents if agent in self._sleepers.asleep]
             try:
                 self._agents |= self._remembered(await in_thread(_requests, records, reader))
             except SnapshotError as error:
                 log.warning("the replies of sleeping agents cannot be read: %s", error)
                 failed += agents
-        self._agents, self._unread, self._task = self._remembered(self._agents), dict.fromkeys(failed), None
+        self._unread.update(dict.fromkeys(failed))
+        self._agents, self._task = self._remembered(self._agents), None
 
     def _remembered(self, agents: dict[bytes, str]) -> dict[bytes, str]:
-        inputs = self._driver.machine.inputs
+        inputs = self._core.machine.inputs
         return {request: agent for request, agent in agents.items() if inputs.digest(request) is not None}
 
 

@@ -211,10 +211,21 @@ class StepRunner(Part):
         """Agents with a step that runs, even if its turn has ended."""
         return set(self._doing.values())
 
-    @property
-    def places(self) -> Places:
-        """It has to learn of agents on demand that come and go."""
-        return self._places
+    async def agents_with_undone(self) -> set[str]:
+        """See `Places.agents_with_undone`."""
+        return await self._places.agents_with_undone()
+
+    def added(self, hosts: Sequence[AgentHost]) -> None:
+        """See `Part`."""
+        for host in hosts:
+            if host.on_demand and host.undone is None:  # else `resumed` has seen to it, or `rolled_back` will
+                self._places.add_host(host)
+
+    def removed(self, hosts: Sequence[AgentHost]) -> None:
+        """See `Part`."""
+        for host in hosts:
+            if host.on_demand:
+                self._places.remove_host(host)
 
     def rolled_back(
         self, base: int, ancestry: Ancestry | None = None, line: int = 0, shards: Shards = NO_SHARDS

@@ -8,7 +8,7 @@ enough to restore the participant.
 from __future__ import annotations
 
 import hashlib
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
@@ -19,6 +19,13 @@ from protocol.shards import NO_SHARDS, Shards
 from protocol.system.uptime import Clocks
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from participant.agents.host import AgentHost
+    from participant.logs.inputs import TokenPair
+    from participant.logs.turns.shards import ReplayedShards
+    from participant.machine.events import Delivery
+    from participant.machine.peers import ResumedStreams
     from participant.runtime.disk.folder import LocalFolder
 
 BASE_NAME: Final = "turns.json"
@@ -78,6 +85,28 @@ class TurnBase(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 _decode = msgspec.json.Decoder(TurnBase).decode
+
+
+class Recovered(NamedTuple):
+    """The result of a replayed log."""
+
+    base: TurnBase
+    streams: dict[str, ResumedStreams]
+    unrouted: tuple[Delivery, ...]
+    turns: int
+    input_position: int
+    """Position in the input log up to which everything has entered."""
+    input_tokens: Sequence[TokenPair]
+    """Outside input with tokens that the agents have received."""
+    stepped: frozenset[tuple[int, bytes]]
+    """See `Replayed.stepped`."""
+    agents: tuple[str, ...]
+    """The named agents of the base, and those that were resumed here since; sorted."""
+    hosts: list[AgentHost]
+    """Of these, and of the agents on demand."""
+    shards: ReplayedShards
+    resumed: str
+    """See `protocol.members.Member.resumed`."""
 
 
 def read_base(folder: LocalFolder) -> TurnBase | None:

@@ -26,7 +26,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import msgspec
 
-from participant.agents.failures.policies import RetryAfter, Stopped
 from participant.agents.host import decode_envelope
 from participant.logs.segment import CorruptLog
 from participant.logs.turns.records import (
@@ -42,7 +41,7 @@ from participant.logs.turns.shards import ReplayedShards
 from participant.machine.peers import ResumedStreams
 from participant.runtime.base.part import Part
 from participant.runtime.disk.folder import Life
-from participant.runtime.turn_log.base import BASE_NAME, TurnBase, read_base, write_base
+from participant.runtime.turn_log.base import BASE_NAME, Recovered, TurnBase, read_base, write_base
 from participant.runtime.turn_log.checkpoint_files import Checkpoint, CheckpointFiles, base_prefix, own_prefix
 from participant.runtime.turn_log.file import LOG_NAME, TurnLogFile
 from participant.snapshots.sleepers import with_ledgers
@@ -61,6 +60,7 @@ from protocol.system.uptime import read_clocks
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
+    from participant.agents.failures.policies import RetryAfter, Stopped
     from participant.agents.host import AgentHost
     from participant.logs.inputs import TokenPair
     from participant.logs.turns.records import DecidedRecord, UndeliveredRecord
@@ -90,28 +90,6 @@ WANTS_EPOCH_BYTES: Final = 256 * MIB
 """When the log has grown by this since its base, it asks for an epoch, after which old segments can be deleted."""
 SEGMENT_BYTES: Final = LOG_SEGMENT_BYTES
 """Size of a segment. Only whole segments are deleted."""
-
-
-class Recovered(NamedTuple):
-    """The result of a replayed log."""
-
-    base: TurnBase
-    streams: dict[str, ResumedStreams]
-    unrouted: tuple[Delivery, ...]
-    turns: int
-    input_position: int
-    """Position in the input log up to which everything has entered."""
-    input_tokens: Sequence[TokenPair]
-    """Outside input with tokens that the agents have received."""
-    stepped: frozenset[tuple[int, bytes]]
-    """See `Replayed.stepped`."""
-    agents: tuple[str, ...]
-    """The named agents of the base, and those that were resumed here since; sorted."""
-    hosts: list[AgentHost]
-    """Of these, and of the agents on demand."""
-    shards: ReplayedShards
-    resumed: str
-    """See `protocol.members.Member.resumed`."""
 
 
 class Start(NamedTuple):
@@ -635,6 +613,11 @@ class TurnLog(Part):
         """A message has failed, and is handled again later."""
         self._logger.writer.failed(message, reason=one_line(outcome.reason, REASON_CHARS_MAX), at=read_clocks().wall)
 
+    def added(self, hosts: Sequence[AgentHost]) -> None:
+        """See `Part`. Their turns note what they change."""
+        for host in hosts:
+            host.state.logged = True
+
     def resume_ordered(self) -> None:
         """An order to load suspended agents has come. It says how old their timers are at this moment."""
         self._ordered = read_clocks()
@@ -643,8 +626,6 @@ class TurnLog(Part):
         """The agents of that order are here from now on."""
         came = self._ordered
         assert came is not None, "the order came before"
-        for host in hosts:
-            host.state.logged = True
         versions = state_versions(hosts)
         self._logger.writer.arrived(ArrivedRecord(order, versions, came.wall, came.uptime, self.ledger()))
         self._agents, self._resumed = tuple(sorted((*self._agents, *order.agents))), order.ticket

@@ -27,8 +27,13 @@ from protocol.system.failpoints import fp
 
 if TYPE_CHECKING:
     from participant.runtime.base.clock import Cancellable
-    from participant.runtime.driver import Driver
+    from participant.runtime.core import Core
+    from participant.runtime.epochs.writer import EpochWriter
+    from participant.runtime.hosting.restorer import Restorer
+    from participant.runtime.hosting.sleepers import Sleepers
+    from participant.runtime.outside.input_gate import InputGate
     from participant.runtime.turn_log.log import TurnLog
+    from participant.runtime.turns.scheduler import TurnScheduler
     from participant.snapshots.capture import Frozen
 
 log = logging.getLogger("cleancut.participant.turns")
@@ -54,10 +59,26 @@ _NS_PER_INPUT_BYTE: Final = 20
 class OwnCheckpoints(Part):
     """The own checkpoints of one participant."""
 
-    def __init__(self, driver: Driver, turn_log: TurnLog) -> None:
-        self._driver = driver
+    def __init__(
+        self,
+        core: Core,
+        turn_log: TurnLog,
+        *,
+        scheduler: TurnScheduler,
+        epoch_writer: EpochWriter,
+        sleepers: Sleepers,
+        restorer: Restorer,
+        gate: InputGate,
+        limit: int,
+    ) -> None:
+        self._core = core
+        self._scheduler = scheduler
+        self._epoch_writer = epoch_writer
+        self._sleepers = sleepers
+        self._restorer = restorer
+        self._gate = gate
         self._log = turn_log
-        self._limit = driver.config.own_checkpoints
+        self._limit = limit
         self._frozen: Frozen | None = None
         """The checkpoint that is being written."""
         self._timer: Cancellable | None = None
@@ -72,30 +93,29 @@ class OwnCheckpoints(Part):
 
     def look(self) -> None:
         """Begin a checkpoint if one is due. Call this directly after `TurnLog.tick`, when the log has all that has happened."""
-        turn_log, driver = self._log, self._driver
+        turn_log = self._log
         waiting = turn_log.replay_bytes
-        cost = turn_log.start.cost or (len(driver.hosts) + len(driver.sleepers.asleep)) * _RECORD_BYTES
+        cost = turn_log.start.cost or (len(self._core.roster.hosts) + len(self._sleepers.asleep)) * _RECORD_BYTES
         if not self._limit or waiting <= max(self._limit // _IDLE_SHARE, cost // IDLE_FACTOR):
             return
         if self._timer is None:
             self._seen = turn_log.position
-            self._timer = driver.clock.call_at(driver.clock.now() + CHECKPOINT_IDLE_NS, self._ring)
+            self._timer = self._core.clock.call_at(self._core.clock.now() + CHECKPOINT_IDLE_NS, self._ring)
         due = waiting >= max(self._limit, cost // BUSY_FACTOR) or self._quiet == turn_log.position
         if due and self._frozen is None and self._may_begin():
             self._begin()
 
     def _ring(self) -> None:
         self._timer, self._quiet = None, self._seen
-        self._driver.wake()
+        self._core.wake()
 
     def _may_begin(self) -> bool:
-        driver = self._driver
-        member = driver.machine.topology is not None and driver.scheduler.running
-        return member and self._log.settled and driver.clock.now() >= self._retry_at
+        member = self._core.machine.topology is not None and self._scheduler.running
+        return member and self._log.settled and self._core.clock.now() >= self._retry_at
 
     def halt(self) -> None:
         """See `Part`."""
-        self._driver.epoch_writer.capturer.dropped(_NO_EPOCH)
+        self._epoch_writer.capturer.dropped(_NO_EPOCH)
 
     def committed(self, epoch: int) -> None:
         """See `Part`. The log has another base now."""
@@ -109,30 +129,35 @@ class OwnCheckpoints(Part):
         if self._timer is not None:
             self._timer.cancel()
 
+    def statistics(self) -> dict[str, int]:
+        """See `Part`."""
+        return {"own_checkpoints": self.taken}
+
     def restart(self) -> Restart:
         """What a restart would take now."""
-        driver, turn_log, start = self._driver, self._log, self._log.start
-        awake, asleep = len(driver.hosts), len(driver.sleepers.asleep)
-        state_bytes = start.state_bytes or driver.epoch_writer.capturer.state_bytes or driver.restorer.state_bytes
+        turn_log, start = self._log, self._log.start
+        awake, asleep = len(self._core.roster.hosts), len(self._sleepers.asleep)
+        state_bytes = start.state_bytes or self._epoch_writer.capturer.state_bytes or self._restorer.state_bytes
         ns = (
             (turn_log.position - start.position) * _NS_PER_RECORD
             + turn_log.replay_bytes * _NS_PER_LOG_BYTE
             + state_bytes * _NS_PER_STATE_BYTE * awake // max(1, awake + asleep)
             + awake * _NS_PER_AGENT
             + asleep * _NS_PER_SLEEPER
-            + (0 if driver.input.log is None else driver.input.log.size) * _NS_PER_INPUT_BYTE
+            + (0 if self._gate.log is None else self._gate.log.size) * _NS_PER_INPUT_BYTE
         )
         return Restart(
             ms=ns // 1_000_000, replay_bytes=turn_log.replay_bytes, checkpoint=bool(start.files), trouble=self._trouble
         )
 
     def _begin(self) -> None:
-        driver, now = self._driver, self._driver.clock.now()
-        machine, capturer = driver.machine, driver.epoch_writer.capturer
-        driver.scheduler.touch_waiting()
+        core = self._core
+        now = core.clock.now()
+        machine, capturer = core.machine, self._epoch_writer.capturer
+        self._scheduler.touch_waiting()
         frozen = self._frozen = capturer.freeze(
             _NO_EPOCH,
-            driver.hosts,
+            core.roster.hosts,
             unrouted=[data for _, data in machine.router.unrouted],
             now=now,
             input_tokens=machine.router.inputs.blocks(),
@@ -144,15 +169,15 @@ class OwnCheckpoints(Part):
             received={peer: each.received for peer, each in streams.items()},
             clock=now,
         )
-        cut = self._log.cut_alone(driver.hosts, positions)
+        cut = self._log.cut_alone(core.roster.hosts, positions)
         head = Checkpoint(
             cut=cut,
             unacknowledged={peer: each.items for peer, each in streams.items() if each.items},
             stepped=list(self._log.stepped),
             log_bytes=self._log.bytes_since_base,
             snapshot=LocalSnapshot(
-                cluster=driver.config.cluster,
-                participant=driver.id,
+                cluster=core.cluster,
+                participant=core.id,
                 incarnation=machine.incarnation,
                 session=machine.session,
                 epoch=1,  # nobody reads this or the topology
@@ -160,50 +185,51 @@ class OwnCheckpoints(Part):
                 agents=(),
                 outgoing=(),
                 incoming=(),
-                input_position=driver.input.position or msgspec.UNSET,
+                input_position=self._gate.position or msgspec.UNSET,
                 ledger=self._log.ledger() or msgspec.UNSET,
-                shards=driver.on_demand.shards or msgspec.UNSET,
-                shard_notes=dict(driver.on_demand.notes.all),
+                shards=core.machine.router.shards or msgspec.UNSET,
+                shard_notes=dict(core.roster.notes.all),
                 clock=now,
             ),
             agents=[],
             packs=[],
         )
         prefix = own_prefix(self._log.base, cut.position)
-        driver.tasks.spawn(self._take(frozen, head, prefix), name="own checkpoint")
+        core.tasks.spawn(self._take(frozen, head, prefix), name="own checkpoint")
 
     async def _take(self, frozen: Frozen, head: Checkpoint, prefix: str) -> None:
-        driver, turn_log = self._driver, self._log
+        core = self._core
+        turn_log = self._log
         try:
             await self._write(frozen, head, prefix)
         except FencedError as error:
-            driver.end(error)
+            core.end(error)
         except Exception as error:  # noqa: BLE001 - an agent's own capture() may raise anything, and the log has it all
             self._failed(error)
         finally:
             self.halt()
         try:
             # Until a new base is on the disk, a restart needs the checkpoint of the old one.
-            if not driver.closed and turn_log.settled:
+            if not core.lifetime.closed and turn_log.settled:
                 await asyncio.to_thread(
                     turn_log.checkpoints.keep_only, turn_log.start.files or own_prefix(turn_log.base, 0)
                 )
         except FencedError as error:
-            driver.end(error)
+            core.end(error)
         except StoreError as error:
             self._failed(error)
         self._frozen = None
-        driver.wake()
+        core.wake()
 
     def _failed(self, error: Exception) -> None:
         if not self._trouble:
-            log.warning("%s: no own checkpoint, so a restart takes longer: %s", self._driver.id, describe(error))
+            log.warning("%s: no own checkpoint, so a restart takes longer: %s", self._core.id, describe(error))
         self._trouble = one_line(describe(error))
-        self._retry_at = self._driver.clock.now() + CHECKPOINT_RETRY_NS
+        self._retry_at = self._core.clock.now() + CHECKPOINT_RETRY_NS
 
     async def _write(self, frozen: Frozen, head: Checkpoint, prefix: str) -> None:
         """Returns early if an epoch or a rollback has made the checkpoint needless."""
-        files, stopwatch = self._log.checkpoints, self._driver.clock.stopwatch
+        files, stopwatch = self._log.checkpoints, self._core.clock.stopwatch
         steps = chain(frozen.slices(), frozen.channel_slices(()), frozen.list_records(head.agents))
         began = stopwatch()
         for pack in () if frozen.dropped else steps:

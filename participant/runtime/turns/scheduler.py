@@ -51,6 +51,7 @@ if TYPE_CHECKING:
     from participant.runtime.base.clock import Cancellable, Clock
     from participant.runtime.base.tasks import TaskSet
     from participant.runtime.steps.runner import StepRunner
+    from protocol.control.alerts import Alert
     from protocol.envelope import Envelope
     from protocol.ids import AgentId
 
@@ -199,6 +200,20 @@ class TurnScheduler(Part):
         """Number of instants at which some agent has something to do by itself."""
         return len(self._wakes)
 
+    def alerts(self) -> list[Alert]:
+        """See `Part`."""
+        return self.calls.alerts()
+
+    def statistics(self) -> dict[str, int]:
+        """See `Part`."""
+        return {
+            "turns": self.turns,
+            "turns_failed": self.turns_failed,
+            "mailbox_bytes": self.mailbox_bytes,
+            "timers_noted": self.timers_noted,
+            "turn_slice_ns_max": self.slice_ns_max,
+        }
+
     def start(self) -> None:
         """Let turns begin. Messages that were delivered before are handled now."""
         self._running = True
@@ -256,11 +271,6 @@ class TurnScheduler(Part):
     def _in_handler(self) -> bool:
         task = asyncio.current_task()
         return task is None or task in self._worker_tasks
-
-    def host_of(self, agent: str) -> AgentHost | None:
-        """The host of an agent, if it is here."""
-        runner = self._runners.get(agent)
-        return None if runner is None else runner.host
 
     def cut(self, epoch: int) -> None:
         """See `Part`."""
@@ -352,24 +362,26 @@ class TurnScheduler(Part):
             if runner.host.turn is not None:
                 runner.host.turn.abandon()
 
-    def add_hosts(self, hosts: Iterable[AgentHost]) -> None:
-        """These agents are here from now on, too."""
+    def added(self, hosts: Sequence[AgentHost]) -> None:
+        """See `Part`."""
         for host in hosts:
             if host.forgotten:
                 continue
             runner = self._runners[host.id] = self._runner_for(host)
             self.mailbox_bytes += sum(len(data) for _, data in host.unhandled())
-            self._take_signals(host)
             self.note(host)
             # Agents may arrive while the participant leaves. Then their timers must not fire behind the last cut.
             if self._running:
+                self._take_signals(host)
                 self._note_wake(runner)
                 self._enqueue(runner)
 
-    def remove_hosts(self, hosts: Iterable[AgentHost]) -> None:
-        """These agents are not here any more. None of them runs a turn."""
+    def removed(self, hosts: Sequence[AgentHost]) -> None:
+        """See `Part`."""
         runners = [self._runners.pop(host.id) for host in hosts if host.id in self._runners]
         self.mailbox_bytes -= sum(len(data) for runner in runners for _, data in runner.host.unhandled())
+        if not self._runners:
+            self.mailbox_bytes = 0  # a restore has filled the mailboxes anew since they were counted
         self._set_aside(runners)
         for runner in runners:
             self._noted.pop(runner.host, None)

@@ -9,12 +9,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from participant.agents.message_types import RESERVED_PREFIX, class_of
+from participant.runtime.base.part import Part
 from protocol.errors import NoHost, Overloaded
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from participant.agents.host import AgentHost
+    from participant.machine.events import EnterTopology
     from participant.machine.router import Router
     from participant.runtime.program import Program
     from protocol.ids import AgentId
@@ -22,7 +24,7 @@ if TYPE_CHECKING:
 KINDS_NAMED_MAX = 20
 
 
-class TargetCheck:
+class TargetCheck(Part):
     """Tells the agents of one participant to whom they can send.
 
     Args:
@@ -36,17 +38,15 @@ class TargetCheck:
         self._router = router
         self._wake = wake
         self._listed = tuple(class_of(each) for each in program.messages)
-        self._hosts: dict[AgentId, AgentHost] = {}
+        self._hosts = program.roster.by_id
         self._refused: dict[AgentId, AgentId] = {}
         """Sender -> the target that it was refused last."""
 
-    def enter(self) -> None:
-        """A topology begins. Targets are checked anew, and turns run again whose target has come."""
-        self._hosts = {host.id: host for host in self._program.hosts}
-        check = self.check
+    def entered(self, effect: EnterTopology) -> None:
+        """See `Part`. Targets are checked anew, and turns run again whose target has come."""
+        del effect
         for host in self._hosts.values():
             host.targets.clear()
-            host.check_target = check
         for sender, target in list(self._refused.items()):
             if self._knows_kind(target) and self._router.refusal(target, 0) is None:
                 del self._refused[sender]
@@ -54,14 +54,11 @@ class TargetCheck:
                     self._hosts[sender].retry_now(NoHost)
                     self._wake(sender)
 
-    def add_host(self, host: AgentHost) -> None:
-        """An agent is here from now on, within a topology."""
-        self._hosts[host.id] = host
-        host.check_target = self.check
-
-    def remove_host(self, host: AgentHost) -> None:
-        """An agent is not here any more."""
-        del self._hosts[host.id]
+    def added(self, hosts: Sequence[AgentHost]) -> None:
+        """See `Part`."""
+        check = self.check
+        for host in hosts:
+            host.check_target = check
 
     def check(self, sender: AgentId, target: AgentId, message: object) -> bool:
         """See `ContextHost.check_target`. A blocking handler calls this from its thread."""

@@ -18,8 +18,7 @@ from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
     from participant.logs.turns.records import Record
-    from participant.runtime.turn_log.base import TurnBase
-    from participant.runtime.turn_log.log import Recovered
+    from participant.runtime.turn_log.base import Recovered, TurnBase
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.storage.local_disk import LocalDisk
 

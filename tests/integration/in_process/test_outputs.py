@@ -210,9 +210,9 @@ def load(participant: Participant, reader: EpochReader, *, epoch: int) -> None:
     """What a restore does with the agents of one participant: state back, mailboxes and held outputs with it."""
     from participant.snapshots.loading import load_agent
 
-    for host in participant._program.hosts:
+    for host in participant._program.roster.hosts:
         load_agent(host, reader.agent_snapshot(host.id), reader.read, now=0)
-    participant._driver.output_delivery.restored(participant._program.hosts, epoch=epoch)
+    participant._driver.output_delivery.restored(participant._program.roster.hosts, epoch=epoch)
 
 
 async def test_after_a_rollback_the_epoch_s_outputs_come_again_and_the_sink_drops_them() -> None:

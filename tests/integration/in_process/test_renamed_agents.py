@@ -119,7 +119,7 @@ async def test_back_at_the_start_work_is_told_by_the_first_name() -> None:
         await cluster.restore(None, placement=placement, renames={"buyer/old": "buyer/new"})
         await cluster.idle()
         assert cluster["buyer/new"].charged == 0
-        hosts = cluster.participants[second]._program.hosts
+        hosts = cluster.participants[second]._program.roster.hosts
         assert [host.lineage for host in hosts] == ["buyer/old"]
 
 

@@ -154,7 +154,7 @@ async def test_an_agent_does_not_fall_asleep_into_a_pack_that_is_known_to_be_dam
     driver = inn.host._running()
     assert driver.epoch_writer.capturer.avoid("b3:" + key.rpartition("/")[2], [ANN])
     damage(inn.store, key, "gone")
-    assert not driver.epoch_writer.capturer.rest(driver.scheduler.host_of(ANN))
+    assert not driver.epoch_writer.capturer.rest(driver.roster.get(ANN))
     await inn.night()
     assert inn.awake() == set()
     assert await inn.call(ANN, Do("b")) == ["a", "b"]

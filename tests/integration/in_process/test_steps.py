@@ -630,7 +630,7 @@ async def test_the_journal_is_part_of_a_cut_and_goes_when_the_turn_is_over():
     async with Cluster(agent) as cluster:
         await cluster.send("long/main", Order("o1"))
         participant = cluster.participant_of("long/main")
-        await until(lambda: bool(participant._program.hosts[0].journals))
+        await until(lambda: bool(participant._program.roster.hosts[0].journals))
         epoch = await cluster.epoch()
         (step,) = epoch.steps("long/main")
         assert (step.kind, step.name, step.ordinal, step.state) == ("step", "charge", 0, "done")

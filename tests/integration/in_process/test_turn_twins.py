@@ -358,7 +358,7 @@ async def test_who_goes_on_from_its_log_does_so_under_the_first_name_under_which
             await world.start("a")
             await world.add("a", 1)
             await world.has("a", 1)
-            assert [host.lineage for host in world.here["a"]._program.hosts] == ["book/old"]
+            assert [host.lineage for host in world.here["a"]._program.roster.hosts] == ["book/old"]
             assert world.book("a").starts == 1
             await world.kill("a")
 

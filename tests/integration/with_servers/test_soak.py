@@ -104,7 +104,7 @@ class Look:
         self.histories = max(
             len(cell.history)
             for one in participants
-            for host in one._program.hosts
+            for host in one._program.roster.hosts
             for cell in host.state.cells.values()
         )
 

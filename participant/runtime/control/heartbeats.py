@@ -1,0 +1,67 @@
+"""Makes a participant's heartbeats. Each renews the lease, and tells the leader who waits and what is wrong."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from participant.runtime.operators.answers import OperatorAnswers
+from protocol.limits import WAITING_LISTED_MAX
+
+if TYPE_CHECKING:
+    from participant.runtime.alerts import AlertCollector
+    from participant.runtime.control.connection import Control
+    from participant.runtime.control.retention import Retention
+    from participant.runtime.core import Core
+    from participant.runtime.epochs.scrubber import Scrubber
+    from participant.runtime.turn_log.own_checkpoints import OwnCheckpoints
+    from participant.runtime.turns.scheduler import TurnScheduler
+    from protocol.control.messages import Heartbeat
+
+
+class Heartbeats:
+    """See the module."""
+
+    def __init__(
+        self,
+        core: Core,
+        *,
+        control: Control,
+        scheduler: TurnScheduler,
+        alerts: AlertCollector,
+        scrubber: Scrubber,
+        retention: Retention,
+        checkpoints: OwnCheckpoints | None,
+    ) -> None:
+        self._core = core
+        self._control = control
+        self._scheduler = scheduler
+        self._alerts = alerts
+        self._scrubber = scrubber
+        self._retention = retention
+        self._checkpoints = checkpoints
+
+    def message(self) -> Heartbeat | None:
+        """The message that renews the lease; None: there is no lease."""
+        if self._core.lifetime.closed:
+            return None
+        for progress in self._core.machine.still_recording():
+            self._control.send(progress)
+        self._scrubber.look()
+        beat = self._core.machine.heartbeat()
+        listed, count, questions = OperatorAnswers.waiting(self._scheduler.troubled(), WAITING_LISTED_MAX)
+        if beat is None:
+            return None
+        alerts = self._alerts.collect()
+        if self._checkpoints is not None:
+            beat = msgspec.structs.replace(beat, restart=self._checkpoints.restart())
+        return msgspec.structs.replace(
+            beat, waiting=listed, waiting_count=count, questions=questions, alerts=alerts, base=self._retention.base
+        )
+
+    def say_who_waits(self) -> None:
+        """Report at once which agents wait for people. The next heartbeat may come much later."""
+        beat = self.message()
+        if beat is not None:
+            self._control.send(beat)

@@ -1,0 +1,80 @@
+"""Answers what the coordinators ask of a participant: to take input, to inspect an epoch, to serve an operator."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from protocol.control.messages import Consult, Ingest, Inspect
+from protocol.control.operator_requests import (
+    AnswerQuestion,
+    DecideLetters,
+    ForgetAgent,
+    ReadReply,
+    ResumeAgent,
+    SettleEffect,
+)
+
+if TYPE_CHECKING:
+    from participant.runtime.control.connection import Control
+    from participant.runtime.control.heartbeats import Heartbeats
+    from participant.runtime.core import Core
+    from participant.runtime.operators.answers import OperatorAnswers
+    from participant.runtime.operators.inspection import Inspection
+    from participant.runtime.outside.input_gate import InputGate
+    from participant.runtime.outside.replies import Replies
+
+
+class Requests:
+    """See the module."""
+
+    def __init__(
+        self,
+        core: Core,
+        *,
+        control: Control,
+        gate: InputGate,
+        inspection: Inspection,
+        replies: Replies,
+        operator_answers: OperatorAnswers,
+        heartbeats: Heartbeats,
+    ) -> None:
+        self._core = core
+        self._control = control
+        self._gate = gate
+        self._inspection = inspection
+        self._replies = replies
+        self._operator_answers = operator_answers
+        self._heartbeats = heartbeats
+
+    def serve(self, asked: Ingest | Inspect | Consult) -> None:
+        """Answer in a task, since each answer may wait for a disk or the store."""
+        spawn = self._core.tasks.spawn
+        if isinstance(asked, Ingest):
+            spawn(self._take_input(asked), name="input of the coordinators' API")
+        elif isinstance(asked, Inspect):
+            spawn(self._inspect(asked), name="inspection")
+        else:
+            spawn(self._consult(asked), name="an operator's look or word")
+
+    async def _take_input(self, asked: Ingest) -> None:
+        answer = await self._gate.take_asked(asked)
+        if answer is not None:
+            self._control.send(answer)
+
+    async def _inspect(self, asked: Inspect) -> None:
+        answer = await self._inspection.inspect(asked)
+        missing = "" if self._gate.log is None else await self._gate.log.missing(asked.epoch)
+        if missing:
+            answer = msgspec.structs.replace(answer, notes=(*answer.notes, missing))
+        self._control.send(answer)
+
+    async def _consult(self, asked: Consult) -> None:
+        if isinstance(asked.what, ReadReply):
+            self._control.send(await self._replies.read(asked, asked.what))
+            return
+        answer = await self._operator_answers.answer(asked)
+        if isinstance(asked.what, SettleEffect | AnswerQuestion | DecideLetters | ResumeAgent | ForgetAgent):
+            self._heartbeats.say_who_waits()
+        self._control.send(answer)
