@@ -172,3 +172,4 @@ ParticipantEvent: TypeAlias = (
     | Resumed
     | ReleasedBeyond
 )
+"""The union of all events that `Participant.events` gives."""

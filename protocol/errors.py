@@ -46,7 +46,7 @@ def describe(error: BaseException) -> str:
 
 
 class SnapshotError(Exception):
-    """Base of all; never raised itself."""
+    """The base of Cleancut's errors. It is never raised itself."""
 
     definite: bool = True
     """True: what was asked certainly did not happen. False: it may have."""
@@ -57,11 +57,11 @@ class SnapshotError(Exception):
 
 
 class ProtocolError(SnapshotError):
-    """Abstract: somebody broke the protocol."""
+    """The base of the errors that say that somebody has broken a rule."""
 
 
 class LocalProtocolError(ProtocolError):
-    """Our own caller's bug."""
+    """The calling code has broken a rule, for example by using ``ctx`` after its turn."""
 
 
 class RemoteProtocolError(ProtocolError):
@@ -73,7 +73,7 @@ class WireError(SnapshotError):
 
 
 class MalformedFrame(WireError):
-    """Not one of our frames, or cut short, or oversized."""
+    """The bytes are no frame of Cleancut, or the frame is cut short or too long."""
 
 
 class ForgedFrame(WireError):
@@ -114,7 +114,7 @@ class ObjectMissing(StoreError):
 
 
 class ObjectConflict(StoreError):
-    """Create-only put of a key that holds other bytes."""
+    """An object was to be created under a key that already holds other bytes."""
 
 
 class ObjectCorrupt(StoreError):
@@ -126,7 +126,7 @@ class ManifestConflict(SnapshotError):
 
 
 class InconsistentCut(SnapshotError):
-    """The cut breaks P1; the message names the first violation."""
+    """The local snapshots of an epoch do not fit together. The text names the first violation."""
 
 
 class FencedError(SnapshotError):
@@ -163,7 +163,7 @@ class ConfigError(SnapshotError):
 
 
 class IllegalName(ConfigError):
-    """A name that is not ``[a-z0-9][a-z0-9._-]{0,62}``, or, as `why` says, one that is but means something else."""
+    """A name, such as that of an agent, a kind or a participant, is not allowed. The text says why."""
 
     def __init__(self, what: str, text: object, why: str = "") -> None:
         shown = ascii(text)

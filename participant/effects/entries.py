@@ -43,7 +43,7 @@ class Kind(StrEnum):
 
 
 class State(StrEnum):
-    """How far it is."""
+    """How far a step or a question has come."""
 
     CLAIMED = "claimed"
     """A step: it was about to be done; whether it was is not known here. A question: it is open."""

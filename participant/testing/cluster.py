@@ -63,6 +63,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.testing")
 
 SECRET: Final = b"a secret for clusters in tests.."
+"""The secret of every `Cluster`."""
 _STEP_NS: Final = 10_000_000
 """The clock moves by so much each time that the cluster waits for something real."""
 _STEP_SECONDS: Final = 0.002
@@ -246,7 +247,7 @@ class Cluster:
         hosts: As for `Participant`. All participants share these kinds; an empty list among `agents` is one more of them.
         idle_after: As for `Participant`, on the cluster's clock.
         messages: As for `Participant`; not needed.
-        sinks: Where agents emit to; `participant.sinks.MemorySink` is one for tests. Shared by all participants.
+        sinks: Where agents emit to; `cleancut.sinks.MemorySink` is one for tests. Shared by all participants.
         faults: What happens to frames on the network: see `participant.runtime.transports.memory`.
         store: Default: one in memory, gone with the cluster.
         local: Folder for what participants keep on their own disks, such as outside input. Without one, a rollback that

@@ -20,10 +20,10 @@ _PREFIX: Final = re.compile(rf"(?:{SEGMENT.pattern}/)*(?:{SEGMENT.pattern})?")
 
 
 def check_key(operation: str, key: object) -> str:
-    """Return `key` if it is one.
+    """Return `key` if it is a legal key of an object.
 
     Raises:
-        StoreError: It is not; nothing was touched.
+        StoreError: It is not legal.
     """
     if not isinstance(key, str) or len(key) > KEY_BYTES_MAX or _KEY.fullmatch(key) is None:
         raise StoreError(operation, _shown(key), "not a legal key: segments of a-z 0-9 . _ - with / between them")
@@ -34,7 +34,7 @@ def check_prefix(prefix: object) -> str:
     """Return `prefix` if a key can begin with it; every key begins with "".
 
     Raises:
-        StoreError: No key can.
+        StoreError: No legal key begins with it.
     """
     if not isinstance(prefix, str) or len(prefix) > KEY_BYTES_MAX or _PREFIX.fullmatch(prefix) is None:
         raise StoreError("list", _shown(prefix), "no legal key begins so")

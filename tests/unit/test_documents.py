@@ -120,6 +120,12 @@ def test_no_page_but_the_changelog_names_a_commit_or_an_earlier_version() -> Non
     assert PAST.search((ROOT / "CHANGELOG.md").read_text(encoding="utf-8"))
 
 
+def test_the_manual_imports_the_product_by_its_name() -> None:
+    inner = re.compile(r"^(?:from|import) (?:participant|protocol|coordinator|simulations)\b.*", re.MULTILINE)
+    pages = [name for name in DOCUMENTS if re.fullmatch(r"README\.md|docs/(reference/)?[\w-]+\.md", name)]
+    assert [f"{name}: {each}" for name in pages for each in inner.findall((ROOT / name).read_text("utf-8"))] == []
+
+
 def is_reached(name: str, document: str) -> bool:
     """A comment names a document from the root, or from its own folder."""
     return any((folder / document).is_file() for folder in (ROOT, (ROOT / name).parent))
