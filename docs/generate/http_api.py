@@ -17,7 +17,8 @@ from types import FunctionType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from unittest.mock import MagicMock
 
-from coordinator.runtime.api.app import Api, build_app
+from coordinator.runtime.api.app import build_app
+from coordinator.runtime.api.ledger_reader import LedgerReader
 from coordinator.runtime.api.operator_requests import OperatorRequests
 from coordinator.runtime.api.replies import ReplyRequests
 from coordinator.runtime.http import access
@@ -61,7 +62,7 @@ ERRORS: Final = """
 """
 ANYTHING: Final = "..."
 OWNERS: Final = {
-    "self._api": Api,
+    "self._reader": LedgerReader,
     "self._asking": OperatorRequests,
     "self._replies": ReplyRequests,
     "self._service.events": EventLog,

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from coordinator.ledger import ParticipantRecord
-    from coordinator.runtime.api.app import Api
+    from coordinator.runtime.api.ledger_reader import LedgerReader
     from coordinator.runtime.api.operator_requests import OperatorRequests
     from coordinator.runtime.api.running import RunningCoordinator
     from protocol.shards import Shards
@@ -32,9 +32,9 @@ _AT_ONCE: Final = 32
 class AgentRequests:
     """The handlers."""
 
-    def __init__(self, service: RunningCoordinator, api: Api, asking: OperatorRequests) -> None:
+    def __init__(self, service: RunningCoordinator, reader: LedgerReader, asking: OperatorRequests) -> None:
         self._service = service
-        self._api = api
+        self._reader = reader
         self._asking = asking
 
     async def listed(self, request: web.Request) -> web.Response:
@@ -60,9 +60,9 @@ class AgentRequests:
             after=checked_agent(query["after"]) if query.get("after") else "",
             limit=max(1, query_number(request, "limit", AGENTS_LISTED, CONSULT_ROWS_MAX)),
         )
-        if (answer := await self._api.of_leader(request)) is not None:
+        if (answer := await self._reader.of_leader(request)) is not None:
             return answer
-        await self._api.fresh(request)
+        await self._reader.fresh(request)
         asked = await self._ask_hosts(what)
         pages = pages_of(asked, "agents")
         states = {record.id: record.state for record in self._service.ledger.participants.listed()}
@@ -147,8 +147,10 @@ class AgentRequests:
         return json_answer({"agent": agent, "forgotten": forgotten, "durable": durable}, status=200 if durable else 202)
 
 
-def add_agent_routes(app: web.Application, service: RunningCoordinator, api: Api, asking: OperatorRequests) -> None:
+def add_agent_routes(
+    app: web.Application, service: RunningCoordinator, reader: LedgerReader, asking: OperatorRequests
+) -> None:
     """The list of agents, and `forget`."""
-    requests = AgentRequests(service, api, asking)
+    requests = AgentRequests(service, reader, asking)
     app.router.add_get("/v1/agents", requests.listed)
     app.router.add_post("/v1/agents/{agent:.+}/forget", requests.forget)

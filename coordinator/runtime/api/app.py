@@ -32,8 +32,9 @@ from coordinator.runtime.api.health import (
     group_checks,
     has_quorum,
 )
+from coordinator.runtime.api.ledger_reader import LedgerReader
 from coordinator.runtime.api.metrics import RAFT_HELP, Exposition
-from coordinator.runtime.api.operations import add_write_routes, no_savepoint
+from coordinator.runtime.api.operations import add_write_routes
 from coordinator.runtime.api.operator_requests import add_consult_routes
 from coordinator.runtime.api.page import add_page
 from coordinator.runtime.api.restore_check import add_check_routes
@@ -41,35 +42,26 @@ from coordinator.runtime.api.retention import StoreCollection, retention_status
 from coordinator.runtime.api.stored_epochs import add_stored_routes
 from coordinator.runtime.api.watchdogs import add_watchdog_route
 from coordinator.runtime.http.access import AccessCounts, access_middleware
-from coordinator.runtime.http.barriers import SharedBarrier
 from coordinator.runtime.http.errors import (
     BODY_BYTES_MAX,
-    ApiError,
     errors_middleware,
     json_answer,
     query_flag,
     query_number,
 )
-from coordinator.runtime.http.leader_client import LEADER, was_passed_on
+from coordinator.runtime.http.leader_client import LEADER
 from coordinator.runtime.http.order_log import log_orders
-from protocol.errors import IllegalName
-from protocol.ids import savepoint_name
 from protocol.version import __version__
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from coordinator.ledger import EpochRecord
     from coordinator.runtime.api.running import RunningCoordinator
     from coordinator.runtime.raft import RaftGroup
 
 log = logging.getLogger("cleancut.api")
 
 EPOCHS_LISTED_MAX: Final = 1_000
-FRESH_SECONDS_MAX: Final = 2.0
-"""A barrier takes milliseconds. One that takes longer than an election will never pass."""
-LIVE_SECONDS_MAX: Final = 1.0
-"""If the leader does not answer a read in this time, this coordinator answers from its own replica."""
 FREE_BYTES_MIN: Final = 100 << 20
 """Less free space than this on the disk of the journal or the store is worth a warning."""
 
@@ -77,86 +69,12 @@ FREE_BYTES_MIN: Final = 100 << 20
 class Api:
     """Handlers that read."""
 
-    def __init__(self, service: RunningCoordinator) -> None:
+    def __init__(self, service: RunningCoordinator, reader: LedgerReader) -> None:
         self._service = service
+        self._reader = reader
         self._certificates = of_coordinator(service.config)
         """As at the start: renewed files count only after a restart."""
         self._alerts = ClusterAlerts(service)
-        self._barrier = SharedBarrier(lambda: service.group.barrier(FRESH_SECONDS_MAX))
-
-    # --- helpers ---
-
-    def demand_ready(self) -> None:
-        """Refuse to answer from a replica that lacks what was committed before this process started.
-
-        Raises:
-            ApiError: 503; a client goes to the next coordinator.
-        """
-        if not self._service.caught_up:
-            raise ApiError(
-                503,
-                "not-ready",
-                "this coordinator has just started and has not caught up with the others",
-                "ask another coordinator, or again in a moment; without a quorum it cannot catch up",
-                headers={"Retry-After": "1"},
-            )
-
-    async def fresh(self, request: web.Request) -> None:
-        """Demand readiness, and what the client wants to be in the answer.
-
-        Query:
-            fresh: 1: with all that was committed before the request, or an error.
-        """
-        self.demand_ready()
-        if query_flag(request, "fresh"):
-            await self._barrier.passed()
-
-    async def of_leader(self, request: web.Request) -> web.Response | None:
-        """The leader's answer to a read. None: this coordinator leads, or no leader answers; then it answers itself."""
-        service = self._service
-        if service.leads or service.leader_url is None or was_passed_on(request):
-            return None
-        try:
-            answer = await service.forward.pass_on(request, seconds_max=LIVE_SECONDS_MAX)
-        except ApiError:
-            return None
-        return answer if answer.status < 500 else None
-
-    def record(self, request: web.Request) -> EpochRecord:
-        """The epoch that the path names: a number, ``latest`` for the newest committed one, or a savepoint's name."""
-        ledger = self._service.ledger
-        text = request.match_info["epoch"]
-        if text == "latest":
-            found = ledger.epochs.newest_committed()
-            if found is None:
-                raise ApiError(404, "no-epoch", "no epoch has committed yet", "`cleancut epoch trigger` starts one")
-            return found
-        if not text.isascii() or not text.isdigit() or len(text) > 18:
-            return self._named(text)
-        number = int(text)
-        found = ledger.epochs.get(number)
-        if found is None:
-            newest = ledger.state.epoch
-            if 0 < number <= newest:
-                hint = "unless retention has removed it, its manifest is still in the store: `cleancut epoch verify --store`"
-                raise ApiError(404, "forgotten-epoch", f"the history of epoch {number} is no longer kept", hint)
-            raise ApiError(404, "no-epoch", f"there is no epoch {number}; the newest is {newest}")
-        return found
-
-    def _named(self, text: str) -> EpochRecord:
-        ledger = self._service.ledger
-        try:
-            name = savepoint_name(text)
-        except IllegalName:
-            message = f"{text[:40]!a} is neither a number, nor `latest`, nor the name of a savepoint"
-            raise ApiError(400, "bad-epoch", message) from None
-        known = ledger.savepoints.get(name)
-        found = None if known is None else ledger.epochs.get(known.epoch)
-        if found is None:
-            raise no_savepoint(ledger, name)
-        return found
-
-    # --- handlers ---
 
     async def status(self, request: web.Request) -> web.Response:
         """The cluster at a glance.
@@ -164,9 +82,9 @@ class Api:
         Returns:
             `views.status`, and ``waiting``: `coordinator.runtime.participants.waiting_agents.WaitingAgents.document`, and ``alerts``: `coordinator.runtime.participants.alerts.alerts`. Both are null if no leader answers. ``restarts``: a list of `coordinator.runtime.api.restarts.restart` for participants that log their turns, the slowest first. ``retention``: `coordinator.runtime.api.retention.retention_status`. ``quorum``: whether most coordinators are reached, and one leads. ``problems``: a list of `coordinator.runtime.api.health.check`, empty if all is well.
         """
-        answer = await self.of_leader(request)
+        answer = await self._reader.of_leader(request)
         if answer is None:
-            await self.fresh(request)
+            await self._reader.fresh(request)
             return json_answer(self._status({}))
         return json_answer(self._status(json.loads(answer.text or ""))) if answer.status == 200 else answer
 
@@ -190,7 +108,7 @@ class Api:
         Returns:
             `views.incarnations`.
         """
-        await self.fresh(request)
+        await self._reader.fresh(request)
         return json_answer(views.incarnations(self._service.ledger))
 
     async def participants(self, request: web.Request) -> web.Response:
@@ -199,9 +117,9 @@ class Api:
         Returns:
             ``participants``: a list of `views.participant`, each with `coordinator.runtime.participants.waiting_agents.WaitingAgents.participant` if it is there.
         """
-        if (answer := await self.of_leader(request)) is not None:
+        if (answer := await self._reader.of_leader(request)) is not None:
             return answer
-        await self.fresh(request)
+        await self._reader.fresh(request)
         document = views.participants(self._service.ledger, self._service.live)
         if self._service.leads:
             for row in document["participants"]:
@@ -215,7 +133,7 @@ class Api:
         Returns:
             `views.topology`.
         """
-        await self.fresh(request)
+        await self._reader.fresh(request)
         return json_answer(views.topology(self._service.ledger))
 
     async def epochs(self, request: web.Request) -> web.Response:
@@ -229,11 +147,11 @@ class Api:
         Returns:
             ``epochs``: a list of `views.epoch_short`. ``more``: whether there are older ones.
         """
-        await self.fresh(request)
+        await self._reader.fresh(request)
         named = query_flag(request, "named")
         limit = max(1, query_number(request, "limit", 50, EPOCHS_LISTED_MAX))
         before = query_number(request, "before", 0, 1 << 62)
-        if self._service.ledger.epochs.open() and (answer := await self.of_leader(request)) is not None:
+        if self._service.ledger.epochs.open() and (answer := await self._reader.of_leader(request)) is not None:
             return answer
         return json_answer(
             views.epochs(self._service.ledger, self._service.live, limit=limit, before=before, named=named)
@@ -245,9 +163,9 @@ class Api:
         Returns:
             `views.epoch_full`.
         """
-        await self.fresh(request)
-        record = self.record(request)
-        if record.open and (answer := await self.of_leader(request)) is not None:
+        await self._reader.fresh(request)
+        record = self._reader.record(request)
+        if record.open and (answer := await self._reader.of_leader(request)) is not None:
             return answer
         names = self._service.ledger.savepoints.names_of(record.epoch)
         return json_answer(views.epoch_full(record, self._service.live, names))
@@ -258,7 +176,7 @@ class Api:
         Returns:
             ``savepoints``: a list of `views.savepoint`, by name.
         """
-        await self.fresh(request)
+        await self._reader.fresh(request)
         return json_answer(views.savepoints(self._service.ledger))
 
     async def why(self, request: web.Request) -> web.Response:
@@ -267,9 +185,9 @@ class Api:
         Returns:
             `coordinator.leader.blame.why`.
         """
-        await self.fresh(request)
-        record = self.record(request)
-        if record.open and (answer := await self.of_leader(request)) is not None:
+        await self._reader.fresh(request)
+        record = self._reader.record(request)
+        if record.open and (answer := await self._reader.of_leader(request)) is not None:
             return answer
         service = self._service
         # Only the leader knows in which phase a participant is that has not reported.
@@ -282,7 +200,7 @@ class Api:
         Returns:
             The [settings of the policy](docs/reference/settings.md#policy) and the [rules of retention](docs/retention.md#rules).
         """
-        await self.fresh(request)
+        await self._reader.fresh(request)
         return json_answer(views.policy(self._service.ledger))
 
     async def events(self, request: web.Request) -> web.StreamResponse:
@@ -294,7 +212,7 @@ class Api:
         Returns:
             A stream. Each event has ``seq``, ``kind``, ``at_ms`` and what belongs to its kind.
         """
-        self.demand_ready()
+        self._reader.demand_ready()
         following = asyncio.create_task(self._alerts.follow(request), name="alerts of the leader")
         try:
             return await self._service.events.serve(request)
@@ -440,7 +358,8 @@ def build_app(service: RunningCoordinator) -> web.Application:
             access_middleware(service.keys, hosts, service.access),
         ],
     )
-    api = Api(service)
+    reader = LedgerReader(service)
+    api = Api(service, reader)
     app.router.add_get("/healthz", api.health)
     app.router.add_get("/metrics", api.metrics)
     app.router.add_get("/v1/status", api.status)
@@ -457,12 +376,12 @@ def build_app(service: RunningCoordinator) -> web.Application:
     app.router.add_get("/v1/participant", service.driver.hub.serve)
     add_watchdog_route(app, service)
     app.router.add_post("/v1/store/gc", StoreCollection(service).collect)
-    add_stored_routes(app, service, api)
-    add_write_routes(app, service, api)
+    add_stored_routes(app, service, reader)
+    add_write_routes(app, service, reader)
     add_ingest_routes(app, service)
-    add_check_routes(app, service, api)
-    asking = add_consult_routes(app, service, api)
-    add_agent_routes(app, service, api, asking)
+    add_check_routes(app, service, reader)
+    asking = add_consult_routes(app, service)
+    add_agent_routes(app, service, reader, asking)
     add_dead_letter_routes(app, service, asking)
     add_page(app)
     return app

@@ -6,13 +6,13 @@ the end on its own replica. So the answer comes even if the leader dies meanwhil
 
 from __future__ import annotations
 
-import difflib
 import json
 from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.policy import PolicySettings
 from coordinator.retention import DEFAULT
 from coordinator.runtime.api import views
+from coordinator.runtime.api.ledger_reader import no_savepoint
 from coordinator.runtime.http.errors import ApiError, json_answer, read_object
 from protocol.errors import IllegalName
 from protocol.ids import agent_id, participant_id, savepoint_name
@@ -21,8 +21,8 @@ from protocol.limits import RENAMES_MAX
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from coordinator.ledger import Ledger, Result
-    from coordinator.runtime.api.app import Api
+    from coordinator.ledger import Result
+    from coordinator.runtime.api.ledger_reader import LedgerReader
     from coordinator.runtime.api.running import RunningCoordinator
 
 WAIT_SECONDS_MAX: Final = 600.0
@@ -34,8 +34,6 @@ TURN_NS_MAX: Final = 40 * 10**9
 TURN_BEYOND_PAUSE_NS: Final = 3 * 10**9
 """So long a request without ``wait`` waits for an open epoch."""
 
-NEAREST: Final = 3
-"""Savepoints with similar names that an error suggests."""
 MOVES_MAX: Final = 64
 """Agents that one request moves. So many fit into one entry of the log."""
 _STATUS_OF: Final = {
@@ -78,9 +76,9 @@ RULE_KEYS: Final[dict[str, type]] = {name: type(value) for name, value in DEFAUL
 class Operations:
     """Handlers that write."""
 
-    def __init__(self, service: RunningCoordinator, api: Api) -> None:
+    def __init__(self, service: RunningCoordinator, reader: LedgerReader) -> None:
         self._service = service
-        self._api = api
+        self._reader = reader
 
     async def trigger(self, request: web.Request) -> web.Response:
         """Start an epoch. It waits for an open epoch and for the pause, and goes before the next periodic one.
@@ -153,7 +151,7 @@ class Operations:
         if not self._service.leads:
             return await self._service.forward.pass_on(request)
         body = await read_object(request, {"reason": str})
-        record = self._api.record(request)
+        record = self._reader.record(request)
         demand(await self._service.driver.abort_epoch(record.epoch, body.get("reason") or "an operator aborted it"))
         after = self._service.ledger.epochs.get(record.epoch) or record
         return json_answer(views.epoch_full(after, self._service.live))
@@ -178,7 +176,7 @@ class Operations:
         if "name" not in body:
             raise ApiError(400, "bad-value", "a savepoint needs a name", '{"name": "before-the-migration"}')
         name = _savepoint_name(body["name"])
-        result = demand(await self._service.driver.pin_epoch(self._api.record(request).epoch, name))
+        result = demand(await self._service.driver.pin_epoch(self._reader.record(request).epoch, name))
         ledger = self._service.ledger
         if ledger.savepoints.get(name) is None:  # somebody has just taken the name back
             raise no_savepoint(ledger, name)
@@ -250,7 +248,7 @@ class Operations:
             # Only the leader knows what `latest` is: after an operator went further back, it is not the newest committed epoch.
             if name == "start" and renames:
                 raise ApiError(400, "bad-map", "the start holds no agents that could have other names")
-            epoch = None if name == "latest" else 0 if name == "start" else self._api.record(request).epoch
+            epoch = None if name == "latest" else 0 if name == "start" else self._reader.record(request).epoch
             result = demand(
                 await self._service.driver.restore(
                     epoch,
@@ -337,20 +335,6 @@ def _savepoint_name(text: str) -> str:
         raise ApiError(400, "bad-name", error.problem) from None
 
 
-def no_savepoint(ledger: Ledger, name: str) -> ApiError:
-    """The error for a savepoint that is not there, with similar names."""
-    names = sorted(ledger.state.savepoints)
-    near = difflib.get_close_matches(name, names, n=NEAREST, cutoff=0.5)
-    if near:
-        hint = f"did you mean {' or '.join(near)}?"
-    elif names:
-        more = f" and {len(names) - NEAREST} more: `cleancut epoch list --named`" if len(names) > NEAREST else ""
-        hint = f"there are {', '.join(names[:NEAREST])}{more}"
-    else:
-        hint = "there are none yet: `cleancut epoch pin N NAME`"
-    return ApiError(404, "no-savepoint", f"there is no savepoint {name}", hint)
-
-
 def _document(answer: web.Response) -> dict[str, Any]:
     assert isinstance(answer.body, bytes)
     document = json.loads(answer.body)
@@ -372,9 +356,9 @@ def demand(result: Result) -> Result:
     raise ApiError(_STATUS_OF.get(code, 409), code, str(result["sentence"]), _HINT_OF.get(code, ""))
 
 
-def add_write_routes(app: web.Application, service: RunningCoordinator, api: Api) -> None:
+def add_write_routes(app: web.Application, service: RunningCoordinator, reader: LedgerReader) -> None:
     """`POST` and `PUT`."""
-    writes = Operations(service, api)
+    writes = Operations(service, reader)
     app.router.add_post("/v1/epochs", writes.trigger)
     app.router.add_post("/v1/epochs/{epoch}/restore", writes.restore)
     app.router.add_post("/v1/epochs/{epoch}/abort", writes.abort)

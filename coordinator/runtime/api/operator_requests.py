@@ -49,7 +49,6 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from coordinator.ledger import ParticipantRecord
-    from coordinator.runtime.api.app import Api
     from coordinator.runtime.api.running import RunningCoordinator
     from protocol.control.operator_requests import ConsultRequest
 
@@ -106,9 +105,8 @@ class Asked(NamedTuple):
 class OperatorRequests:
     """The handlers."""
 
-    def __init__(self, service: RunningCoordinator, api: Api) -> None:
+    def __init__(self, service: RunningCoordinator) -> None:
         self._service = service
-        self._api = api
         self._waiting = 0
         self._allowances: dict[int, tuple[float, float]] = {}
         """Session -> requests that it may still be sent now, and when that was computed."""
@@ -492,9 +490,9 @@ def _token(request: web.Request) -> str:
     return token
 
 
-def add_consult_routes(app: web.Application, service: RunningCoordinator, api: Api) -> OperatorRequests:
+def add_consult_routes(app: web.Application, service: RunningCoordinator) -> OperatorRequests:
     """Effects, questions and agents. Other routes ask participants through the result, within the same limits."""
-    consults = OperatorRequests(service, api)
+    consults = OperatorRequests(service)
     service.driver.hub.waiting.tell = lambda kind, details: service.events.record(
         kind, time.time_ns() // 1_000_000, **details
     )

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from coordinator.ledger import ParticipantRecord
-    from coordinator.runtime.api.app import Api
+    from coordinator.runtime.api.ledger_reader import LedgerReader
     from coordinator.runtime.api.running import RunningCoordinator
     from protocol.epochs.manifest import Manifest
     from protocol.restore.plan import Outside, SavedAgent
@@ -47,9 +47,9 @@ CHECK_SECONDS_MAX: Final = ANSWER_SECONDS_MAX + READ_SECONDS_MAX + 5
 class RestoreChecks:
     """The handler."""
 
-    def __init__(self, service: RunningCoordinator, api: Api) -> None:
+    def __init__(self, service: RunningCoordinator, reader: LedgerReader) -> None:
         self._service = service
-        self._api = api
+        self._reader = reader
 
     async def check(self, request: web.Request) -> web.Response:
         """What a restore of an epoch would do to each agent. Nothing is changed.
@@ -67,7 +67,7 @@ class RestoreChecks:
         service = self._service
         if not service.leads:
             return await service.forward.pass_on(request, body=body, seconds_max=CHECK_SECONDS_MAX)
-        record = self._api.record(request)
+        record = self._reader.record(request)
         if not record.kept:
             raise ApiError(409, "not-committed", f"epoch {record.epoch} is {record.fate}: nothing can go back to it")
         suspended = frozenset(service.ledger.state.suspended_agents())
@@ -242,6 +242,6 @@ class _Gathered:
             self.notes.append(f"{participant} knows of {count} {what} after the epoch; {listed} are listed")
 
 
-def add_check_routes(app: web.Application, service: RunningCoordinator, api: Api) -> None:
+def add_check_routes(app: web.Application, service: RunningCoordinator, reader: LedgerReader) -> None:
     """`POST /v1/epochs/{epoch}/check`."""
-    app.router.add_post("/v1/epochs/{epoch}/check", RestoreChecks(service, api).check)
+    app.router.add_post("/v1/epochs/{epoch}/check", RestoreChecks(service, reader).check)

@@ -20,8 +20,8 @@ from protocol.limits import MANIFEST_BYTES_MAX
 
 if TYPE_CHECKING:
     from coordinator.ledger import EpochRecord
-    from coordinator.runtime.api.app import Api
     from coordinator.runtime.api.decoding import Job
+    from coordinator.runtime.api.ledger_reader import LedgerReader
     from coordinator.runtime.api.running import RunningCoordinator
     from protocol.offline.reader import EpochReader
 
@@ -35,14 +35,14 @@ IN_THREAD_BYTES_MAX: Final = 256 << 10
 class StoredEpochs:
     """Handlers that read the store."""
 
-    def __init__(self, service: RunningCoordinator, api: Api) -> None:
+    def __init__(self, service: RunningCoordinator, reader: LedgerReader) -> None:
         self._service = service
-        self._api = api
+        self._reader = reader
         self._decoding = asyncio.Lock()
         self._waiting = 0
 
     def _committed(self, request: web.Request) -> EpochRecord:
-        record = self._api.record(request)
+        record = self._reader.record(request)
         if not record.kept:
             raise ApiError(409, "not-committed", f"epoch {record.epoch} is {record.fate}: it has no manifest")
         return record
@@ -56,14 +56,14 @@ class StoredEpochs:
         Returns:
             The [manifest](docs/design/formats.md#the-store). The header ``Cleancut-Manifest`` has the digest of the stored bytes.
         """
-        await self._api.fresh(request)
+        await self._reader.fresh(request)
         record = self._committed(request)
         key = manifest_key(Epoch(record.epoch))
         store = self._service.store
 
         def read() -> bytes:
             stored = store.get(key, size_max=MANIFEST_BYTES_MAX)
-            if request.query.get("stored") == "true" or (whole := self._reader(record).manifest).format == 1:
+            if request.query.get("stored") == "true" or (whole := self._epoch_reader(record).manifest).format == 1:
                 return stored
             return msgspec.json.encode(whole, order="sorted")
 
@@ -84,7 +84,7 @@ class StoredEpochs:
             `protocol.offline.findings.VerifyReport`, and ``other_secret``: whether all is as it was sealed, and only the secret has changed since.
         """
         body = await read_object(request, {"deep": bool})
-        await self._api.fresh(request)
+        await self._reader.fresh(request)
         record = self._committed(request)
         job = msgspec.structs.replace(self._job(record), deep=body.get("deep", True))
         return await self._in_turn(request, job, large=job.deep and record.state_bytes > IN_THREAD_BYTES_MAX)
@@ -127,11 +127,11 @@ class StoredEpochs:
         Returns:
             ``epoch``, and ``agents``: a list of `StoredEpochs._read_agents`.
         """
-        await self._api.fresh(request)
+        await self._reader.fresh(request)
         record = self._committed(request)
         return json_answer(await self._service.driver.in_thread(lambda: self._read_agents(record), READ_SECONDS_MAX))
 
-    def _reader(self, record: EpochRecord) -> EpochReader:
+    def _epoch_reader(self, record: EpochRecord) -> EpochReader:
         """A reader of the epoch that the ledger sealed. Blocks."""
         from protocol.epochs.documents import decode_manifest
         from protocol.offline.reader import EpochReader
@@ -143,7 +143,7 @@ class StoredEpochs:
 
     def _read_agents(self, record: EpochRecord) -> dict[str, Any]:
         """All agents of an epoch. Blocks."""
-        reader = self._reader(record)
+        reader = self._epoch_reader(record)
         rows = []
         for agent in reader.agents():
             found = reader.agent_snapshot(agent)
@@ -176,7 +176,7 @@ class StoredEpochs:
         """
         from protocol.offline.state_pages import Page
 
-        await self._api.fresh(request)
+        await self._reader.fresh(request)
         record = self._committed(request)
         text = request.query.get("agent", "")
         try:
@@ -197,15 +197,15 @@ class StoredEpochs:
 
     def _bytes_of(self, record: EpochRecord, agent: str) -> int:
         """Size of an agent in the store, before compression. Blocks."""
-        found = self._reader(record).agent_snapshot(agent)
+        found = self._epoch_reader(record).agent_snapshot(agent)
         parts = [found.mailbox, found.timers, found.letters, found.outputs, found.journal, found.questions]
         parts += [segment for each in found.fields for segment in each.segments]
         return sum(ref.bytes for part in parts for ref in part)
 
 
-def add_stored_routes(app: web.Application, service: RunningCoordinator, api: Api) -> None:
+def add_stored_routes(app: web.Application, service: RunningCoordinator, reader: LedgerReader) -> None:
     """What reads the store."""
-    stored = StoredEpochs(service, api)
+    stored = StoredEpochs(service, reader)
     app.router.add_get("/v1/epochs/{epoch}/manifest", stored.manifest)
     app.router.add_post("/v1/epochs/{epoch}/verify", stored.verify)
     app.router.add_get("/v1/epochs/{epoch}/agents", stored.agents)

@@ -13,8 +13,7 @@ from protocol.system.slow_links import seconds_for
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from coordinator.runtime.participants.connections import ParticipantHub
-    from coordinator.runtime.participants.requests import ParticipantRequests
+    from coordinator.runtime.participants.requests import Connections, ParticipantRequests
 
 ANSWER_SECONDS_MAX: Final = 15.0
 """For the participant's answer. It needs an fsync, and a restore may be under way."""
@@ -43,7 +42,7 @@ class Inputs:
         """Its connection is gone."""
         self._allowances.pop(session, None)
 
-    async def hand_over(self, hub: ParticipantHub, session: int, make: Callable[[int], Ingest], size: int) -> Ingested:
+    async def hand_over(self, hub: Connections, session: int, make: Callable[[int], Ingest], size: int) -> Ingested:
         """Give an input to a session, and wait for its answer.
 
         Args:

@@ -6,7 +6,7 @@ If the connection is lost, or the answer does not come in time, the caller gets 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
 
 from coordinator.runtime.http.errors import ApiError
 from protocol.control.messages import Consulted, Ingested, Inspected
@@ -14,13 +14,20 @@ from protocol.control.messages import Consulted, Ingested, Inspected
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from coordinator.runtime.participants.connections import ParticipantHub
     from protocol.control.messages import Consult, Ingest, Inspect
 
 Answered: TypeAlias = Ingested | Inspected | Consulted
 
 WAITING_MAX: Final = 2_048
 """Questions that wait for their answers."""
+
+
+class Connections(Protocol):
+    """Where questions leave: the `ParticipantHub`."""
+
+    def ask(self, session: int, message: Ingest | Inspect | Consult) -> bool:
+        """Send a question. False: the session has no connection."""
+        ...
 
 
 class NotAsked(ApiError):
@@ -63,7 +70,7 @@ class ParticipantRequests:
         return len(self._waiting)
 
     async def ask(
-        self, hub: ParticipantHub, session: int, make: Callable[[int], Ingest | Inspect | Consult], seconds: float
+        self, hub: Connections, session: int, make: Callable[[int], Ingest | Inspect | Consult], seconds: float
     ) -> Answered:
         """Ask one session.
 
