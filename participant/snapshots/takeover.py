@@ -113,8 +113,8 @@ def plan(
         here = tuple(agent for agent in sorted(old.agents) if placed.get(renames.get(agent, agent)) == me)
         if here:
             agents[old.participant] = here
-        # The loss of a member without agents brings no rollback, so what it inherits would be lost with it. Older builds do
-        # not know this rule. None of them is there if the cluster has an identity, or has suspended agents.
+        # The loss of a member without agents brings no rollback, so what it inherits would be lost with it. A cluster without
+        # an identity keeps the plain rule, because a stored log of turns may begin from a restore that followed it.
         prefer_hosts = hosting and old.participant not in names and (manifest.identity or old.left)
         able = hosting if prefer_hosts else names
         if heir_of(old.participant, renamed_ids(old.agents, renames), able, placed) == me:

@@ -126,8 +126,8 @@ class Connection(asyncio.Protocol):
             if self.peer is None and self._certified and (exc is None or isinstance(exc, ConnectionError)):
                 self._reason = (
                     f"{self._certified!a} hung up after it saw the certificate of {self._owner.id}; "
-                    "do its settings have this name at this address, and this cluster, "
-                    "and has it the same version of Cleancut?"
+                    "it has another version of Cleancut, or its settings lack this name at this address, or this "
+"cluster; its log says which"
                 )
             elif exc is not None:
                 self._reason = explained(exc)

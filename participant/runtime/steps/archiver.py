@@ -16,7 +16,7 @@ from participant.effects.entries import State
 from participant.effects.ledger import Archived, Lasts, Put, Spared, encode_change
 from participant.runtime.disk.folder import LocalFolder
 from protocol.errors import SnapshotError
-from protocol.limits import EFFECTS_MAX, EFFECTS_RECENT, EFFECTS_RECENT_BYTES, LOG_RECORD_BYTES_MAX
+from protocol.limits import EFFECTS_RECENT, EFFECTS_RECENT_BYTES, LOG_RECORD_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -52,8 +52,6 @@ class Archiver:
         self.archive: Archive | None = None
         self.expiring: Pruned | None = None
         """What is still to be deleted in the archive."""
-        self.may_go_back = False
-        """The cluster may go back to a version that knows no archive. So none is begun until the ledger is half full."""
         self.live_bytes = 0
         """Bytes with which the log last began anew."""
         self._stayed = 0
@@ -102,8 +100,6 @@ class Archiver:
 
     async def forget(self, pruned: Pruned) -> int:
         """Delete rows before the log forgets the same. The caller holds the lock. Returns how many entries have gone by now."""
-        if pruned.expired:
-            self.may_go_back = False  # older versions cannot be part of a cluster with retention
         if self.archive is None:
             return 0
         # An older row would count again once the log has lost its entry.
@@ -135,8 +131,6 @@ class Archiver:
                 self._task = loop.create_task(self._work(), name="archive steps", context=contextvars.Context())
 
     def _crowded(self) -> bool:
-        if self.may_go_back and self.archive is None and len(self._ledger.entries) < EFFECTS_MAX // 2:
-            return False
         many = len(self._ledger.entries) >= 2 * self._stayed + EFFECTS_RECENT
         return many or self._group.log.size >= 2 * self.live_bytes + EFFECTS_RECENT_BYTES
 

@@ -129,7 +129,6 @@ class LocalEffects:
                 effects.begin(life)
                 group = GroupCommit(effects)
                 archiver = Archiver(self._ledger, group, self._folder, self._opening)
-                archiver.may_go_back = self._cluster is not None and self._cluster() == self._identity.cluster
                 await archiver.open()
                 self._group, self._archiver = group, archiver
             self._life = life

@@ -71,14 +71,12 @@ async def test_the_next_process_reads_none_and_finds_each(effects):
     assert (type(found), found.entry.result) == (Known, b"\xa7receipt")
 
 
-async def test_a_cluster_of_an_older_build_gets_no_archive_before_its_retention(tmp_path, monkeypatch, file):
+async def test_a_cluster_without_an_identity_gets_an_archive_too(tmp_path, monkeypatch, file):
     monkeypatch.setattr(archiver, "EFFECTS_RECENT", 10)
     effects = local(tmp_path, identity=lambda: "shop")
     await effects.open(FENCE)
     await do(effects, range(20), 2)
-    assert not file.exists()
-    await effects.expire(2, FENCE)
-    await do(effects, [20], 2)
+    assert file.exists()
     assert effects.statistics()["effects_archived"] >= 20
     await effects.aclose()
 
