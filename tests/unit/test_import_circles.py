@@ -5,7 +5,7 @@ from graphlib import CycleError, TopologicalSorter
 import grimp
 import pytest
 
-WITHOUT_CIRCLES = ["participant.runtime"]
+WITHOUT_CIRCLES = ["participant.runtime", "coordinator.runtime"]
 
 
 @pytest.fixture(scope="module")

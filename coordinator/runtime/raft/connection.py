@@ -127,7 +127,7 @@ class Connection(asyncio.Protocol):
                 self._reason = (
                     f"{self._certified!a} hung up after it saw the certificate of {self._owner.id}; "
                     "it has another version of Cleancut, or its settings lack this name at this address, or this "
-"cluster; its log says which"
+                    "cluster; its log says which"
                 )
             elif exc is not None:
                 self._reason = explained(exc)
