@@ -75,7 +75,8 @@ async def test_a_cluster_without_an_identity_gets_an_archive_too(tmp_path, monke
     monkeypatch.setattr(archiver, "EFFECTS_RECENT", 10)
     effects = local(tmp_path, identity=lambda: "shop")
     await effects.open(FENCE)
-    await do(effects, range(20), 2)
+    for number in range(30):
+        await do(effects, [number], 2)
     assert file.exists()
     assert effects.statistics()["effects_archived"] >= 20
     await effects.aclose()
