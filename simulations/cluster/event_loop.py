@@ -5,6 +5,7 @@ Theory of operation:
       the world. So a marker or a crash can come between any two steps of a task.
     * Callbacks run in the order that asyncio promises. It promises none for steps of different tasks, so the seed draws one of those at
       the head of the queue. Tasks are numbered, because a task group walks through its set of tasks by address.
+      A turn that runs again relies on the order that asyncio really keeps, first in, first out (P11). `in_order` switches to it.
     * ``asyncio.to_thread`` runs a function at once, in line. A call from a real thread is refused. A socket, process or signal raises
       `RealWorldError` and ends the run, so that no failure policy can hide it.
     * When a process is killed, none of its callbacks runs any more. Even ``finally`` blocks of its tasks wait for `close`, when the run is
@@ -78,6 +79,17 @@ class SimulatedTask(asyncio.Task[Any]):
     serial: int
 
 
+class _OrderedTask(SimulatedTask):
+    """A task whose place in a set depends on its number, and not on its address."""
+
+    def __init__(self, coro: Any, *, loop: SimulatedLoop, **options: Any) -> None:  # noqa: ANN401 - asyncio's own
+        self.serial = loop._serial  # noqa: SLF001 - asyncio puts it into a set at once
+        super().__init__(coro, loop=loop, **options)
+
+    def __hash__(self) -> int:
+        return self.serial
+
+
 class SimulatedLoop(base_events.BaseEventLoop):
     """The event loop of one process, for one life."""
 
@@ -106,6 +118,9 @@ class SimulatedLoop(base_events.BaseEventLoop):
         """Its process was killed."""
         self.steps = 0
         """Callbacks that have run."""
+        self.in_order = False
+        """Steps of tasks come in the order of the queue, too."""
+        self.set_task_factory(self._new_task)
 
     # --- driven by the world ------------------------------------------------------------------------------------------
 
@@ -170,7 +185,7 @@ class SimulatedLoop(base_events.BaseEventLoop):
     def _next(self) -> events.Handle:
         """The callback that runs next: the first, or one of the tasks' steps at the head."""
         queue = self._queue
-        if len(queue) > 1 and _task_of(queue[0]) is not None:
+        if len(queue) > 1 and not self.in_order and _task_of(queue[0]) is not None:
             run: list[tuple[int, int]] = []
             for index, handle in enumerate(queue):
                 task = _task_of(handle)
@@ -306,11 +321,19 @@ class SimulatedLoop(base_events.BaseEventLoop):
         name: object = None,
         context: Context | None = None,
     ) -> SimulatedTask:
-        """See asyncio."""
+        """See asyncio. The product puts a task factory of its own around this loop's."""
+        factory: Any = self.get_task_factory() or self._new_task
+        task: SimulatedTask = factory(self, coro) if context is None else factory(self, coro, context=context)
+        if name is not None:
+            task.set_name(name)
+        return task
+
+    def _new_task(self, _loop: object, coro: Any, /, **options: Any) -> SimulatedTask:  # noqa: ANN401 - asyncio's own
         self._serial += 1
         # asyncio's own names have a counter, and would differ between two runs in one process.
-        shown = f"task {self._serial}" if name is None else str(name)
-        task = SimulatedTask(coro, loop=self, name=shown, context=context)
+        task = (_OrderedTask if self.in_order else SimulatedTask)(
+            coro, loop=self, name=f"task {self._serial}", **options
+        )
         task.serial = self._serial
         if len(self._tasks) >= self._prune_at:
             self._tasks = {each: None for each in self._tasks if not each.done()}

@@ -263,6 +263,10 @@ class UserWorkload(Workload):
         """All processes write to the same sinks."""
         return [*self._plan.outside.sinks.values()]
 
+    def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
+        """Users' tasks run in asyncio's own order."""
+        life.loop.in_order = True
+
     def raise_fence(self, incarnation: int) -> None:
         """See `Workload`."""
         for sink in self._plan.outside.sinks.values():
