@@ -44,6 +44,7 @@ if TYPE_CHECKING:
         StepUndecided as StepUndecided,
     )
     from participant.config import ParticipantConfig as ParticipantConfig
+    from participant.effects.backend import EffectBackend as EffectBackend
     from participant.effects.entries import State as State
     from participant.events import (
         AgentResumed as AgentResumed,
@@ -65,6 +66,7 @@ if TYPE_CHECKING:
         StepInDoubt as StepInDoubt,
         TurnDiverged as TurnDiverged,
     )
+    from participant.hooks import Hook as Hook, StepInfo as StepInfo, TurnInfo as TurnInfo
     from participant.runtime.participant import Participant as Participant
     from participant.runtime.steps.settlement import (
         AnswerResult as AnswerResult,
@@ -105,6 +107,7 @@ else:
                 "StepUndecided",
             ),
             "participant.config": ("ParticipantConfig",),
+            "participant.effects.backend": ("EffectBackend",),
             "participant.effects.entries": ("State",),
             "participant.events": (
                 "AgentResumed",
@@ -126,6 +129,7 @@ else:
                 "StepInDoubt",
                 "TurnDiverged",
             ),
+            "participant.hooks": ("Hook", "StepInfo", "TurnInfo"),
             "participant.runtime.participant": ("Participant",),
             "participant.runtime.steps.settlement": ("AnswerResult", "Happened", "Question", "TakeRecorded"),
             "participant.state.fields": ("keyed", "value"),

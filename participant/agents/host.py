@@ -144,7 +144,7 @@ class WaitingQuestion:
 class Turn:
     """The handling of one message. It ends with exactly one `commit`, `rollback` or `abandon`."""
 
-    __slots__ = ("_handler", "_host", "_message", "context", "data", "envelope")
+    __slots__ = ("_handler", "_host", "context", "data", "envelope", "message")
 
     def __init__(
         self,
@@ -157,7 +157,7 @@ class Turn:
     ) -> None:
         self._host = host
         self._handler = handler
-        self._message = message
+        self.message = message
         self.envelope = envelope
         self.data = data
         self.context = context
@@ -185,7 +185,7 @@ class Turn:
         if host.whole is not None:
             host.whole.capture_before_turn()
         handler = self._handler
-        result = handler.function(host.agent, self.context, self._message)
+        result = handler.function(host.agent, self.context, self.message)
         if result is None:
             return None
         if handler.never_awaits:

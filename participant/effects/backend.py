@@ -2,31 +2,32 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable
 from time import time_ns  # noqa: TID251 - wall clock, for people; never for a decision
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
-from participant.effects.entries import State
+from participant.effects.entries import Entry, Place, State
 from participant.effects.ledger import Claimed, EffectLedger, Known
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
-
-    from participant.effects.entries import Entry, Place
-    from protocol.outputs.output import FencingToken
+from protocol.outputs.output import FencingToken
 
 
 class EffectBackend(Protocol):
-    """An effect ledger somewhere durable. What an answer says is durable when it is given.
+    """An effect ledger of your own, for ``Participant(effects=...)``. Whatever a method returns must be durable by then.
 
-    Every method raises `FencedError` for a fencing token older than the newest one seen, `StoreError` when the place is broken
-    for good, and `Unreachable` when it does not answer: whether it acted is unknown then, and asking again is right.
+    The rules are those of `participant.effects.ledger.EffectLedger`, and `MemoryEffects` is the shortest backend. Each method
+    raises `FencedError` for a fencing token that is older than the newest one seen, and `StoreError` if the ledger is broken
+    for good. It raises `Unreachable` if the ledger does not answer; then it may have acted, and is called again.
 
-    A ledger that is not everybody's has ``ledger_name``, and ``covers(name) -> bool``, too: whether what may be in the ledger of
-    that name is in it (`participant.effects.reach`). Without it, it is. Blocking ``prepare()`` is called before either is asked,
-    and blocking ``came_late()`` before the first life of a folder has it, if earlier lives have run elsewhere.
+    These members are optional:
 
-    A ledger that follows retention has async ``expire`` and ``spare``, as in `EffectLedger`. Without them only `prune` deletes.
-    One with an archive has ``archived_view()``, as `participant.runtime.steps.local_ledger.LocalEffects`.
+    - ``ledger_name`` and ``covers(name) -> bool``, for a ledger that not all participants can ask. ``covers`` says whether it
+      has all steps of the ledger with that name. Without them it has all steps of the cluster.
+    - ``prepare()``, called before these two are used.
+    - ``came_late()``, called if earlier processes of the participant may have had another ledger.
+    - ``is_a_copy()``, called if the participant's folder is an older copy. These three run in a thread, and may block.
+    - ``async expire(...)`` and ``async spare(...)``, as in `EffectLedger`. Without them only `prune` deletes entries.
+    - ``archived_view()``, for a ledger that keeps old entries out of memory.
+    - ``statistics() -> dict[str, int]``, for `Participant.statistics`.
     """
 
     shared: bool

@@ -13,6 +13,7 @@ from participant.runtime.base.clock import LoopClock
 from participant.runtime.base.threads import in_thread
 from participant.runtime.control.connection import ControlClient
 from participant.runtime.disk.folder import LocalFolder
+from participant.runtime.steps.backend_extras import BackendExtras
 from participant.runtime.steps.settlement import dry_run_backend, make_backend
 from protocol.errors import ConfigError, StoreError
 from protocol.ids import ClusterIdentity
@@ -104,7 +105,7 @@ async def open_resources(
         sinks = await in_thread(dry_run_sinks, sinks, None if folder is None else folder.path)
     effects = effect_backend(config, folder, fork, identity=identity)
     if effects is not None:
-        await asyncio.to_thread(_prepare, effects)
+        await asyncio.to_thread(BackendExtras(effects).prepare)
     if isinstance(config.effects, str) and config.effects:
         from participant.runtime.steps.redis_client import check_at_start
 
@@ -130,13 +131,6 @@ def _look_into(
     folder = folder or open_folder(config, fork)
     life = None if folder is None else folder.highest()
     return folder, 0 if life is None else life.incarnation
-
-
-def _prepare(effects: EffectBackend) -> None:
-    """Let an effect ledger read its name. Blocks."""
-    prepare = getattr(effects, "prepare", None)
-    if prepare is not None:
-        prepare()
 
 
 async def open_store(config: ParticipantConfig, keys: ClusterKeys) -> tuple[ObjectStore, Fork | None]:

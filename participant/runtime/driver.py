@@ -230,6 +230,7 @@ class Driver:
             self.caller,
             self.activity,
             self.retention,
+            program.hooks,
         )
         self._parts = [part for part in parts if part is not None]
         """In the order in which they learn of agents, epochs and rollbacks. They are closed in the reverse order."""
@@ -251,6 +252,7 @@ class Driver:
                 epoch=lambda: self.machine.newest_epoch,
                 clock=self.clock,
                 listener=StepOutcomes(core, settled=self.settled, events=self.events),
+                hooks=self.program.hooks,
             )
         self.output_delivery = OutputDelivery(
             resources.sinks,
@@ -306,7 +308,7 @@ class Driver:
             observer=self.observer,
         )
         self.scheduler: TurnScheduler = TurnScheduler(
-            (), clock=self.clock, listener=outcomes, tasks=self.tasks, steps=self.steps
+            (), clock=self.clock, listener=outcomes, tasks=self.tasks, steps=self.steps, hooks=self.program.hooks
         )
         if self.turn_log is not None:
             self.scheduler.log_turns = lambda turns: turn_log.turns(turns, self.machine)
@@ -773,24 +775,24 @@ class Driver:
 
     def _ledger(self) -> str:
         """Name of the effect ledger at hand."""
-        return NONE if self.steps is None else self.steps.ledger_name
+        return NONE if self.steps is None else self.steps.extras.ledger_name
 
     def _covers(self, ledger: str) -> bool:
         """Whether the effect ledger at hand knows all steps of this one, or this one need not be asked any more."""
-        covers = covered_by_none if self.steps is None else self.steps.covers
+        covers = covered_by_none if self.steps is None else self.steps.extras.covers
         return ledger in self.config.settled_ledgers or covers(ledger)
 
     def _came_late(self) -> None:
         if self.steps is None:
             return
-        self.steps.came_late()
+        self.steps.extras.came_late()
         processes, before = self._processes, self.machine.process_before
         if processes is not None and processes.missed(before):
             log.warning(
                 "%s: its local folder is an older copy. Steps that were done since are found by their resolvers, or are in doubt",
                 self.id,
             )
-            self.steps.is_a_copy()
+            self.steps.extras.is_a_copy()
             processes.add(before)
 
     # --- effects ------------------------------------------------------------------------------------------------------

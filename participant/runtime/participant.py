@@ -5,22 +5,37 @@ from __future__ import annotations
 import asyncio
 import os
 import secrets
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing, nullcontext
+from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, overload
 
+from participant.agents.agent import Agent
+from participant.agents.failures.policies import DeadLettered, Retrying
 from participant.config import ParticipantConfig, check_interpreter
+from participant.effects.backend import EffectBackend
+from participant.effects.entries import Entry, State
+from participant.effects.parked import Parked
+from participant.events import ParticipantEvent
+from participant.hooks import Hook
+from participant.runtime.base.clock import Clock
 from participant.runtime.build import open_resources
+from participant.runtime.control.connection import Control
+from participant.runtime.disk.folder import LocalFolder
 from participant.runtime.disk.processes import NOTED
 from participant.runtime.driver import Driver
 from participant.runtime.event_stream import EventStream
 from participant.runtime.lifetime import Lifetime
+from participant.runtime.observer import Observer
 from participant.runtime.one_folder.open_folder import OpenFolder
 from participant.runtime.one_folder.settings import NamedFolder
 from participant.runtime.operators.failures import Decided, dead_lettered, stop_reason
+from participant.runtime.outside.input_log import Taken
 from participant.runtime.program import Program
 from participant.runtime.signals import SIGNALS
 from participant.runtime.steps.settlement import AnswerResult, Question, Settlement, answer, settle
+from participant.sinks.base import Sink
 from protocol.errors import ConfigError, Refused
 from protocol.limits import (
     CONCURRENT_EPOCHS_MAX,
@@ -31,28 +46,14 @@ from protocol.limits import (
     OWN_CHECKPOINT_BYTES,
     RECORDING_BYTES_MAX,
 )
+from protocol.ports import ObjectStore, Transport
 from protocol.system.disk_space import start_with_room
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-    from datetime import timedelta
     from types import TracebackType
 
-    from participant.agents.agent import Agent
-    from participant.agents.failures.policies import DeadLettered, Retrying
-    from participant.effects.backend import EffectBackend
-    from participant.effects.entries import Entry, State
-    from participant.effects.parked import Parked
-    from participant.events import ParticipantEvent
-    from participant.runtime.base.clock import Clock
-    from participant.runtime.control.connection import Control
-    from participant.runtime.disk.folder import LocalFolder
-    from participant.runtime.observer import Observer
-    from participant.runtime.outside.input_log import Taken
     from participant.runtime.steps.runner import StepRunner
-    from participant.sinks.base import Sink
     from protocol.ids import ParticipantId
-    from protocol.ports import ObjectStore, Transport
 
 LEAVE_SECONDS: Final = 30.0
 
@@ -83,6 +84,7 @@ class Participant:
             function that makes one from its name. Participants that host the same kind share its agents.
         sinks: Where agents here emit to (`Context.emit`). Each participant whose agents emit to a sink needs it, under
             the same name.
+        hooks: Objects with context managers that go around each turn and step here, for traces and metrics: see `Hook`.
         id: Name of this participant.
         cluster: Name of the cluster.
         coordinators: ``host:port`` or ``https://host:port`` of each coordinator's API.
@@ -163,6 +165,7 @@ class Participant:
         takes: Iterable[type[Agent]] | Mapping[str, Callable[[str], Agent]] = (),
         hosts: Iterable[type[Agent]] | Mapping[type[Agent], Callable[[str], Agent]] = (),
         sinks: Iterable[Sink] = (),
+        hooks: Iterable[Hook] = (),
         control: Control | None = None,
         wire: Transport | None = None,
         clock: Clock | None = None,
@@ -218,6 +221,7 @@ class Participant:
             takes=takes,
             hosts=hosts,
             sinks=sinks,
+            hooks=hooks,
             allow_cloudpickle=self.config.allow_cloudpickle,
         )
         self._control = control
@@ -648,5 +652,5 @@ def _no_setting(name: str) -> ConfigError:
     from difflib import get_close_matches
 
     known = [field.name for field in fields(ParticipantConfig)]
-    close = get_close_matches(name, [*known, "messages", "takes", "hosts", "sinks", "folder"], n=1, cutoff=0.7)
+    close = get_close_matches(name, [*known, "messages", "takes", "hosts", "sinks", "hooks", "folder"], n=1, cutoff=0.7)
     return ConfigError(name, f"is no setting of a participant{f'; {close[0]} is one' if close else ''}")

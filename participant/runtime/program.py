@@ -13,6 +13,7 @@ from participant.agents.host import AgentHost
 from participant.agents.messages import MessageRegistry
 from participant.agents.unmade import Unmade
 from participant.runtime.roster import Roster
+from participant.runtime.turns.hooks import Hooks
 from participant.state.fields import CutClock
 from protocol.errors import ConfigError, RecoveryError, SnapshotError
 from protocol.ids import check_name
@@ -21,6 +22,7 @@ from protocol.limits import HOSTED_KINDS_MAX
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from participant.hooks import Hook
     from participant.sinks.base import Sink
 
 
@@ -37,10 +39,11 @@ class Program:
             name.
         hosts: Agents that begin on demand: their classes, or class -> such a function.
         sinks: Where its agents emit to.
+        hooks: They go around turns and steps.
         allow_cloudpickle: The participant's setting.
 
     Raises:
-        ConfigError: An agent cannot be hosted.
+        ConfigError: An agent cannot be hosted, or a hook is none.
     """
 
     def __init__(
@@ -51,11 +54,13 @@ class Program:
         takes: Iterable[type[Agent]] | Mapping[str, Callable[[str], Agent]],
         sinks: Iterable[Sink],
         hosts: Iterable[type[Agent]] | Mapping[type[Agent], Callable[[str], Agent]] = (),
+        hooks: Iterable[Hook] = (),
         allow_cloudpickle: bool,
     ) -> None:
         check_agents(agents, allow_cloudpickle=allow_cloudpickle)
         self.agents = agents
         self.sinks = tuple(sinks)
+        self.hooks = Hooks(hooks)
         on_demand = hosted_classes(hosts)
         hosted: dict[str, Callable[[str], Agent]] = {}
         for cls, factory in on_demand.items():

@@ -22,43 +22,45 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from heapq import heappop, heappush
 from time import monotonic_ns
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from participant.agents.agent import Agent
 from participant.agents.calls.errors import CallTimeout
+from participant.agents.failures.policies import DeadLettered
 from participant.agents.message_types import RESERVED_PREFIX
 from participant.agents.messages import MessageRegistry
 from participant.effects.backend import MemoryEffects
+from participant.events import ParticipantEvent
+from participant.hooks import Hook
 from participant.runtime.control.local import LocalControl
+from participant.runtime.operators.failures import Decided
 from participant.runtime.participant import Participant
 from participant.runtime.program import hosted_classes
+from participant.runtime.steps.settlement import AnswerResult, Question, Settlement
 from participant.runtime.transports.memory import Faults, MemoryHub, MemoryTransport
+from participant.runtime.turns.hooks import listed_hooks
+from participant.sinks.base import Sink
 from participant.testing.coordinator import coordinator_in_memory
 from protocol.epochs.contents import decode_value
+from protocol.epochs.journal import FinishedStep
+from protocol.epochs.manifest import Manifest
 from protocol.errors import ConfigError, LimitExceeded, Refused, UnknownAgent
 from protocol.ids import Instant, cluster_name
 from protocol.keys import ClusterKeys
 from protocol.limits import IDLE_AFTER_SECONDS
 from protocol.offline.reader import EpochReader
+from protocol.ports import ObjectStore
 from protocol.storage.memory import MemoryStore
 from protocol.values.arrays import with_arrays
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
     from types import TracebackType
 
-    from participant.agents.failures.policies import DeadLettered
-    from participant.events import ParticipantEvent
     from participant.runtime.driver import Driver
-    from participant.runtime.operators.failures import Decided
-    from participant.runtime.steps.settlement import AnswerResult, Question, Settlement
-    from participant.sinks.base import Sink
     from protocol.envelope import Envelope
-    from protocol.epochs.journal import FinishedStep
-    from protocol.epochs.manifest import Manifest
-    from protocol.ports import ObjectStore
 
 log = logging.getLogger("cleancut.testing")
 
@@ -248,6 +250,7 @@ class Cluster:
         idle_after: As for `Participant`, on the cluster's clock.
         messages: As for `Participant`; not needed.
         sinks: Where agents emit to; `cleancut.sinks.MemorySink` is one for tests. Shared by all participants.
+        hooks: As for `Participant`. Shared by all participants.
         faults: What happens to frames on the network: see `participant.runtime.transports.memory`.
         store: Default: one in memory, gone with the cluster.
         local: Folder for what participants keep on their own disks, such as outside input. Without one, a rollback that
@@ -263,6 +266,7 @@ class Cluster:
         idle_after: float | str | None = IDLE_AFTER_SECONDS,
         messages: Iterable[type] = (),
         sinks: Iterable[Sink] = (),
+        hooks: Iterable[Hook] = (),
         faults: Faults | None = None,
         store: ObjectStore | None = None,
         local: str | None = None,
@@ -274,6 +278,7 @@ class Cluster:
         self._groups = [(group,) if isinstance(group, Agent) else tuple(group) for group in agents or [()]]
         self._messages = tuple(messages)
         self._sinks = tuple(sinks)
+        self._hooks = listed_hooks(hooks)
         self._local = local
         self._idle_after = idle_after
         self._durability = durability
@@ -330,6 +335,7 @@ class Cluster:
             hosts=self._hosted,
             idle_after=self._idle_after,
             sinks=self._sinks,
+            hooks=self._hooks,
             allow_cloudpickle=True,
             effects=self.effects,
             control=LocalControl(self.coordinator),

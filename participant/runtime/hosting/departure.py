@@ -141,7 +141,7 @@ class Departure:
     async def _need_ledger(self, end: float) -> tuple[str, ...] | None:
         """See `SuspendedPart.need_ledger`. Without it, each step at a host with another ledger would be in doubt."""
         steps, ancestry = self._steps, self._core.machine.ancestry
-        if steps is None or steps.ledger_name == SHARED or ancestry is None or ancestry.named:
+        if steps is None or steps.extras.ledger_name == SHARED or ancestry is None or ancestry.named:
             return None
         if not await self._until(lambda: not steps.busy, end):
             return None
@@ -150,7 +150,7 @@ class Departure:
     @property
     def has_own_ledger(self) -> bool:
         """Whether the steps here are in an effect ledger that other participants cannot ask."""
-        return self._steps is not None and self._steps.ledger_name not in {"", SHARED}
+        return self._steps is not None and self._steps.extras.ledger_name not in {"", SHARED}
 
     async def agents_in_ledger(self) -> tuple[str, ...]:
         """Agents that may still ask the effect ledger here for a step, if they begin no further turn."""

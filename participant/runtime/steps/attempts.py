@@ -6,6 +6,7 @@ import asyncio
 import contextvars
 import logging
 import secrets
+from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -26,6 +27,7 @@ from participant.agents.steps.rules import (
 from participant.effects.entries import State
 from participant.effects.ledger import Claimed
 from participant.effects.reach import shown
+from participant.hooks import StepInfo
 from participant.runtime.steps.time_limit import TimeLimit
 from participant.runtime.turns.exits import contained
 from protocol.errors import FencedError, Unsavable, describe
@@ -33,16 +35,19 @@ from protocol.system.failpoints import fp
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection
+    from contextlib import AbstractContextManager
 
     from participant.agents.context import Context
     from participant.agents.steps.rules import StepCall
     from participant.effects.entries import Entry
     from participant.effects.ledger import Known
     from participant.runtime.steps.ledger_client import LedgerClient
+    from participant.runtime.turns.hooks import Hooks
     from protocol.epochs.journal import FinishedStep
 
 log = logging.getLogger("cleancut.participant.steps")
 
+_NO_HOOKS: Final = nullcontext()
 _CLAIM_ID_BYTES: Final = 8
 CLAIM_FRESH_NS: Final = 500_000_000
 """An older claim is confirmed before the call. This process may have been frozen since and declared dead, and another
@@ -58,9 +63,11 @@ class StepCaller:
     Args:
         ledger: The effect ledger that records them.
         pause: Waits between two attempts. Called with the step's token and nanoseconds.
+        hooks: They go around each call of a step's function or resolver.
     """
 
-    def __init__(self, ledger: LedgerClient, pause: Callable[[str, int], Awaitable[None]]) -> None:
+    def __init__(self, ledger: LedgerClient, pause: Callable[[str, int], Awaitable[None]], hooks: Hooks | None) -> None:
+        self._hooks = hooks if hooks is not None and hooks.of_steps else None
         self._ledger = ledger
         self._pause = pause
         self.counts = dict.fromkeys(("steps_done", "steps_replayed", "steps_in_doubt", "steps_diverged"), 0)
@@ -169,7 +176,8 @@ class StepCaller:
             doubtful = True
             self.calling.add(token)
             try:
-                value = await self._limited(call, call.function, call.arguments, self._keywords(call, token))
+                with self._hooked(context, call, token, attempt):
+                    value = await self._limited(call, call.function, call.arguments, self._keywords(call, token))
                 fp("effect.called")
             except StepFailed as error:
                 return await self._end(token, claim_id, State.FAILED, reason=str(error))
@@ -249,7 +257,7 @@ class StepCaller:
         value: object = None
         resolved = False
         if not call.idempotent:
-            value = await self._resolve(agent, call, token, what)
+            value = await self._resolve(agent, context, call, token, what)
             resolved = not isinstance(value, DidNotHappen)
         taken = await self._ledger.ask(
             lambda: self._ledger.backend.take(token, self._ledger.fence(), claim_id, before=before)
@@ -267,11 +275,12 @@ class StepCaller:
             return await self._record(agent, call, token, claim_id, value)
         return claim_id
 
-    async def _resolve(self, agent: str, call: StepCall, token: str, what: str) -> object:
+    async def _resolve(self, agent: str, context: Context, call: StepCall, token: str, what: str) -> object:
         if call.resolve is None:
             raise self._undecided(agent, call, token, what, "it has no resolve=... that could be asked")
         try:
-            value = await self._limited(call, call.resolve, (token,), {})
+            with self._hooked(context, call, token, attempt=0):
+                value = await self._limited(call, call.resolve, (token,), {})
         except Exception as error:
             why = f"its resolver raised {describe(error)}; it is asked again, with pauses, until it answers"
             undecided = self._undecided(agent, call, token, what, why)
@@ -281,6 +290,21 @@ class StepCaller:
             reason = value.reason if isinstance(value, InDoubt) and value.reason else "its resolver cannot tell"
             raise self._undecided(agent, call, token, what, reason)
         return DidNotHappen() if value is DidNotHappen else value
+
+    def _hooked(self, context: Context, call: StepCall, token: str, attempt: int) -> AbstractContextManager[None]:
+        if self._hooks is None:
+            return _NO_HOOKS
+        return self._hooks.step(
+            StepInfo(
+                agent=context.self_id,
+                name=call.name,
+                token=token,
+                message_id=context.message_id,
+                arguments=call.arguments,
+                keywords=dict(call.keywords),
+                attempt=attempt,
+            )
+        )
 
     async def _limited(
         self, call: StepCall, function: Callable[..., Any], arguments: tuple[Any, ...], keywords: dict[str, Any]

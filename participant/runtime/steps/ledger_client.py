@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from participant.agents.failures.policies import Backoff
 from participant.effects.entries import Entry, Place, State
+from participant.runtime.steps.backend_extras import BackendExtras
 from participant.runtime.steps.view import LedgerView
 from protocol.errors import ConfigError, FencedError, Refused, SnapshotError, StoreError, Unreachable
 
@@ -59,6 +60,7 @@ class LedgerClient:
         listener: LedgerListener,
     ) -> None:
         self.backend = backend
+        self.extras = BackendExtras(backend)
         self.fence = fence
         self._epoch = epoch
         self.retries = 0
@@ -94,16 +96,11 @@ class LedgerClient:
                     self._listener.effects_failed(error)
                 raise
 
-    def archived_view(self) -> LedgerView | None:
-        """The ledger, if it has an archive."""
-        view: Callable[[], LedgerView | None] = getattr(self.backend, "archived_view", lambda: None)
-        return view()
-
     async def search(self, question: Callable[[LedgerView], T]) -> T:
         """Ask something about all entries. Raises as `ask`."""
 
         async def answer() -> T:
-            view = self.archived_view()
+            view = self.extras.archived_view()
             if view is None:
                 return question(LedgerView({entry.token: entry for entry in await self.backend.entries(tuple(State))}))
             view = view._replace(recent=dict(view.recent))

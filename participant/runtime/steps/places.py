@@ -126,7 +126,7 @@ class Places:
     async def _perhaps_undone(self, history: History) -> tuple[list[Entry], bool]:
         # The ledger may know that a turn has ended although the log does not have that turn.
         logged, backend = bool(history.participant), self._ledger.backend
-        if self._ledger.archived_view() is None:
+        if self._ledger.extras.archived_view() is None:
             return await (backend.entries(tuple(State)) if logged else backend.loose()), False
         entries, partial = await self._ledger.search(
             lambda view: view.perhaps_undone(history.base if history.session else None)
@@ -148,7 +148,7 @@ class Places:
 
     async def _read(self, agent: str, undone: UndoneEffects, wanted: Wanted | None) -> None:
         async def read() -> None:
-            view = self._ledger.archived_view()
+            view = self._ledger.extras.archived_view()
             if view is not None and self._partial is not None:
                 reader = UndoneReader(view, self._partial, agent, self._unsaid)
                 reader.read_ended(undone)

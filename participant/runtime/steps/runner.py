@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from participant.effects.ledger import Known
     from participant.runtime.base.clock import Clock
     from participant.runtime.steps.places import Expected
+    from participant.runtime.turns.hooks import Hooks
     from participant.state.encoding.schema import Schema
     from protocol.epochs.journal import FinishedStep
     from protocol.ids import ClusterIdentity
@@ -90,6 +91,7 @@ class StepRunner(Part):
             this or an older epoch can bring back a turn that runs now.
         clock: The participant's clock.
         listener: Learns of questions and decisions.
+        hooks: The program's hooks.
     """
 
     def __init__(
@@ -102,6 +104,7 @@ class StepRunner(Part):
         epoch: Callable[[], int],
         clock: Clock,
         listener: StepListener,
+        hooks: Hooks | None = None,
     ) -> None:
         self.backend = backend
         self._hosts = hosts
@@ -111,9 +114,11 @@ class StepRunner(Part):
         self._clock = clock
         self._listener = listener
         self._ledger = LedgerClient(backend, fence=fence, epoch=epoch, clock=clock, listener=listener)
+        self.extras = self._ledger.extras
+        """What only some effect ledgers have."""
         self.search = self._ledger.search
         self._places = Places(self._ledger, hosts)
-        self._caller = StepCaller(self._ledger, self._pause)
+        self._caller = StepCaller(self._ledger, self._pause, hooks)
         self._running: dict[str, asyncio.Task[FinishedStep]] = {}
         """Tasks of steps that run, by token."""
         self._late: set[str] = set()
@@ -168,36 +173,6 @@ class StepRunner(Part):
 
     # --- from the participant -----------------------------------------------------------------------------------------
 
-    def came_late(self) -> None:
-        """Note that earlier processes of this participant may have had another effect ledger. Blocks.
-
-        Raises:
-            StoreError: The disk does not work.
-        """
-        came_late = getattr(self.backend, "came_late", None)
-        if came_late is not None:
-            came_late()
-
-    def is_a_copy(self) -> None:
-        """Note that the effect ledger is an older copy, which does not have newer steps. Blocks.
-
-        Raises:
-            StoreError: The disk does not work.
-        """
-        is_a_copy = getattr(self.backend, "is_a_copy", None)
-        if is_a_copy is not None:
-            is_a_copy()
-
-    @property
-    def ledger_name(self) -> str:
-        """The effect ledger's name in local snapshots; "": it has none."""
-        return getattr(self.backend, "ledger_name", "")
-
-    def covers(self, ledger: str) -> bool:
-        """Whether this effect ledger knows all steps of the one with that name. One without a name is shared, and does."""
-        covers: Callable[[str], bool] | None = getattr(self.backend, "covers", None)
-        return covers is None or covers(ledger)
-
     @property
     def turns_waiting(self) -> int:
         """Number of running turns that only wait, for an answer or for time to pass."""
@@ -242,8 +217,7 @@ class StepRunner(Part):
         if self._unheard is not None:
             base = min(base, self._unheard[0])
         self._unheard = base, self._fence().incarnation
-        # A user's own backend may be older than the method that this needs.
-        if ancestry is None or not hasattr(self.backend, "place"):
+        if ancestry is None or not self.extras.has_places:
             self._spawn(self._reopen())
             return
         fence = self._fence()
@@ -256,7 +230,7 @@ class StepRunner(Part):
         self, hosts: Iterable[AgentHost], ancestry: Ancestry, *, logged: bool, shards: Shards = NO_SHARDS
     ) -> None:
         """Suspended agents have come here. They may not have repeated all turns yet that a crash had undone."""
-        if not hasattr(self.backend, "place") or (ancestry.incarnation == 1 and not logged):
+        if not self.extras.has_places or (ancestry.incarnation == 1 and not logged):
             return
         history = History(ancestry, self._fence().participant if logged else "")
         earlier, undone = self._places.learning, self._places.expect(hosts, shards)
@@ -301,7 +275,7 @@ class StepRunner(Part):
 
     def expire(self, oldest: int, *, keys: bool = False) -> None:
         """No older epoch than this is kept. See `participant.effects.ledger.EffectLedger.expire`."""
-        expire = getattr(self.backend, "expire", None)
+        expire = self.extras.expire
         if expire is None or (self._expiring is not None and not self._expiring.done()):
             return
         incarnation = self._fence().incarnation
@@ -431,7 +405,7 @@ class StepRunner(Part):
         """Counters since the start, and the number of steps that run now."""
         return {
             **self._caller.counts,
-            **getattr(self.backend, "statistics", dict)(),
+            **self.extras.statistics(),
             "steps_running": len(self._running),
             "questions_asked": self._questions_asked,
             "questions_open": len(self._answers),
@@ -787,7 +761,7 @@ class StepRunner(Part):
             if fence.incarnation == incarnation:
                 await self.backend.close_turn(tokens, after, fence)
 
-        if spare and (keep := getattr(self.backend, "spare", None)) is not None:
+        if spare and (keep := self.extras.spare) is not None:
             await self._ledger.ask(lambda: keep(tokens, self._ledger.fence()))
         await self._ledger.ask(close)
 

@@ -51,6 +51,7 @@ if TYPE_CHECKING:
     from participant.runtime.base.clock import Cancellable, Clock
     from participant.runtime.base.tasks import TaskSet
     from participant.runtime.steps.runner import StepRunner
+    from participant.runtime.turns.hooks import Hooks
     from protocol.control.alerts import Alert
     from protocol.envelope import Envelope
     from protocol.ids import AgentId
@@ -120,8 +121,10 @@ class TurnScheduler(Part):
         listener: TurnListener,
         tasks: TaskSet,
         steps: StepRunner | None = None,
+        hooks: Hooks | None = None,
     ) -> None:
         self._steps = steps
+        self._hooks = hooks if hooks is not None and hooks.of_turns else None
         self._running = False
         self._threads = BlockingTurns(tasks, self._thread_ended)
         self._worker_tasks: set[asyncio.Task[Any]] = set()
@@ -532,7 +535,7 @@ class TurnScheduler(Part):
             variables.run(variable.set, value.copy())
         try:
             try:
-                coroutine = variables.run(turn.start)
+                coroutine = variables.run(turn.start) if self._hooks is None else variables.run(self._hooks.start, turn)
                 if coroutine is not None:
                     self._hand_over(runner, turn, coroutine, variables)
                     return False
@@ -674,6 +677,9 @@ class TurnScheduler(Part):
         worker = _Worker(coroutine)
         self._busy[worker] = runner.host
         worker.task = self._tasks.spawn(self._work(worker, runner, turn), name="agent turns", context=variables)
+        if (hooks := self._hooks) is not None:
+            # A task that is cancelled before its first step runs none of its code.
+            worker.task.add_done_callback(lambda _: hooks.end(turn, asyncio.CancelledError()), context=variables)
 
     async def _work(self, worker: _Worker, runner: _Runner, turn: Turn) -> None:
         task = asyncio.current_task()
@@ -683,7 +689,7 @@ class TurnScheduler(Part):
         outside = self._context.copy()
         try:
             try:
-                await worker.coroutine
+                await (worker.coroutine if self._hooks is None else self._hooks.finish(turn, worker.coroutine))
             except SystemExit as error:
                 raise contained(error) from error
         except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - the user's code: its failure policy decides

@@ -1,0 +1,91 @@
+"""Hooks: a program's own code around each turn and each step, for traces, metrics and logs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, Protocol
+
+from protocol.plain import Plain
+
+
+class TurnInfo(Plain, frozen=True, kw_only=True):
+    """A turn that is about to run."""
+
+    agent: str
+    """``kind/name``."""
+    handler: str
+    """Class and method, such as ``Shop.on_order``."""
+    message: Any
+    """The very object that the handler gets, so do not change it. None for ``on_start``."""
+    message_id: bytes
+    """The same whenever this message is handled again."""
+    source: str
+    """The agent that sent the message; ``outside/ingest`` for outside input."""
+    attempt: int
+    """From 1. It is higher when the handler has raised before."""
+
+
+class StepInfo(Plain, frozen=True, kw_only=True):
+    """A call of a step's function, or of its resolver, that is about to be made."""
+
+    agent: str
+    """``kind/name``."""
+    name: str
+    """The step's name."""
+    token: str
+    """The same for all attempts of this step, in all processes."""
+    message_id: bytes
+    """Of the message whose turn makes the step."""
+    arguments: tuple[Any, ...]
+    """The very objects that the step's function gets, so do not change them."""
+    keywords: Mapping[str, Any]
+    """Its arguments by name."""
+    attempt: int
+    """From 1, under the step's own ``retry=``. It is 0 for the resolver."""
+
+    @property
+    def resolving(self) -> bool:
+        """Whether the step's ``resolve=`` is called, to find out what became of an earlier attempt."""
+        return not self.attempt
+
+
+class Hook(Protocol):
+    """Wraps turns and steps: ``Participant(hooks=[Timing()])``. Write one or both of its methods.
+
+    ::
+
+        class Timing(Hook):
+            @contextmanager
+            def turn(self, turn: TurnInfo):
+                began = time.monotonic()
+                try:
+                    yield
+                finally:
+                    print(turn.handler, time.monotonic() - began)
+
+    The first hook of the list is the outermost. Hooks run on the event loop, also for blocking handlers, so they must not
+    block. A context variable that a hook sets is seen by the code inside of it, and by no other turn.
+
+    A hook only watches. It sees the error of the code inside, and cannot suppress or replace it. If the hook itself
+    raises, the turn or step goes on without it: the error is logged, and counted as ``hook_errors`` in
+    `Participant.statistics`.
+    """
+
+    def turn(self, turn: TurnInfo, /) -> AbstractContextManager[object]:
+        """A context manager around one run of a handler, including all that it awaits.
+
+        It ends before the turn commits. A turn that a rollback or the end of the participant cuts short ends with
+        `asyncio.CancelledError`.
+        """
+        del turn
+        return nullcontext()
+
+    def step(self, step: StepInfo, /) -> AbstractContextManager[object]:
+        """A context manager around one attempt of a step, or one call of its resolver, including its time limit.
+
+        A step whose recorded result is returned calls nothing, so no hook sees it. A step goes on when its turn has
+        failed, so this may end after the turn's own context manager.
+        """
+        del step
+        return nullcontext()

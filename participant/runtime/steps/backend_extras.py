@@ -1,0 +1,39 @@
+"""The members that an `EffectBackend` may lack, each with what stands in for it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Iterable
+
+    from participant.effects.backend import EffectBackend
+    from participant.runtime.steps.view import LedgerView
+    from protocol.outputs.output import FencingToken
+
+
+class BackendExtras:
+    """The only place that asks a backend what it has. `EffectBackend` says what each member means."""
+
+    def __init__(self, backend: EffectBackend) -> None:
+        self._backend = backend
+        self.has_places = hasattr(backend, "place")
+        """A user's own backend may be older than that method. Then a step is found only at its own place."""
+        self.prepare: Callable[[], None] = getattr(backend, "prepare", _nothing)
+        self.came_late: Callable[[], None] = getattr(backend, "came_late", _nothing)
+        self.is_a_copy: Callable[[], None] = getattr(backend, "is_a_copy", _nothing)
+        self.covers: Callable[[str], bool] = getattr(backend, "covers", lambda _ledger: True)
+        self.archived_view: Callable[[], LedgerView | None] = getattr(backend, "archived_view", _nothing)
+        self.statistics: Callable[[], dict[str, int]] = getattr(backend, "statistics", dict)
+        self.expire: Callable[..., Coroutine[None, None, None]] | None = getattr(backend, "expire", None)
+        self.spare: Callable[[Iterable[str], FencingToken], Coroutine[None, None, None]] | None
+        self.spare = getattr(backend, "spare", None)
+
+    @property
+    def ledger_name(self) -> str:
+        """The ledger's name, which it knows after `prepare`; "": it has none."""
+        return getattr(self._backend, "ledger_name", "")
+
+
+def _nothing() -> None:
+    return None
