@@ -62,7 +62,7 @@ format: $(STAMP) ## put all files into the project's format and mend what the li
 	$(PY) -m ruff check --fix .
 
 # The folder decides the tier. These need no other program and no root; tests/README.md says what belongs in each.
-QUICK := $(addprefix tests/,smoke integration/in_process unit paper conformance golden property)
+QUICK := $(addprefix tests/,smoke integration/in_process unit paper conformance golden)
 
 # More workers than cores, since tests of clusters wait more than they compute. tests/scheduling.py shares the files out.
 .PHONY: test
@@ -77,7 +77,7 @@ test-all: $(STAMP) debian seaweedfs ## all tests, with clusters and real servers
 test-long: $(STAMP) debian seaweedfs ## what test-all has beyond test
 	$(PY) -m pytest -q -n 4 $(addprefix --ignore=,$(QUICK)) $(PYTEST_ARGS)
 
-# An environment of its own: each dependency at its lower bound, and of the extra `dev` only what runs tests.
+# An environment of its own: each dependency at its lower bound, and of the extra `dev` only what these tests need.
 LOWEST := $(VENV)/lowest
 .PHONY: test-lowest
 test-lowest: $(STAMP) ## the README's example and a cluster, with the lowest versions that pyproject.toml allows
@@ -86,7 +86,8 @@ test-lowest: $(STAMP) ## the README's example and a cluster, with the lowest ver
 	@echo "installing the lowest versions into $(LOWEST)"
 	@$(PY) -m pip --python $(LOWEST)/bin/python install -qq --disable-pip-version-check --no-compile -r $(LOWEST)/requirements.txt
 	@$(PY) -m pip --python $(LOWEST)/bin/python install -qq --disable-pip-version-check --no-deps --no-build-isolation --no-index -e .
-	$(LOWEST)/bin/python -m pytest -q -p no:cacheprovider tests/smoke \
+	$(LOWEST)/bin/python -m pytest -q -p no:cacheprovider tests/smoke/test_cluster.py \
+	  tests/unit/participant/agents/test_messages.py tests/unit/participant/state/encoding/test_models.py \
 	  "tests/e2e/test_docs.py::test_the_commands_of_a_page_do_what_it_shows[README.md]"
 
 # Other seeds each time: the time in seconds tells which, so that no two runs share any. A seed that fails is

@@ -24,7 +24,9 @@ def requirements() -> list[str]:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     lock = (ROOT / "requirements.lock").read_text(encoding="utf-8")
     tools = re.findall(rf"^(?:{'|'.join(TOOLS)})==\S+", lock, re.MULTILINE)
-    return [*map(at_lower_bound, project["dependencies"]), *tools]
+    # Its models ask the most of msgspec.
+    [pydantic] = [each for each in project["optional-dependencies"]["dev"] if Requirement(each).name == "pydantic"]
+    return [*map(at_lower_bound, [*project["dependencies"], pydantic]), *tools]
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Which worker runs which file, so that the cores are busy and no cluster is starved.
 
-Tests of clusters mostly wait, for a lease or an election; simulations and model searches only compute. So one worker
+Tests of clusters mostly wait, for a lease or an election; simulations, properties and the model only compute. So one worker
 computes while the others wait. A worker whose kind has run out takes the other kind.
 """
 
@@ -8,7 +8,7 @@ import re
 
 from xdist.scheduler import LoadFileScheduling
 
-COMPUTING = ("tests/simulation/", "tests/model/")
+COMPUTING = ("tests/simulation/", "tests/model/", "tests/property/")
 LONG_FILES = ("tests/e2e/", "tests/stores/", "tests/benchmarks/", "tests/typing/", "tests/smoke/")
 """They begin first: a long file that begins last leaves the other workers idle."""
 SPREAD = re.compile(r"tests/(simulation/\w*mutants\w*|model/test_model)\.py")

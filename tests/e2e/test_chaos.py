@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from simulations.chaos import SECONDS
+from simulations.real.chaos import SECONDS
 from tests.e2e.real_cluster import ROOT
 
 pytestmark = pytest.mark.timeout(SECONDS + 300)

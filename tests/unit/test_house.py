@@ -110,7 +110,7 @@ def test_every_dependency_has_a_lower_bound_to_be_tested_at() -> None:
     assert at_lower_bound("zstd>=1; python_version<'3.14'") == 'zstd==1; python_version < "3.14"'
     with pytest.raises(ValueError, match=r"rich<15 in pyproject\.toml needs one lower bound"):
         at_lower_bound("rich<15")
-    assert len(requirements()) == len(PROJECT["project"]["dependencies"]) + len(TOOLS)
+    assert len(requirements()) == len(PROJECT["project"]["dependencies"]) + len(["pydantic", *TOOLS])
 
 
 @pytest.mark.parametrize("folder", ["protocol", "participant", "coordinator", "simulations", "tests", "examples"])
