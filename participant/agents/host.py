@@ -43,6 +43,7 @@ from participant.agents.failures.policies import (
     Retry,
     RetryAfter,
     Retrying,
+    Stop,
     Stopped,
     decide,
     until_it_succeeds,
@@ -794,6 +795,15 @@ class AgentHost:
         self.journals.pop(message_id, None)
         for token in [token for token, question in self.questions.items() if question.message_id == message_id]:
             del self.questions[token]
+
+    def refuse(self, reason: str, attempts: int, now: int) -> DeadLettered | Stopped:
+        """Give up the message at the head without a turn. An agent stops if it must not go on without that message."""
+        envelope, data = self.mailbox[0]
+        policy = self.agent.failure
+        if self.beginning or isinstance(policy.then if isinstance(policy, Retry) else policy, Stop):
+            self.dead = True
+            return Stopped(agent=self.id, message=envelope, reason=reason, attempts=attempts, at=now)
+        return msgspec.structs.replace(self._unhandled(reason, envelope, data, now), attempts=attempts)
 
     def _unhandled(self, reason: str, envelope: Envelope, data: bytes, now: int) -> DeadLettered:
         self.mailbox.popleft()

@@ -92,6 +92,7 @@ from participant.runtime.outside.output_delivery import OutputDelivery
 from participant.runtime.outside.replies import Replies
 from participant.runtime.steps.runner import StepRunner
 from participant.runtime.transports.peer_link import PeerLink
+from participant.runtime.turns.process_end import ProcessEnd
 from participant.runtime.turns.scheduler import TurnScheduler
 from participant.runtime.turns.targets import TargetCheck
 from protocol.channels.frames import FrameCodec
@@ -208,6 +209,7 @@ class Driver:
         self._make_turns(resources, boot_id)
         self._make_hosting(resources)
         self._make_control(resources, boot_id)
+        path = None if folder is None else folder.path
         parts = (
             self.membership,  # first, since the agents start when it enters a topology
             self.targets,
@@ -219,6 +221,7 @@ class Driver:
             self.release,
             self.forgetting,
             self.scheduler,
+            ProcessEnd(self.scheduler, self.clock, path) if observer is None else None,  # not in a simulated world
             self.epoch_writer,
             self.scrubber,
             self.output_delivery,

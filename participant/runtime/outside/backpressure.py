@@ -1,8 +1,11 @@
 """Decides whether a participant has room for more outside input.
 
 Messages in flight drain by themselves, so input is refused until they have. Messages that are held up do not drain: their
-agent is missing, has stopped, or waits for a retry or a decision. They count only against input for that agent, up to a
+agent is missing or out of reach, has stopped, or waits, whatever for. They count only against input for that agent, up to a
 limit that protects the memory of the process.
+
+The more is held up for others, the less an agent may add. So it takes dozens of agents with full mailboxes to reach that
+limit, and not three. Source: Choudhury & Hahne 1998, "Dynamic queue length thresholds for shared-memory packet switches".
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from protocol.errors import Overloaded
+from protocol.ids import AgentId
 from protocol.limits import UNROUTED_BYTES_MAX, UNROUTED_MESSAGES_MAX
 
 if TYPE_CHECKING:
@@ -18,6 +22,8 @@ if TYPE_CHECKING:
 
 _RECOUNT_FACTOR: Final = 20
 """A count of mailboxes is used for this many times as long as it took. So counting takes a twentieth of the time at most."""
+_SHARES: Final = 3
+"""An agent that is held up gets one of so many shares of the room that the others have left."""
 _CHEAP_COUNT: Final = 1_000
 """With fewer agents and held messages than this, they are counted each time."""
 
@@ -30,7 +36,7 @@ class Backpressure:
         self._scheduler = scheduler
         self._bytes_max = bytes_max
         self._held: dict[str, int] = {}
-        """Agent -> bytes that are held up for it."""
+        """Agent -> bytes that are held up for it. A participant that is out of reach stands for all of its agents."""
         self._held_bytes = 0
         self._largest = ""
         self._valid_until = 0
@@ -54,8 +60,13 @@ class Backpressure:
         if in_flight <= most:
             return
         self._count()
-        of_others = self._held_bytes - self._held.get(agent, 0)
-        if in_flight - min(of_others, UNROUTED_BYTES_MAX + 2 * most) <= most:
+        topology = core.machine.topology
+        host = None if topology is None else topology.host_of(AgentId(agent))
+        if host is not None and host in self._held:
+            agent = host
+        own = self._held.get(agent, 0)
+        of_others, for_held = self._held_bytes - own, UNROUTED_BYTES_MAX + 2 * most
+        if in_flight - min(of_others, for_held) <= most and own * _SHARES <= max(0, for_held - of_others):
             return
         sentence = f"{in_flight} bytes are in flight at {core.id}; the limit is {most}"
         cause = agent if agent in self._held else self._largest
@@ -66,7 +77,9 @@ class Backpressure:
     def _why(self, agent: str) -> str:
         if agent in self._core.machine.router.backlogs:
             return "which nobody hosts"
-        return "which has stopped, or waits for a retry or a decision"
+        if "/" not in agent:
+            return "a participant that is out of reach"
+        return "which has stopped, or waits in a turn, for a retry or for a decision"
 
     def _count(self) -> None:
         core = self._core
@@ -76,10 +89,12 @@ class Backpressure:
         router = core.machine.router
         # Without a topology no agent runs here yet: all messages wait, and none of them for long.
         held = {agent: backlog.size for agent, backlog in router.backlogs.items()} if core.machine.topology else {}
+        held |= {peer.id: peer.outgoing_bytes for peer in router.peers() if peer.outgoing_bytes and not peer.connected}
         work = len(held) + len(core.roster.hosts)
         for host in core.roster.hosts:
             failed_before = host.mailbox and host.mailbox[0][0].attempts
-            if failed_before or host.dead or host.retries or host.questions or host.parked is not None:
+            waits = host.turn is not None or host.parked is not None or host.stored is not None or host.wait_until
+            if failed_before or waits or host.dead or host.retries or host.id in self._scheduler.held:
                 messages = host.unhandled()
                 held[host.id] = sum(len(data) for _, data in messages)
                 work += len(messages)

@@ -12,6 +12,7 @@ import os
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from participant.runtime.base.threads import DaemonThreads
+from participant.runtime.turns.watch import watched
 from protocol.limits import STEP_THREADS_MAX
 
 if TYPE_CHECKING:
@@ -49,7 +50,7 @@ class TimeLimit:
             return work()
 
         self._began = None
-        return self._loop.run_in_executor(_threads, begin)
+        return self._loop.run_in_executor(_threads, watched(begin))
 
     async def within(self, made: Awaitable[T], advice: str = "") -> T:
         """Await the call, and cancel that when its time is over.

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from participant.agents.blocking import BlockingContext
 from participant.agents.running import IN_THREAD
+from participant.runtime.turns.watch import watched
 from protocol.errors import LocalProtocolError
 
 if TYPE_CHECKING:
@@ -58,7 +59,7 @@ class _HandlerThread(threading.Thread):
     def __init__(self, handler: Callable[[BlockingContext], object], context: Context) -> None:
         super().__init__(name=f"turn of {context.self_id}", daemon=True)
         blocking = BlockingContext(context, self._wait)
-        self._call = lambda: handler(blocking)
+        self._call = watched(lambda: handler(blocking))
         self._variables = contextvars.copy_context()
         self._variables.run(IN_THREAD.set, blocking)
         self._requests: SimpleQueue[_Request | None] = SimpleQueue()

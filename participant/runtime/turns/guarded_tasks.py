@@ -2,6 +2,7 @@
 
 asyncio ends the event loop when a task raises `SystemExit`, before anybody who awaits the task sees it. Only the loop's
 task factory comes early enough to prevent that. The program's own factory keeps working, and other tasks are left alone.
+The tasks of a suspect's turn run under its watch, too.
 """
 
 from __future__ import annotations
@@ -11,10 +12,13 @@ from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any
 
 from participant.runtime.turns.exits import contained
+from participant.runtime.turns.watch import WATCH
 from participant.state.fields import TURN_CONTEXT
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator
+
+    from participant.runtime.turns.watch import Watch
 
 
 def guard_tasks() -> None:
@@ -33,7 +37,7 @@ class _Factory:
         context = options.get("context")
         turn = TURN_CONTEXT.get() if context is None else context.get(TURN_CONTEXT)
         if turn is not None and asyncio.iscoroutine(coroutine):
-            coroutine = _Guarded(coroutine)
+            coroutine = _Guarded(coroutine, WATCH.get() if context is None else context.get(WATCH))
         if self._before is None:
             return asyncio.Task(coroutine, loop=loop, **options)
         return self._before(loop, coroutine, **options)
@@ -42,10 +46,11 @@ class _Factory:
 class _Guarded(Coroutine[Any, Any, Any]):
     """A coroutine in place of another. An ``async def`` would not pass on a cancellation that comes before its start."""
 
-    __slots__ = ("_inner",)
+    __slots__ = ("_inner", "_watch")
 
-    def __init__(self, inner: Any) -> None:  # noqa: ANN401 - whatever asyncio takes for a coroutine
+    def __init__(self, inner: Any, watch: Watch | None) -> None:  # noqa: ANN401 - whatever asyncio takes for a coroutine
         self._inner = inner
+        self._watch = watch
 
     def send(self, value: object) -> object:
         return self._resume(self._inner.send, value)
@@ -65,6 +70,6 @@ class _Guarded(Coroutine[Any, Any, Any]):
 
     def _resume(self, how: Callable[..., object], *arguments: object) -> object:
         try:
-            return how(*arguments)
+            return how(*arguments) if self._watch is None else self._watch.run(how, *arguments)
         except SystemExit as error:
             raise contained(error) from error

@@ -29,6 +29,7 @@ from collections import deque
 from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from participant.agents.failures.deaths import verdict
 from participant.agents.failures.policies import DeadLettered, RetryAfter, Stopped
 from participant.agents.failures.retries import Retries
 from participant.effects.parked import Parked
@@ -38,6 +39,7 @@ from participant.runtime.turns.blocking import BlockingTurns
 from participant.runtime.turns.calls import CallRunner
 from participant.runtime.turns.exits import contained
 from participant.runtime.turns.guarded_tasks import guard_tasks
+from participant.runtime.turns.watch import WATCH
 from participant.state.fields import TURN_CONTEXT
 from protocol.errors import NoHost
 from protocol.limits import TURN_SLICE_NS
@@ -52,6 +54,8 @@ if TYPE_CHECKING:
     from participant.runtime.base.tasks import TaskSet
     from participant.runtime.steps.runner import StepRunner
     from participant.runtime.turns.hooks import Hooks
+    from participant.runtime.turns.suspects import Suspect, Suspects
+    from participant.runtime.turns.watch import Watch
     from protocol.control.alerts import Alert
     from protocol.envelope import Envelope
     from protocol.ids import AgentId
@@ -61,6 +65,8 @@ log = logging.getLogger("cleancut.participant.turns")
 _BURST: Final = 32
 """So many turns of one agent may run before the next agent's. That keeps its code and state in the processor's caches,
 and is still fair."""
+_SUSPECT_PAUSE_NS: Final = 200_000_000
+"""A suspect that waits for another one asks again after this time."""
 
 
 class TurnListener(Protocol):
@@ -137,6 +143,8 @@ class TurnScheduler(Part):
         """Begins the target of a message, and adds its host. It returns None for a message that is to be dropped."""
         self.forget_agent: Callable[[AgentHost], None] | None = None
         """Ends an agent whose turn has called `Context.forget`."""
+        self.suspects: Suspects | None = None
+        """Finds messages that kill the process; None: nobody does."""
         self._dropped_wakes = 0
         self._noted: dict[AgentHost, None] = {}
         """See `troubled`."""
@@ -219,7 +227,7 @@ class TurnScheduler(Part):
 
     def start(self) -> None:
         """Let turns begin. Messages that were delivered before are handled now."""
-        self._running = True
+        self._running = not self._closing
         # Hosts may already have messages: those for `on_start`, or a restored mailbox.
         self.mailbox_bytes = sum(len(data) for runner in self._runners.values() for _, data in runner.host.unhandled())
         self._noted = {runner.host: None for runner in self._runners.values() if _is_troubled(runner.host)}
@@ -277,9 +285,15 @@ class TurnScheduler(Part):
 
     def cut(self, epoch: int) -> None:
         """See `Part`."""
-        del epoch
         self.calls.look_for_circles()
         self.touch_waiting()
+        if self.suspects is not None:
+            self.suspects.cut(epoch)
+
+    def committed(self, epoch: int) -> None:
+        """See `Part`."""
+        if self.suspects is not None:
+            self.suspects.committed(epoch)
 
     def touch_waiting(self) -> None:
         """Have the next cut look at the agents whose messages wait for a turn."""
@@ -316,6 +330,8 @@ class TurnScheduler(Part):
                 if stopwatch() >= end:
                     break
         finally:
+            if self.suspects is not None:
+                self.suspects.rest()
             self._hand_in()
         self.slice_ns_max = max(self.slice_ns_max, stopwatch() - began)
         return bool(ready)
@@ -340,6 +356,8 @@ class TurnScheduler(Part):
             worker.discard()
             if host.turn is not None:
                 host.turn.abandon()
+        if self.suspects is not None:
+            self.suspects.stop()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -499,13 +517,14 @@ class TurnScheduler(Part):
         host = runner.host
         host.state.clock.touched[host.id] = None  # `host.touch()`, without the cost of a call
         mailbox = host.mailbox
-        more = False
+        suspects, more = self.suspects, False
         for _ in range(_BURST):
             if host.retries and host.turn is None:
                 host.retries.keep_order(mailbox, now)
             if not mailbox or host.turn is not None or host.dead or host.wait_until > now or host.parked is not None:
                 break
-            if not self._turn(runner, now):
+            suspect = None if suspects is None else suspects.begins(mailbox[0][0], now)
+            if not (self._turn(runner, now) if suspect is None else self._turn_of_suspect(runner, now, suspect)):
                 break
             if self._stopwatch() >= end:
                 more = True
@@ -518,40 +537,75 @@ class TurnScheduler(Part):
         if more:
             self._enqueue(runner)
 
-    def _turn(self, runner: _Runner, now: int) -> bool:
-        """Run one turn. Returns False if it goes on in a worker."""
+    def _turn_of_suspect(self, runner: _Runner, now: int, suspect: Suspect) -> bool:
+        """As `_turn`, for a message that may have killed an earlier process."""
+        host, suspects, turns = runner.host, self.suspects, runner.host.turns
+        assert suspects is not None, "they have named the suspect"
+        if suspect.guilty:
+            suspects.put_aside(suspect)
+            self._not_handled(host, host.refuse(verdict(suspect.mark.deaths), suspect.mark.deaths, now))
+            return True
+        watch = suspects.watch(suspect, host, now)
+        if watch is None:
+            host.wait_until, host.failure = now + _SUSPECT_PAUSE_NS, None
+            return False
+
+        def over() -> None:
+            suspects.turn_over(suspect, committed=host.turns > turns)
+
+        ended = watch.run(self._turn, runner, now, (watch, over))
+        if ended:
+            over()
+        return ended
+
+    def _turn(self, runner: _Runner, now: int, watched: tuple[Watch, Callable[[], None]] | None = None) -> bool:
+        """Run one turn. Returns False if it goes on in a worker. `watched`: its watch, and what to call at its end."""
         host = runner.host
         size = len(host.mailbox[0][1])
         turn = host.begin_turn(now)
         if isinstance(turn, DeadLettered):
-            self.mailbox_bytes -= size
-            self.turns_failed += 1
-            self._given_up(host, turn)
+            self._not_handled(host, turn)
             return True
         variables = self._context.copy()
         # Tasks that the user's code starts inherit this, and so belong to this turn.
         variables.run(TURN_CONTEXT.set, turn.context)
+        if watched is not None:
+            variables.run(WATCH.set, watched[0])
         for variable, value in self._decimals:
             variables.run(variable.set, value.copy())
         try:
             try:
                 coroutine = variables.run(turn.start) if self._hooks is None else variables.run(self._hooks.start, turn)
                 if coroutine is not None:
-                    self._hand_over(runner, turn, coroutine, variables)
+                    self._hand_over(runner, turn, _Worker(coroutine, watched and watched[1]), variables)
                     return False
                 result = turn.commit(now)
             except SystemExit as error:
                 raise contained(error) from error
         except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - the user's code: its failure policy decides
             self._failed(runner, turn, error)
-        except BaseException:
-            turn.abandon()
+        except BaseException as error:
+            self._ends_participant(host, turn, error)
             raise
         else:
             self.mailbox_bytes -= size
             self.turns += 1
             self._committed(runner, turn, result)
         return True
+
+    def _not_handled(self, host: AgentHost, outcome: DeadLettered | Stopped) -> None:
+        if isinstance(outcome, DeadLettered):
+            self.mailbox_bytes -= len(outcome.data)
+        self.turns_failed += 1
+        self.note(host)
+        self._given_up(host, outcome)
+
+    def _ends_participant(self, host: AgentHost, turn: Turn, error: BaseException) -> None:
+        """A turn has raised what no failure policy may catch, such as the panic of a library in Rust, or Ctrl-C."""
+        if host.turn is turn:
+            turn.abandon()
+            if self.suspects is not None and not isinstance(error, KeyboardInterrupt | SystemExit | GeneratorExit):
+                self.suspects.ended_by(turn.envelope)
 
     def _committed(self, runner: _Runner, turn: Turn, result: TurnResult) -> None:
         if self.log_turns is not None:
@@ -670,11 +724,10 @@ class TurnScheduler(Part):
 
     # --- turns that await ---------------------------------------------------------------------------------------------
 
-    def _hand_over(
-        self, runner: _Runner, turn: Turn, coroutine: Coroutine[Any, Any, None], variables: contextvars.Context
-    ) -> None:
+    def _hand_over(self, runner: _Runner, turn: Turn, worker: _Worker, variables: contextvars.Context) -> None:
         guard_tasks()
-        worker = _Worker(coroutine)
+        if worker.unmark is None and self.suspects is not None:
+            worker.unmark = self.suspects.awaits(turn.envelope)
         self._busy[worker] = runner.host
         worker.task = self._tasks.spawn(self._work(worker, runner, turn), name="agent turns", context=variables)
         if (hooks := self._hooks) is not None:
@@ -696,15 +749,15 @@ class TurnScheduler(Part):
             # If the turn is still open, the handler has cancelled itself, or something that it awaited was cancelled.
             # That is a failure like any other.
             outside.run(self._finish, runner, turn, error)
-        except BaseException:
-            if runner.host.turn is turn:
-                turn.abandon()
+        except BaseException as error:
+            self._ends_participant(runner.host, turn, error)
             raise
         else:
             outside.run(self._finish, runner, turn, None)
         finally:
             self._worker_tasks.discard(task)
             self._busy.pop(worker, None)
+            worker.over()
 
     def _finish(self, runner: _Runner, turn: Turn, failure: BaseException | None) -> None:
         """The handler has returned, or has raised this."""
@@ -736,11 +789,19 @@ def _is_troubled(host: AgentHost) -> bool:
 class _Worker:
     """The task of one turn."""
 
-    __slots__ = ("coroutine", "task")
+    __slots__ = ("coroutine", "task", "unmark")
 
-    def __init__(self, coroutine: Coroutine[Any, Any, None]) -> None:
+    def __init__(self, coroutine: Coroutine[Any, Any, None], unmark: Callable[[], None] | None) -> None:
         self.coroutine = coroutine
+        self.unmark = unmark
+        """Takes the turn's mark away (`participant.runtime.turns.suspects`)."""
         self.task: asyncio.Task[None] | None = None
+
+    def over(self) -> None:
+        """The turn is not open any more."""
+        unmark, self.unmark = self.unmark, None
+        if unmark is not None:
+            unmark()
 
     def discard(self) -> None:
         """Keep the handler from beginning, if its task has not run yet."""
@@ -750,5 +811,6 @@ class _Worker:
     def cancel(self) -> None:
         """End the handler, whose turn is abandoned."""
         self.discard()
+        self.over()
         if self.task is not None:
             self.task.cancel()

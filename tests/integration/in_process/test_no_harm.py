@@ -16,6 +16,7 @@ from participant import Agent, BlockingContext, Context, DeadLetter, Participant
 from participant.runtime.base.threads import DaemonThreads
 from participant.runtime.steps import time_limit
 from participant.testing import Cluster
+from protocol.errors import Overloaded
 from tests.waiting import until
 
 
@@ -277,3 +278,53 @@ async def test_an_on_start_that_calls_its_caller_names_the_circle_and_both_work_
             # With order="agent" nothing overtakes the job, so it can only be given up.
             assert "CallDeadlock: strict/main waits for helper/strict" in str(outcome)
         assert await team.call(f"{boss}/main", Awaits(f"helper/{boss}"), timeout=30) == "done with settings"
+
+
+# --- backlogs ---------------------------------------------------------------------------------------------------------
+
+
+@dataclass
+class Upload:
+    text: str = ""
+    wait: str = ""
+
+
+class Uploads(Agent, kind="uploads"):
+    @handler
+    async def on_upload(self, ctx: Context, upload: Upload) -> int:
+        if upload.wait == "question":
+            await ctx.ask("Take it?", answer=bool)
+        elif upload.wait == "call":
+            await ctx.call("uploads/boss", Upload(wait="question"))
+        elif upload.wait == "step":
+            await ctx.step(asyncio.sleep, 3600)
+        elif upload.wait == "event":
+            await asyncio.Event().wait()
+        return len(upload.text)
+
+
+async def fill(team, agent, wait, size):
+    """Hold an agent up, and give it input until that is refused."""
+    await team.ingest(agent, Upload(wait=wait))
+    await until(lambda: team._driver.roster.get(agent).turn, "its turn is open")
+    with pytest.raises(Overloaded, match=f"wait for {agent}"):  # noqa: PT012 - one of them
+        for _ in range(100):
+            team.ingest_nowait(agent, Upload("x" * size))
+
+
+@pytest.mark.parametrize("wait", ["question", "call", "step", "event"])
+async def test_a_backlog_refuses_input_only_for_its_agent(wait, tmp_path, monkeypatch):
+    monkeypatch.setattr("participant.runtime.one_folder.open_folder.LEAVE_SECONDS", 1)
+    async with Participant(hosts=[Uploads], folder=tmp_path / "team", in_flight_bytes_max=50_000) as team:
+        await fill(team, "uploads/ann", wait, 10_000)
+        assert await team.call("uploads/bob", Upload("hi")) == 2
+
+
+async def test_a_dozen_full_backlogs_leave_room_for_others(tmp_path, monkeypatch):
+    """The limits have the same ratio as by default."""
+    monkeypatch.setattr("participant.runtime.outside.backpressure.UNROUTED_BYTES_MAX", 50_000)
+    async with Participant(hosts=[Uploads], folder=tmp_path / "team", in_flight_bytes_max=50_000) as team:
+        for number in range(12):
+            await fill(team, f"uploads/{number}", "question", 1_000)
+        assert await team.call("uploads/bob", Upload("hi")) == 2
+        assert team.statistics()["mailbox_bytes"] < 3 * 50_000 + 12 * 1_200

@@ -1,0 +1,94 @@
+"""Finds the message that kills its process, from what the turns were doing at each death. Pure.
+
+A failure policy never learns of a segfault, or of a process that ran out of memory. Without this, such a message would be
+handled again after each start, and no other agent of the participant would ever be served.
+
+At a first death only the open turns are known. They are suspects, and are watched when they run again
+(`participant.runtime.turns.watch`). A further death counts only against those whose code was running, so a turn that waits
+for a model, a person or time is never blamed, however often somebody kills the process. A turn that has finished more
+steps than ever before is on its way, and its count begins anew.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+DEATHS_MAX: Final = 3
+"""A message is guilty after so many deaths, if no other turn may have been running at the last one."""
+DEATHS_IN_A_CROWD_MAX: Final = 6
+"""In a busy process some other turn always runs. Then it is guilty after so many, if it has more than each of them."""
+NOT_COUNTED: Final = 0xFFFF
+"""In place of a number of steps. No turn has so many."""
+
+
+class State(IntEnum):
+    """What is known of a message."""
+
+    NOT_BEGUN = 0
+    OPEN = 1
+    """Its turn has begun, and is not watched."""
+    WAITS = 2
+    RUNS = 3
+    GUILTY = 4
+
+
+class Mark(NamedTuple):
+    """What a process leaves behind of one message."""
+
+    message: bytes
+    state: int
+    deaths: int = 0
+    """Earlier deaths that count against it."""
+    steps_before: int = NOT_COUNTED
+    """The most steps that its turn had finished at one of them."""
+    steps: int = NOT_COUNTED
+    """Steps that its turn has finished in this process."""
+
+
+def after_death(left: Iterable[Mark]) -> list[Mark]:
+    """The marks with which a process begins, from those that the process before it has left."""
+    marks = {mark.message: mark for mark in sorted(left, key=lambda mark: (mark.deaths, mark.state))}.values()
+    somebody_ran = any(mark.state == State.RUNS for mark in marks)
+    counted = [_counted(mark, somebody_ran=somebody_ran) for mark in marks]
+    present = sorted(
+        (mark for mark in counted if mark.state in {State.OPEN, State.RUNS}), key=lambda mark: -mark.deaths
+    )
+    guilty = present[0] if present and _is_guilty(present[0], present[1:]) else None
+    return [
+        mark._replace(state=State.GUILTY if mark is guilty or mark.state == State.GUILTY else State.NOT_BEGUN)
+        for mark in counted
+        if mark.deaths
+    ]
+
+
+def _counted(mark: Mark, *, somebody_ran: bool) -> Mark:
+    deaths, most = mark.deaths, mark.steps_before
+    further = mark.steps != NOT_COUNTED and mark.steps > most
+    if further or (most == NOT_COUNTED and mark.steps != NOT_COUNTED):
+        most = mark.steps
+    if mark.state in {State.OPEN, State.RUNS}:
+        deaths = 1 if further else min(deaths + 1, 255)
+    elif mark.state == State.WAITS and (further or not somebody_ran):
+        # Somebody kills the process from outside, and may have done so before.
+        deaths = min(deaths, 1)
+    return Mark(mark.message, mark.state, deaths, most)
+
+
+def _is_guilty(mark: Mark, others: list[Mark]) -> bool:
+    if mark.state != State.RUNS:
+        return False
+    if not others:
+        return mark.deaths >= DEATHS_MAX
+    return mark.deaths >= DEATHS_IN_A_CROWD_MAX and mark.deaths > others[0].deaths
+
+
+def verdict(deaths: int) -> str:
+    """The reason of a guilty message's dead letter."""
+    return (
+        f"it has killed the process {deaths} times: the process died while the code of this turn was running, as it does "
+        "when memory runs out or a library crashes"
+    )

@@ -1,0 +1,127 @@
+"""The file in which a process notes which turns are open, for the next process (`participant.agents.failures.deaths`).
+
+It is mapped into memory and never synced: a note costs no system call, and the system keeps it when the process is killed.
+After a power cut the file may be old, empty or damaged. That only delays a verdict.
+"""
+
+from __future__ import annotations
+
+import logging
+import mmap
+import os
+import struct
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from participant.agents.failures.deaths import Mark
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+log = logging.getLogger("cleancut.participant.turns")
+
+FILE: Final = "open-turns"
+_LAYOUT: Final = struct.Struct("<16sBBHH10x")
+"""The fields of a `Mark`. Zeros are no mark."""
+_STATE_AT: Final = 16
+_EMPTY: Final = bytes(_LAYOUT.size)
+_STEPS: Final = struct.Struct("<H")
+_STEPS_AT: Final = 20
+
+
+class Slot:
+    """The place of one mark in the file."""
+
+    __slots__ = ("_view",)
+
+    def __init__(self, view: memoryview) -> None:
+        self._view = view
+
+    def write(self, mark: Mark) -> None:
+        """Replace the mark."""
+        _LAYOUT.pack_into(self._view, 0, *mark)
+
+    def opened(self, message: bytes) -> None:
+        """The same for a message that is no suspect. Each turn comes here, so this makes no `Mark`."""
+        _LAYOUT.pack_into(self._view, 0, message, 1, 0, 0xFFFF, 0xFFFF)
+
+    def set_state(self, state: int) -> None:
+        """Change `Mark.state`. Any thread may."""
+        self._view[_STATE_AT] = state
+
+    def set_steps(self, steps: int) -> None:
+        """Change `Mark.steps`."""
+        _STEPS.pack_into(self._view, _STEPS_AT, steps)
+
+    def clear(self) -> None:
+        """Leave no mark."""
+        self._view[:] = _EMPTY
+
+    def detach(self) -> None:
+        """Leave the file as it is from now on. It is unmapped when no slot is in it any more."""
+        self._view = memoryview(bytearray(_EMPTY))
+
+
+class Marks:
+    """The file of this process. It takes the place of the last one's, which a frozen process may still write to."""
+
+    def __init__(self, folder: Path) -> None:
+        self._path = folder / FILE
+        self._slots: list[Slot] = []
+        self._free: list[Slot] = []
+        self._size = 0
+        self._handle: int | None = None
+        self.left: list[Mark] = []
+        """What the process before has left."""
+        try:
+            with suppress(FileNotFoundError):
+                data = self._path.read_bytes()
+                whole = data[: len(data) - len(data) % _LAYOUT.size]
+                self.left = [Mark(*each) for each in _LAYOUT.iter_unpack(whole) if any(each[0])]
+                self._path.unlink()
+            self._handle = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        except OSError as error:
+            self._give_up(error)
+
+    def take(self) -> Slot:
+        """An empty slot."""
+        if not self._free:
+            view = memoryview(self._more(max(self._size, mmap.ALLOCATIONGRANULARITY)))
+            self._free = [Slot(view[at : at + _LAYOUT.size]) for at in range(0, len(view), _LAYOUT.size)]
+            self._slots += self._free
+        return self._free.pop()
+
+    def give_back(self, slot: Slot) -> None:
+        """Empty a slot, for somebody else."""
+        slot.clear()
+        self._free.append(slot)
+
+    def close(self) -> None:
+        """Close the file. Threads may still write to their slots, to no effect."""
+        for slot in self._slots:
+            slot.detach()
+        self._close_handle()
+
+    def _close_handle(self) -> None:
+        handle, self._handle = self._handle, None
+        if handle is not None:
+            os.close(handle)
+
+    def _more(self, size: int) -> mmap.mmap:
+        offset, self._size = self._size, self._size + size
+        if self._handle is not None:
+            try:
+                # Write zeros, and leave no hole: on a full disk, the first write to a mapped hole would end the process.
+                written = 0
+                while written < size:
+                    written += os.pwrite(self._handle, bytes(size - written), offset + written)
+                return mmap.mmap(self._handle, size, offset=offset)
+            except OSError as error:
+                self._give_up(error)
+        return mmap.mmap(-1, size)
+
+    def _give_up(self, error: OSError) -> None:
+        self._close_handle()
+        log.warning(
+            "%s cannot be written, so a message that kills this process may go unnoticed: %s", self._path, error
+        )

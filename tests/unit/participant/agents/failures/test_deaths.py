@@ -1,0 +1,65 @@
+"""Which message is blamed for the deaths of a process."""
+
+import pytest
+
+from participant.agents.failures.deaths import DEATHS_IN_A_CROWD_MAX, NOT_COUNTED, Mark, State, after_death
+
+OPEN, WAITS, RUNS = State.OPEN, State.WAITS, State.RUNS
+
+
+def guilty_after(*deaths):
+    """Each death says of some messages what their turns were doing: a state, or a state and the finished steps."""
+    marks = {}
+    for death in deaths:
+        for name, doing in death.items():
+            state, steps = doing if isinstance(doing, tuple) else (doing, NOT_COUNTED if doing == OPEN else 0)
+            marks[name] = marks.get(name, Mark(name.encode(), state))._replace(state=state, steps=steps)
+        marks = {mark.message.decode(): mark for mark in after_death(marks.values())}
+    return sorted(name for name, mark in marks.items() if mark.state == State.GUILTY)
+
+
+def test_a_message_is_guilty_after_the_third_death_and_stays_so():
+    deaths = [{"bad": OPEN}, {"bad": RUNS}, {"bad": RUNS}]
+    assert guilty_after(*deaths[:2]) == []
+    assert guilty_after(*deaths) == guilty_after(*deaths, {}, {"other": OPEN}) == ["bad"]
+
+
+def test_a_turn_that_waits_beside_it_is_not_blamed():
+    later = {"slow": WAITS, "bad": RUNS}
+    assert guilty_after({"slow": OPEN, "bad": OPEN}, later, later) == ["bad"]
+
+
+def test_a_turn_that_waits_is_never_blamed_for_kills_from_outside():
+    assert guilty_after({"slow": OPEN}, *[{"slow": WAITS}] * 300) == []
+
+
+def test_nor_is_one_that_some_of_them_happen_to_find_running():
+    assert guilty_after({"slow": OPEN}, *[{"slow": RUNS}, {"slow": WAITS}] * 50) == []
+
+
+def test_a_turn_that_gets_further_each_time_is_not_blamed_until_it_does_not():
+    deaths = [{"long": OPEN}, *({"long": (RUNS, steps)} for steps in range(20))]
+    assert guilty_after(*deaths) == []
+    assert guilty_after(*deaths, {"long": (RUNS, 3)}, {"long": (RUNS, 19)}) == ["long"]
+
+
+def test_two_that_always_run_side_by_side_are_told_apart_only_when_one_runs_alone():
+    deaths = [{"busy": OPEN, "bad": OPEN}, *[{"busy": RUNS, "bad": RUNS}] * 300]
+    assert guilty_after(*deaths) == []
+    assert guilty_after(*deaths, {"bad": RUNS}) == ["bad"]
+
+
+@pytest.mark.parametrize("state", [OPEN, RUNS])
+def test_in_a_crowd_of_ever_new_turns_it_takes_more_deaths(state):
+    deaths = [{"bad": RUNS if n else OPEN, f"new {n}": state} for n in range(DEATHS_IN_A_CROWD_MAX)]
+    assert guilty_after(*deaths[:-1]) == []
+    assert guilty_after(*deaths) == ["bad"]
+
+
+def test_two_killers_that_take_turns_are_both_found():
+    first, second = {"a": RUNS, "b": WAITS}, {"a": WAITS, "b": RUNS}
+    assert guilty_after({"a": OPEN, "b": OPEN}, first, second, first, {"b": RUNS}) == ["a", "b"]
+
+
+def test_a_message_with_two_marks_is_counted_once():
+    assert [mark.deaths for mark in after_death([Mark(b"a", OPEN), Mark(b"a", OPEN)])] == [1]
