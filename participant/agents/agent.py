@@ -32,7 +32,7 @@ import sys
 import types
 import typing
 from collections.abc import Callable, Mapping
-from functools import lru_cache
+from functools import lru_cache, wraps
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar, get_args, get_origin, overload
 
 from participant.agents.context import Context
@@ -44,6 +44,7 @@ from participant.agents.restoration import Restoration
 from participant.agents.unsaved import warn_of_unsaved
 from participant.state.encoding.serializers import SERIALIZERS
 from participant.state.fields import AgentState, Field, Serializer, whole_cell
+from participant.state.warn_once import warn_once
 from protocol.errors import IllegalName
 from protocol.ids import AgentId, agent_id, check_name
 from protocol.restore.plan import AgentCode
@@ -195,6 +196,7 @@ class Agent:
         cls.__cleancut_fields__ = _fields(cls)
         cls.__cleancut_handlers__ = _handlers(cls, sys._getframe(1).f_locals)  # noqa: SLF001 - as typing.NamedTuple does
         warn_of_unsaved(cls, stacklevel=2)
+        _warn_of_yield(cls)
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Agent:  # noqa: ANN401, PYI034 - users' __init__ takes anything
         """Make the state before any ``__init__`` runs, so that subclasses may set fields in any order."""
@@ -297,7 +299,7 @@ def _handlers(cls: type[Agent], names: Mapping[str, Any]) -> dict[type, Handler]
                 del functions[name]
     found: dict[type, Handler] = {}
     for name, function in functions.items():
-        entry = Handler(name, function)
+        entry = Handler(name, _refusing(function) if _yields(function) else function)
         for message_type in _message_types(cls, function, names):
             if message_type in found:
                 raise TypeError(
@@ -305,6 +307,42 @@ def _handlers(cls: type[Agent], names: Mapping[str, Any]) -> dict[type, Handler]
                 )
             found[message_type] = entry
     return found
+
+
+def _yields(function: Any) -> bool:  # noqa: ANN401 - any callable
+    inner = inspect.unwrap(function)
+    return inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner)
+
+
+def _never_runs(function: Any) -> str:  # noqa: ANN401 - a function with yield
+    return (
+        f"{function.__qualname__} has `yield`, so its body never runs: return a result, and give out pieces with ctx.emit "
+        "or ctx.send"
+    )
+
+
+def _refusing(function: Any) -> Any:  # noqa: ANN401 - a handler
+    """A handler with ``yield`` fails its messages. Its class stays usable, and a decorator may run the generator."""
+
+    def checked(result: object) -> object:
+        if inspect.isgenerator(result) or inspect.isasyncgen(result):
+            raise TypeError(_never_runs(function))
+        return result
+
+    def plain(agent: Agent, ctx: Context, message: object) -> object:
+        return checked(function(agent, ctx, message))
+
+    async def awaited(agent: Agent, ctx: Context, message: object) -> object:
+        return checked(await function(agent, ctx, message))
+
+    return wraps(function)(awaited if inspect.iscoroutinefunction(function) else plain)
+
+
+def _warn_of_yield(cls: type[Agent]) -> None:
+    for name in ("on_start", "on_restored", *(entry.name for entry in cls.__cleancut_handlers__.values())):
+        function = getattr(cls, name)
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            warn_once(_never_runs(function), function)
 
 
 def _message_types(cls: type[Agent], function: Any, names: Mapping[str, Any]) -> tuple[type, ...]:  # noqa: ANN401

@@ -15,6 +15,7 @@ Rules:
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING, Any, Final
 
 from blake3 import blake3
@@ -34,6 +35,7 @@ from participant.agents.message_types import (
 from participant.agents.type_arguments import with_arguments
 from participant.state.encoding.canonical import canonical
 from participant.state.encoding.schema import encode, released_encoding, type_name
+from participant.state.warn_once import warn_once
 from protocol.errors import ConfigError, LimitExceeded, UndecodableMessage, Unsavable
 from protocol.limits import MESSAGE_BYTES_MAX
 
@@ -85,11 +87,19 @@ class MessageRegistry:
         names = (entry.name, *entry.old_names)
         for name in names:
             self._demand_free(name, entry)
+        if _was_replaced(class_of(cls)):
+            _warn_of_old_definition(cls)
         self._by_type[cls] = entry
         self._by_name.update(dict.fromkeys(((name, entry.version) for name in names), entry))
 
     def _demand_free(self, name: str, entry: MessageType) -> None:
         other = self._by_name.get((name, entry.version))
+        if other is not None and _path(other.cls) == _path(entry.cls):
+            raise ConfigError(
+                "messages",
+                f"two definitions of {_path(entry.cls)} are both registered as {name!r} version {entry.version}. In a "
+                f"notebook, define all agents that handle it again; else give one another name with @message",
+            )
         if other is not None:
             raise ConfigError(
                 "messages",
@@ -138,10 +148,23 @@ class MessageRegistry:
             raise Unsavable(agent, "message", type_name(value), f"it may be {options}: send a subclass that says which")
         if said is not None:
             return said
+        if (again := self._defined_again(value)) is not None:
+            return again
         if nearest(cls, self._by_type) is not None:
             self.add(cls)
             return self._by_type[cls]
         return self._only_sent(value, agent)
+
+    def _defined_again(self, value: object) -> MessageType | None:
+        """The type of a message whose class has replaced a registered one. It travels under that one's name."""
+        if not is_message_type(type(value)):
+            return None
+        declared = with_arguments(value)
+        earlier = self._by_name.get(named(declared)[:2])
+        if earlier is None or _path(earlier.cls) != _path(declared) or not _was_replaced(class_of(earlier.cls)):
+            return None
+        _warn_of_old_definition(earlier.cls)
+        return MessageType(declared)
 
     def _only_sent(self, value: object, agent: str) -> MessageType:
         """The type of a message that no agent here handles."""
@@ -159,13 +182,16 @@ class MessageRegistry:
     def _with_arguments(self, cls: type) -> list[MessageType]:
         return [entry for known, entry in self._by_type.items() if known is not cls and class_of(known) is cls]
 
-    def encode_json(self, name: str, version: int, text: bytes) -> tuple[str, int, bytes]:
+    def encode_json(
+        self, name: str, version: int, text: bytes, ignored: list[str] | None = None
+    ) -> tuple[str, int, bytes]:
         """Encode a message that came as JSON. Returns the same as `encode`.
 
         Args:
             name: Registered name, or one that the type had before.
             version: Registered version; 0: the newest.
             text: JSON of the message: an object with its fields. Bytes are base64 text, times ISO 8601.
+            ignored: Gets the names of fields that the message does not have.
 
         Raises:
             UndecodableMessage: Unknown name or version, or JSON that does not fit the registered type.
@@ -176,7 +202,7 @@ class MessageRegistry:
         if entry is None:
             raise UndecodableMessage(self.why_not(name, version, ""))
         try:
-            return self._encode(entry, entry.schema.decode_json(text), "")
+            return self._encode(entry, entry.schema.decode_json(text, ignored), "")
         except LimitExceeded:
             raise
         except Exception as error:  # noqa: BLE001 - a message class's own __post_init__ or validation may raise anything
@@ -279,6 +305,20 @@ def _fits(entry: MessageType, value: Any) -> bool:  # noqa: ANN401 - any value
     except Unsavable:
         return False
     return True
+
+
+def _was_replaced(cls: type) -> bool:
+    """Whether the class's module has another class under its name by now."""
+    now = getattr(sys.modules.get(cls.__module__), "__dict__", {}).get(cls.__qualname__, cls)
+    return now is not cls and isinstance(now, type) and _path(now) == _path(cls)
+
+
+def _warn_of_old_definition(cls: Any) -> None:  # noqa: ANN401 - a message type
+    warn_once(
+        f"{_path(cls)} was defined again, as in a notebook. Handlers still get the earlier class, so `isinstance` and "
+        "`match` with the new one fail. Define the agents' classes again, too, and start a new participant",
+        cls,
+    )
 
 
 def _path(cls: Any) -> str:  # noqa: ANN401 - a message type

@@ -333,6 +333,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
                 checked = schema.check_plain(key, state.agent_id, f"key {step_into(self.name, key)}")
             else:
                 schema.encode(key, state.agent_id, f"key {step_into(self.name, key)}")
+                checked = key if schema.is_sure(key) else self._own(key)
         if self.form is None:
             plain = self.spec.schema
             if not _is_just(value, plain.plain):

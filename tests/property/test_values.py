@@ -213,4 +213,18 @@ def refused_or_the_same(schema: Schema, value: Any) -> None:
         return
     if "float" in str(schema.declared) and copy == value:
         return  # an int where a float is declared becomes that float
-    assert seen(copy) == seen(value)
+    assert seen(copy) == seen(value) or converted(value, copy)
+
+
+def converted(value: Any, copy: Any) -> bool:
+    """Whether the two differ only where an enum's member has become its value, or an int a Decimal."""
+    if type(value) is not type(copy):
+        pairs = {(Word, str), (Level, int), (Level, decimal.Decimal), (int, decimal.Decimal)}
+        return (type(value), type(copy)) in pairs and value == copy
+    if isinstance(value, dict):
+        return converted([*value.items()], [*copy.items()])
+    if isinstance(value, set | frozenset):
+        return value == copy and all(any(converted(one, other) for other in copy) for one in value)
+    if isinstance(value, list | tuple):
+        return len(value) == len(copy) and all(map(converted, value, copy))
+    return seen(copy) == seen(value)

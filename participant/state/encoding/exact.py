@@ -272,15 +272,18 @@ class Difference(NamedTuple):
     copy: Any
 
 
-def difference(value: Any, copy: Any, path: str) -> Difference | None:  # noqa: ANN401 - any two values
+def difference(value: Any, copy: Any, path: str, converted: list[Difference] | None = None) -> Difference | None:  # noqa: ANN401 - any two values
     """The first part in which a copy differs from a value, by type or content; None: in nothing.
 
     An int where the copy has the same float is no difference. Neither are two objects of one class that can only be compared by
-    identity.
+    identity. If `converted` is given, parts that `may_become` their copy go there, and are no difference either.
     """
     cls = type(value)
     if cls is not type(copy):
         if cls is int and type(copy) is float and copy == value:
+            return None
+        if converted is not None and may_become(value, type(copy)) and copy == value:
+            converted.append(Difference(path, value, copy))
             return None
         return Difference(path, value, copy)
     if value is copy:
@@ -290,9 +293,24 @@ def difference(value: Any, copy: Any, path: str) -> Difference | None:  # noqa: 
     if cls in SCALARS:
         return None if value == copy else Difference(path, value, copy)
     parts = _parts(value, copy, path)
-    if parts is not None:
-        return next((found for one, other, where in parts if (found := difference(one, other, where))), None)
-    return None if _same_leaf(value, copy) else Difference(path, value, copy)
+    if parts is None:
+        if _same_leaf(value, copy):
+            return None
+        if converted is None or not isinstance(value, set | frozenset) or value != copy:
+            return Difference(path, value, copy)
+        copies = {item: item for item in copy}
+        parts = ((item, copies[item], path) for item in value)
+    return next((found for one, other, where in parts if (found := difference(one, other, where, converted))), None)
+
+
+def may_become(value: object, declared: type | None) -> bool:
+    """Whether a value is taken for an equal one of this type: a ``StrEnum`` for text, an ``IntEnum`` or int for a number."""
+    if isinstance(value, enum.Enum):
+        return declared is str if isinstance(value, str) else isinstance(value, int) and declared in _NUMBERS
+    return type(value) is int and declared is decimal.Decimal
+
+
+_NUMBERS: Final = (int, float, decimal.Decimal)
 
 
 def _parts(value: Any, copy: Any, path: str) -> Iterator[tuple[Any, Any, str]] | None:  # noqa: ANN401 - of one type

@@ -1,26 +1,22 @@
 """Values whose reader takes plain data anyway: steps' results, outputs, questions, what an agent's own `capture` gives.
 
 Elsewhere a value that would come back as another type is refused. Here that is too late, since the step has been done, or no loss,
-since people, sinks and the agent's own `restore` expect plain data. So text of a ``StrEnum`` becomes text, and a ``Counter`` a dict,
-with a warning.
+since people, sinks and the agent's own `restore` expect plain data. So a ``Counter`` becomes a dict, with a warning.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import logging
-from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from participant.state.encoding.models import is_pydantic
 from participant.state.encoding.schema import check_size, depth_is_legal, encode
 from participant.state.forms import WholeForm
+from participant.state.warn_once import warn_once
 from protocol.errors import Unsavable
 
 if TYPE_CHECKING:
     from participant.state.encoding.schema import Schema
-
-log: Final = logging.getLogger("cleancut.participant")
 
 
 def encode_equal(schema: Schema, value: Any, agent: str, path: str) -> bytes:  # noqa: ANN401 - of the declared type
@@ -35,7 +31,7 @@ def encode_equal(schema: Schema, value: Any, agent: str, path: str) -> bytes:  #
         data = _equal_encoding(schema, value)
         if data is None:
             raise
-        _tell_once(str(refusal).replace("cannot be saved: it would come", "is saved, but comes"))
+        warn_once(str(refusal).replace("cannot be saved: it would come", "is saved, but comes"))
     return check_size(data, len(data), agent, path)
 
 
@@ -60,11 +56,6 @@ def encode_plain(schema: Schema, value: Any, agent: str, path: str) -> bytes:  #
 
 def _is_record(value: Any) -> bool:  # noqa: ANN401 - any value
     return dataclasses.is_dataclass(value) or is_pydantic(type(value))
-
-
-@lru_cache(1024)
-def _tell_once(text: str) -> None:
-    log.warning("%s", text)
 
 
 class CapturedForm(WholeForm):

@@ -5,8 +5,8 @@ Whatever is kept or sent goes through here: states, messages, steps' results, an
 Rules:
     * A value is savable when its encoding, decoded by the *declared* type, is that value, in type and content. So a lock, a
       lambda, a subclass, a Counter or a tuple where a dict or a list is declared is refused at the moment it is set or sent,
-      with agent, key path and type; nothing is found out at a restore. One thing is taken as type checkers take it: an int
-      where a float is declared becomes that float.
+      with agent, key path and type; nothing is found out at a restore. Some values become the declared type: an int where a
+      float or a Decimal is declared, a StrEnum where text is, and an IntEnum where a number is.
     * For most values their types alone prove it (`exact.sure_of`). The others are decoded and compared (`exact.difference`).
       Only where that fails does a walk in Python look for the part to blame.
     * Three kinds of type. *Plain*: int, str, bool, float, bytes: kept as they are. *Frozen*: cannot change once made.
@@ -27,22 +27,34 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 import msgspec.inspect
 
-from participant.state.encoding.exact import LEAVES, NOT_SET, difference, record_class, step_into, sure_of
-from participant.state.encoding.from_json import json_decoder, unknown_field, validated
+from participant.state.encoding.exact import (
+    LEAVES,
+    NOT_SET,
+    Difference,
+    difference,
+    may_become,
+    record_class,
+    step_into,
+    sure_of,
+)
+from participant.state.encoding.from_json import json_decoder, validated
 from participant.state.encoding.models import is_pydantic, model_in, model_out
 from participant.state.encoding.protobuf import is_protobuf, protobuf_in, protobuf_out, protobuf_to_json
 from participant.state.encoding.records import maker_of, parts_of, runs_inside
+from participant.state.encoding.unknown_fields import UnknownField, listed, unknown_fields
+from participant.state.warn_once import warn_once
 from protocol.epochs.contents import decode_value
 from protocol.errors import Unsavable, describe
 from protocol.limits import NESTING_MAX, VALUE_BYTES_MAX
 from protocol.values import arrays, moments
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
 _T = TypeVar("_T")
 
 PLAIN_TYPES: Final = (int, str, bool, float, bytes)
+IGNORED_NAMED_MAX: Final = 100
 INT_MIN: Final = -(1 << 63)
 INT_MAX: Final = (1 << 64) - 1
 
@@ -160,6 +172,7 @@ class Schema:
         "_encode",
         "_has_models",
         "_has_records",
+        "_loose",
         "_make",
         "_native",
         "_sure",
@@ -185,6 +198,7 @@ class Schema:
             self.kind = Kind.PLAIN
             self.plain = self.declared
         self._depth_known = not survey.loose and survey.depth <= NESTING_MAX
+        self._loose = survey.loose
         self._has_models = survey.models
         self._has_records = survey.records
         self._encode = arrays.encoded if arrays.library_of(self.declared) else ENCODER.encode
@@ -213,14 +227,34 @@ class Schema:
             ValueError: It has such a field, or does not fit otherwise.
         """
         value = self.decode(data)
-        # Mostly the same code wrote it, and would write it so again.
-        if (
-            self._has_records
-            and ENCODER.encode(value) != data
-            and (lost := unknown_field(decode_value(data, self.shown), self.info))
-        ):
-            raise ValueError(f"{lost}: raise state_version, with a migration")
+        if lost := self._unread(data, value):
+            raise ValueError(f"{lost[0].sentence}: raise state_version, with a migration")
         return value
+
+    def read(self, data: bytes) -> Any:  # noqa: ANN401 - a value of the declared type
+        """As `decode`, for a message, an answer or a step's result. Other code may have written it, with other fields.
+
+        These are only warned of, since a program may take a field out on purpose.
+        """
+        value = self.decode(data)
+        if lost := self._unread(data, value):
+            names = list(dict.fromkeys(each.name[:60] for each in lost))
+            warn_once(
+                f"a {self.shown} that was sent or recorded earlier has fields that its class does not have now, and their "
+                f"values are dropped: {listed(names)}. If you have renamed a field, keep the old one beside the new one until "
+                "no such message, timer or open turn is left",
+                self,
+            )
+        return value
+
+    def _unread(self, data: bytes, value: Any) -> Sequence[UnknownField]:  # noqa: ANN401 - of the declared type
+        try:
+            # Mostly the same code wrote it, and would write it so again.
+            if not self._has_records or ENCODER.encode(value) == data:
+                return ()
+        except Exception:  # noqa: BLE001, S110 - only `encode` takes all times; the walk needs no encoding
+            pass
+        return unknown_fields(decode_value(data, self.shown), self.info)
 
     def to_plain(self, value: Any) -> Any:  # noqa: ANN401 - of the declared type
         """What the encoder takes for a value."""
@@ -240,11 +274,10 @@ class Schema:
         """A new value out of plain data that somebody outside gives: its class's own code has a say, as it has when one is made.
 
         Raises:
-            ValueError: It does not fit the type, or has a field that the type has not.
+            ValueError: It does not fit the type, or has a misspelt field.
         """
         plain = _decode_plain(data)
-        if problem := unknown_field(plain, self.info):
-            raise ValueError(problem)
+        self._pass_over(plain, None)
         return msgspec.convert(plain, self.declared, builtin_types=(bytes,), dec_hook=validated)
 
     def is_encoding_of(self, data: bytes, value: Any) -> bool:  # noqa: ANN401 - of the declared type
@@ -254,19 +287,34 @@ class Schema:
         except Exception:  # noqa: BLE001 - a value's own code may raise anything
             return False
 
-    def decode_json(self, text: bytes) -> Any:  # noqa: ANN401 - a value of the declared type
+    def decode_json(self, text: bytes, ignored: list[str] | None = None) -> Any:  # noqa: ANN401 - a value of the declared type
         """A value that somebody outside gives as JSON: bytes are base64 text, times ISO 8601.
 
+        Args:
+            text: The JSON. It may have more fields than the type, as a webhook has.
+            ignored: Gets the names of such fields. Without it, the log names them.
+
         Raises:
-            ValueError: It is not JSON, does not fit the type, or has a field that the type has not.
+            ValueError: It is not JSON, does not fit the type, or has a misspelt field.
         """
-        value = json_decoder(self.declared, has_models=self._has_models)(text)
-        if problem := unknown_field(msgspec.json.decode(text), self.info):
-            raise ValueError(problem)
-        return value
+        self._pass_over(msgspec.json.decode(text), ignored)
+        return json_decoder(self.declared, has_models=self._has_models)(text)
+
+    def _pass_over(self, plain: Any, ignored: list[str] | None) -> None:  # noqa: ANN401 - plain data
+        """Name the fields that the type does not have. A misspelt one is refused, since a default would replace its value."""
+        unknown = unknown_fields(plain, self.info)
+        if misspelt := next((each for each in unknown if each.meant), None):
+            raise ValueError(misspelt.sentence)
+        names = [each.shown for each in unknown[:IGNORED_NAMED_MAX]]
+        if ignored is not None:
+            ignored += names
+        elif names:
+            warn_once(
+                f"a {self.shown} was given with fields that it does not have; they are ignored: {listed(names)}", self
+            )
 
     def check_plain(self, value: Any, agent: str, path: str) -> Any:  # noqa: ANN401 - int, str, bool, float or bytes
-        """Return a plain value, converted from int to float where float is declared.
+        """Return a plain value, converted from an int or an enum's member where it may stand for one.
 
         Raises:
             Unsavable: Not of the declared type, out of range, too long, or text that is not Unicode.
@@ -287,6 +335,8 @@ class Schema:
             return value
         if self.plain is float and given is int and INT_MIN <= value <= INT_MAX and float(value) == value:
             return float(value)
+        if may_become(value, self.plain):
+            return self.check_plain(value.value, agent, path)
         raise Unsavable(agent, path, type_name(value), f"the declared type is {self.shown}{_advice(value)}")
 
     def encode(self, value: Any, agent: str, path: str) -> bytes:  # noqa: ANN401 - of the declared type
@@ -323,14 +373,19 @@ class Schema:
             return False
 
     def _encode_and_compare(self, value: Any, agent: str, path: str) -> bytes:  # noqa: ANN401 - of the declared type
+        converted: list[Difference] = []
         try:
             data = encode(value)
-            found = difference(value, self.decode(data), path)
+            found = difference(value, self.decode(data), path, converted)
         except Exception as error:  # noqa: BLE001 - as above
             problem = _Walk(agent).look(value, self.info, path, 0)
             raise problem or Unsavable(agent, path, type_name(value), describe(error)) from None
         if found is not None:
             raise Unsavable(agent, found.path, type_name(found.value), _lost(found.value, found.copy))
+        if converted and self._loose:
+            # The part may stand where Any is declared. Then its author has not asked for the other type.
+            _, part, copy = converted[0]
+            warn_once(f"a {type_name(part)} in a {self.shown} is saved, but comes back as {type_name(copy)}", self)
         if not self._depth_known and len(data) > NESTING_MAX and not depth_is_legal(value):
             raise _Walk(agent).look(value, self.info, path, 0) or Unsavable(
                 agent, path, type_name(value), f"it is nested more than {NESTING_MAX} levels deep"
@@ -585,7 +640,7 @@ class _Walk:
             return self._bad(value, path, "it does not fit into 64 bits")
         try:
             schema = Schema(declared)
-            found = difference(value, schema.decode(encode(value)), path)
+            found = difference(value, schema.decode(encode(value)), path, [])
         except Exception as error:  # noqa: BLE001 - see Schema.encode
             reason = describe(error)
             if declared is not Any and type(value) is not declared:
@@ -623,6 +678,8 @@ def _lost(value: object, copy: object) -> str:
     if copy is NOT_SET:
         return "its object's class has no such field, so it would be lost"
     made = type_name(copy)
+    if made == type_name(value):
+        return "its class was defined again, as in a notebook: define the agent's class again, too"
     if isinstance(value, dict | list):
         return f"it would come back as {made}: write {made}(...)"
     return f"it would come back as {made}: declare its type{_advice(value)}"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import enum
 from collections import Counter, defaultdict
 from dataclasses import dataclass
 from typing import Any
@@ -18,19 +17,11 @@ from protocol.epochs.contents import decode_value
 from protocol.errors import Unsavable
 
 
-class Status(enum.StrEnum):
-    PAID = "paid"
-
-
-class Level(enum.IntEnum):
-    HIGH = 3
-
-
 class Receipt(pydantic.BaseModel):
     answer: dict[str, Any]
 
 
-VALUES = [Status.PAID, {"level": Level.HIGH}, [Counter("aab")], {"of": defaultdict(list, a=[1])}]
+VALUES = [[Counter("aab")], {"of": defaultdict(list, a=[1])}]
 
 
 @pytest.mark.parametrize("value", VALUES, ids=repr)

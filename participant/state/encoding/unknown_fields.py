@@ -1,0 +1,166 @@
+"""Finds the fields of plain data that a declared type would not read, so that none is dropped in silence. Pure."""
+
+from __future__ import annotations
+
+from os.path import commonprefix
+from types import UnionType
+from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, Union, get_args, get_origin
+
+import msgspec.inspect as shape
+
+from participant.state.encoding.exact import LEAVES, step_into
+from participant.state.encoding.model_fields import TYPE
+from participant.state.encoding.models import MARKS, aliases_of, computed_names, is_pydantic, rewrites_input
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable
+
+_LISTED_MAX: Final = 12
+_NAME_CHARS_MAX: Final = 60
+_LEAVES: Final = (*LEAVES, shape.EnumType, shape.LiteralType)
+
+
+class UnknownField(NamedTuple):
+    """A field that its record's class does not have."""
+
+    path: str
+    """Where the record stands."""
+    name: str
+    known: Collection[str]
+    """The fields that the class has."""
+    left_out: Collection[str]
+    """Those of them that the record does not give."""
+
+    @property
+    def shown(self) -> str:
+        """``items[0].cent``."""
+        return step_into(self.path, self.name[:_NAME_CHARS_MAX]).removeprefix(".")
+
+    @property
+    def meant(self) -> str:
+        """The field that was left out, and of which this one looks like a misspelling; "": there is none."""
+        return next((other for other in self.left_out if _is_misspelling(self.name, other)), "")
+
+    @property
+    def sentence(self) -> str:
+        """For an error."""
+        where = f" in {self.path.removeprefix('.')}" if self.path else ""
+        said = f"there is no field {self.name[:_NAME_CHARS_MAX]!a}{where}"
+        if meant := self.meant:
+            return f"{said}; do you mean {meant!a}?"
+        return f"{said}; known are {listed(sorted(self.known)) or 'none'}"
+
+
+def listed(names: list[str]) -> str:
+    """The first of them, with commas."""
+    return ", ".join(names[:_LISTED_MAX]) + (", ..." if len(names) > _LISTED_MAX else "")
+
+
+def _is_misspelling(given: str, name: str) -> bool:
+    """Whether two names differ only in case and separators, by two swapped letters, or by one letter.
+
+    A webhook has many fields with similar names, such as ``min_price`` and ``max_price``, ``line1`` and ``line2``, or
+    ``id`` and ``ip``. None of these is a misspelling.
+    """
+    one, other = (each.casefold().replace("_", "").replace("-", "") for each in (given, name))
+    longer = max(len(one), len(other))
+    for _ in ("beginning", "end"):
+        same = len(commonprefix([one, other]))  # noqa: RUF071 - of names, not of paths
+        one, other = one[same:][::-1], other[same:][::-1]
+    if len(one) == len(other) == 2:
+        return one == other[::-1]
+    return one == other or (len(one) <= 1 and len(other) <= 1 and (one + other).isalpha() and longer >= 4)
+
+
+def unknown_fields(plain: Any, info: shape.Type, path: str = "") -> list[UnknownField]:  # noqa: ANN401 - plain data
+    """The fields that nothing here would read.
+
+    Args:
+        plain: What the JSON or msgpack holds.
+        info: The type that it is to become.
+        path: Where it stands.
+    """
+    inside: Iterable[tuple[Any, shape.Type, str]]
+    here: list[UnknownField] = []
+    match info:
+        case shape.Metadata():
+            return unknown_fields(plain, info.type, path)
+        case shape.UnionType():
+            options = [unknown_fields(plain, option, path) for option in info.types if _may_be(plain, option)]
+            return min(options, key=len, default=[])
+        case shape.ListType() | shape.SetType() | shape.FrozenSetType() | shape.VarTupleType() if isinstance(
+            plain, list
+        ):
+            inside = ((item, info.item_type, f"{path}[{index}]") for index, item in enumerate(plain))
+        case shape.TupleType() if isinstance(plain, list):
+            pairs = zip(plain, info.item_types, strict=False)
+            inside = ((item, kind, f"{path}[{index}]") for index, (item, kind) in enumerate(pairs))
+        case shape.DictType() if isinstance(plain, dict):
+            inside = ((item, info.value_type, step_into(path, key)) for key, item in plain.items())
+        case shape.StructType() | shape.DataclassType() | shape.TypedDictType() if isinstance(plain, dict):
+            fields = {field.encode_name: field.type for field in info.fields}
+            left_out = [name for name in fields if name not in plain]
+            unread = (key for key in plain if key not in fields and key != getattr(info, "tag_field", None))
+            here = [UnknownField(path, str(key), fields, left_out) for key in unread]
+            inside = ((item, fields[key], step_into(path, key)) for key, item in plain.items() if key in fields)
+        case shape.CustomType() if is_pydantic(info.cls) and isinstance(plain, dict):
+            return _unknown_to_model(plain, info.cls, path)
+        case _:
+            return []
+    return here + [found for item, kind, where in inside for found in unknown_fields(item, kind, where)]
+
+
+def _may_be(plain: Any, option: shape.Type) -> bool:  # noqa: ANN401 - plain data
+    """Whether a choice may be meant: a tag decides, if it has one."""
+    if isinstance(option, _LEAVES):
+        return not isinstance(plain, dict | list)
+    tag = getattr(option, "tag", None)
+    return tag is None or not isinstance(plain, dict) or plain.get(getattr(option, "tag_field", None)) == tag
+
+
+def _unknown_to_model(plain: dict[Any, Any], cls: Any, path: str) -> list[UnknownField]:  # noqa: ANN401 - a model's class
+    root = cls.model_fields.get("root")
+    if root is not None and getattr(cls, "__pydantic_root_model__", False):
+        return _unknown_to_field(plain, root.annotation, path)
+    if cls.model_config.get("extra") == "allow" or rewrites_input(cls):
+        return []
+    known: dict[str, Any] = dict.fromkeys(computed_names(cls), Any)
+    left_out: list[str] = []
+    for name, field in cls.model_fields.items():
+        alias, aliases = field.validation_alias or field.alias, sorted(aliases_of(field))
+        known.update(dict.fromkeys(aliases, field.annotation if isinstance(alias, str) else Any))
+        known[name] = field.annotation
+        if plain.keys().isdisjoint((*aliases, name)):
+            left_out += (*aliases, name)
+    found = [UnknownField(path, str(key), known, left_out) for key in plain if key not in known and key not in MARKS]
+    for key, item in plain.items():
+        if key in known:
+            found += _unknown_to_field(item, known[key], step_into(path, key))
+    return found
+
+
+def _unknown_to_field(plain: Any, annotation: Any, path: str) -> list[UnknownField]:  # noqa: ANN401 - plain data, a type form
+    if not isinstance(plain, dict | list):
+        return []
+    try:
+        info = shape.type_info(annotation)
+    except TypeError:  # only pydantic knows it
+        return _unknown_to_choice(plain, getattr(annotation, "__value__", annotation), path)
+    return unknown_fields(plain, info, path)
+
+
+def _unknown_to_choice(plain: Any, annotation: Any, path: str) -> list[UnknownField]:  # noqa: ANN401 - plain data, a type form
+    """Of a choice of models, and of lists and dicts of such choices."""
+    origin, inside = get_origin(annotation), get_args(annotation)
+    if origin is Annotated:
+        return _unknown_to_field(plain, inside[0], path)
+    if origin in {Union, UnionType} and isinstance(plain, dict):
+        names = [getattr(each, "__name__", "") for each in inside]
+        options = [each for each, name in zip(inside, names, strict=True) if plain.get(TYPE, name) == name]
+        return min((_unknown_to_field(plain, each, path) for each in options), key=len, default=[])
+    parts: Iterable[tuple[object, Any]] = ()
+    if origin is dict and isinstance(plain, dict):
+        parts = plain.items()
+    elif origin in {list, set, frozenset} and isinstance(plain, list):
+        parts = enumerate(plain)
+    return [found for key, item in parts for found in _unknown_to_field(item, inside[-1], step_into(path, key))]

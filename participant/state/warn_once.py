@@ -1,0 +1,15 @@
+"""Warnings about what a program may do in every turn."""
+
+from __future__ import annotations
+
+import logging
+from functools import lru_cache
+from typing import Final
+
+log: Final = logging.getLogger("cleancut.participant")
+
+
+@lru_cache(1024)
+def warn_once(text: str, about: object = None) -> None:
+    """Log a warning, unless this process has logged it about the same thing, such as a class or a field."""
+    log.warning("%s", text)
