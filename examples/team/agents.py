@@ -6,7 +6,7 @@ from typing import Any
 import services
 import settings
 
-from participant import Agent, Context, handler, keyed, value
+from cleancut import Agent, Context, handler, keyed, value
 
 
 @dataclass(frozen=True)

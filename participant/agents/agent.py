@@ -235,7 +235,8 @@ class Agent:
         the restore; where the agent has come to another participant, they have those that ``__init__`` set. `what`
         tells the epoch, what comes again and what is overdue. `ctx.in_doubt` tells which steps are in doubt.
 
-        An agent on demand is also called when it wakes (`what.slept`). It is a new object then.
+        An agent on demand is also called when it wakes (`what.slept`). It is a new object then. A step without a key is
+        done anew at each restore and each waking.
         """
 
     @classmethod

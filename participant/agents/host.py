@@ -473,7 +473,7 @@ class AgentHost:
         if entry.blocking:
             entry, self.hasher = _thread_handler(self, entry), blake3()
         for name in (registered.name, *registered.old_names):
-            self._dispatch[name, registered.version] = (registered.schema.decode, entry)
+            self._dispatch[name, registered.version] = (registered.schema.read, entry)
 
     def _first_of_type(self, envelope: Envelope) -> tuple[Callable[[bytes], Any], Handler] | None:
         """Find decoder and handler for a subclass, or for a call. None: the agent has no handler."""
@@ -495,7 +495,7 @@ class AgentHost:
             return True
         generic = self.registry.generic_among(handlers, name, version)
         if generic is not None:
-            self._dispatch[name, version] = (generic.schema.decode, handlers[generic.cls])
+            self._dispatch[name, version] = (generic.schema.read, handlers[generic.cls])
         return generic is not None
 
     def start_fresh(self, cluster: ClusterIdentity, session: int = 0) -> None:
@@ -741,6 +741,11 @@ class AgentHost:
     def beginning(self) -> bool:
         """Whether the turn that runs or comes next is `on_start`, `on_restored` or a migration."""
         return bool(self.mailbox) and self.mailbox[0][0].type.startswith(RESERVED_PREFIX)
+
+    @property
+    def restoring(self) -> bool:
+        """Whether the turn that runs or comes next is `on_restored`."""
+        return bool(self.mailbox) and self.mailbox[0][0].type == RESTORED_TYPE
 
     @property
     def migrating(self) -> bool:

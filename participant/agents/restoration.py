@@ -41,20 +41,22 @@ class Restoration(msgspec.Struct, frozen=True, kw_only=True):
     """Timers that became due meanwhile. Their messages come at once, behind the others."""
     session: int = 0
     """0: the whole cluster went back to the epoch. Otherwise (durability ``turn``) only this participant restarted,
-    with this session, and nothing was undone: the agent's state includes the turns of the log."""
+    with this session, and nothing was undone: the agent's state includes the turns of the log. If the agent
+    wakes, this is another number at each waking."""
     was: str = ""
     """The agent's name in the epoch, if it was another one."""
     slept: bool = False
-    """The agent wakes from sleep. `epoch`, `host` and `session` are those of this moment."""
+    """The agent wakes from sleep. `epoch` and `host` are those of this moment."""
 
 
 def restored_message(agent: AgentId, cluster: ClusterIdentity, what: Restoration, number: int = 0) -> Delivery:
-    """The message for which `on_restored` is called, as the first turn. `number` tells those of one session apart."""
+    """The message for which `on_restored` is called, as the first turn. `number` counts the wakings of a session."""
+    # Programs use ``key=(what.incarnation, what.session)`` for a step that is to be done each time.
+    what = msgspec.structs.replace(what, session=what.session << 32 | number) if number else what
     text = f"{RESTORED_TYPE}\0{cluster}\0{agent}\0{what.incarnation}"
     if what.session:
-        text += f"\0{what.session}"
-    if number:
-        text += f"\0{number}"
+        # An agent may move to the same participant twice in one session. It comes out of another epoch then.
+        text += f"\0{what.session}\0{what.epoch}"
     identity = blake3(text.encode()).digest(length=MESSAGE_ID_BYTES)
     envelope = Envelope(identity, agent, agent, RESTORED_TYPE, 1, msgspec.msgpack.encode(what))
     return envelope, encode_envelope(envelope)

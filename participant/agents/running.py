@@ -1,15 +1,23 @@
-"""`current`: the running turn's context, for code below the handler."""
+"""The running turn, for code below the handler: `current` gives its context, and `watched` looks after its state."""
 
 from __future__ import annotations
 
 from contextvars import ContextVar
-from typing import Final, cast
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from participant.agents.blocking import BlockingContext
 from participant.agents.context import Context
 from participant.agents.steps.rules import IN_STEP
 from participant.state.fields import TURN_CONTEXT
+from participant.state.in_step import StepWatch
 from protocol.errors import LocalProtocolError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Iterable
+
+    from participant.agents.host import AgentHost
+
+T = TypeVar("T")
 
 IN_THREAD: Final[ContextVar[BlockingContext | None]] = ContextVar("cleancut blocking turn", default=None)
 """What the blocking handler has got in whose thread the code runs."""
@@ -33,3 +41,15 @@ def current() -> Context:
         raise LocalProtocolError("current() outside of a turn: only code that a handler calls has a context")
     context.check_open()
     return cast("Context", IN_THREAD.get() or context)
+
+
+def watched(
+    step: str, call: Callable[[], Coroutine[Any, Any, T]], arguments: Iterable[object], *, in_thread: bool
+) -> Coroutine[Any, Any, T]:
+    """A call of a step's function, with a warning if it changes the state of the running turn's agent."""
+    context = TURN_CONTEXT.get()
+    if not isinstance(context, Context) or (steps := context.calls) is None:
+        return call()
+    alone, total = steps.running == 1, steps.total
+    state = cast("AgentHost", context.host).state
+    return StepWatch(state, step, lambda: alone and steps.total == total, in_thread=in_thread).around(call, arguments)

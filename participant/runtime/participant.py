@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing, nullcontext
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, Never, Self, TypeVar, overload
 
 from participant.agents.agent import Agent
 from participant.agents.failures.policies import DeadLettered, Retrying
@@ -143,7 +143,7 @@ class Participant:
         mqtt_key_file: str | None = None,
         store: str | ObjectStore = "",
         local: str | None = None,
-        durability: str = "",
+        durability: Literal["", "epoch", "turn"] = "",
         effects: str | EffectBackend = "",
         settled_ledgers: Sequence[str] = (),
         ca_file: str | None = None,
@@ -172,7 +172,7 @@ class Participant:
         folder: str | os.PathLike[str] | LocalFolder | None = None,
         boot_id: str = "",
         observer: Observer | None = None,
-        **unknown: object,
+        **unknown: Never,  # so type checkers refuse a misspelt setting, and the error here names the right one
     ) -> None:
         check_interpreter()
         if unknown:

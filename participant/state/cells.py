@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Iterator, MutableMapping
-from itertools import repeat
+from itertools import islice, repeat
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import msgspec
@@ -16,7 +16,9 @@ from participant.state.encoding.schema import ENCODER, INT_MAX, INT_MIN
 from participant.state.encoding.serializers import PickleAllowed, Serializer
 from participant.state.forms import Form, container_header
 from participant.state.history import DELETED, MISSING, RELEASED, Cell
+from participant.state.in_step import STEP_WATCH
 from participant.state.key_order import KeyOrder, prefix_type
+from participant.state.long.watch import NEAR_MAX
 from protocol.errors import RecoveryError, Unsavable, describe
 from protocol.limits import VALUE_BYTES_MAX
 
@@ -63,8 +65,7 @@ class PlainCell(Cell):
     def set(self, value: Any) -> None:  # noqa: ANN401 - of the declared type
         """Write inside a turn."""
         state = self.state
-        if not state.in_turn():
-            state.refuse_write(self.name)
+        state.check_write(self)
         if not _is_just(value, self.schema.plain):
             value = self.schema.check_plain(value, state.agent_id, self.name)
         self.current = value
@@ -149,9 +150,30 @@ class ObjectCell(Cell):
         elif self.mutable and not self.touched and not self.form.is_form_of(self.stored, self.live):
             # Somebody outside of any turn has a reference to the working copy, and changed it.
             self._renew()
-        if self.mutable and not self.touched:
+        if not self.mutable:
+            return self.live
+        if not self.touched:
             self.touch()
+        return self._handed_out()
+
+    def _handed_out(self) -> Any:  # noqa: ANN401 - of the declared type
+        if (watch := STEP_WATCH.get()) is not None:
+            watch.read(self, self.live)
         return self.live
+
+    def working_copies(self) -> list[Any]:
+        """See `Cell`."""
+        return [self.live] if self.mutable else []
+
+    def committed_form(self, key: object) -> object:
+        """See `Cell`."""
+        return self.stored
+
+    def _let_go_if_kept(self, *, items: bool = True) -> None:
+        if self.mutable and self.live is not MISSING:
+            self.turns += 1
+            if self.state.kept.note(self, None, [self.live], own=1, items=items):
+                self.live = MISSING
 
     def _renew(self) -> None:
         loaded = self.form.load(self.stored)
@@ -162,8 +184,7 @@ class ObjectCell(Cell):
     def set(self, value: Any) -> None:  # noqa: ANN401 - of the declared type
         """Write inside a turn."""
         state = self.state
-        if not state.in_turn():
-            state.refuse_write(self.name)
+        state.check_write(self)
         if value is self.live and self.touched and self.mutable:
             return  # `self.items += [x]` reads, grows in place and sets the same object: turn commit checks it
         self.written = self.form.save(value, state.agent_id, self.name)
@@ -199,6 +220,7 @@ class ObjectCell(Cell):
 
     def apply(self) -> None:
         """See `Cell`."""
+        self._let_go_if_kept()
         if self.prepared != self.stored:
             self.note(None, self.stored)
             if self.written is not MISSING or not self._detached():
@@ -236,7 +258,7 @@ class ObjectCell(Cell):
     def clear(self) -> None:
         """Back to the default."""
         default = cast("Value[Any]", self.spec).fresh_default()
-        self.live = MISSING
+        self.live, self.turns = MISSING, 0
         self.stored = MISSING if default is MISSING else self.form.save(default, self.state.agent_id, self.name)
 
 
@@ -295,6 +317,8 @@ class KeyedState(Cell, MutableMapping[K, V]):
         ):
             if value is DELETED:
                 raise KeyError(key)
+            if self.mutable and (watch := STEP_WATCH.get()) is not None:
+                watch.read(self, value)
             return cast("V", value)
         stored = self.data[key]
         if self.form is None:
@@ -312,7 +336,27 @@ class KeyedState(Cell, MutableMapping[K, V]):
             value = writes.setdefault(key if type(key) is self.key_schema.plain else self._own(key), value)
             if not self.touched:
                 self.touch()
+            if (watch := STEP_WATCH.get()) is not None:
+                watch.read(self, value)
         return cast("V", value)
+
+    def working_copies(self) -> list[Any]:
+        """See `Cell`."""
+        newest = list(islice(reversed(self.writes.values()), NEAR_MAX if self.mutable else 0))
+        return [value for value in newest if value is not DELETED]
+
+    def committed_form(self, key: object) -> object:
+        """See `Cell`."""
+        return self.data.get(key)
+
+    def _let_go_of_kept(self) -> None:
+        self.turns += 1
+        writes, live, kept = self.writes, self.live, self.state.kept
+        for key in islice(writes, NEAR_MAX):
+            if writes[key] is not DELETED and kept.note(
+                self, key, [writes[key]], own=1 + (live.get(key) is writes[key])
+            ):
+                live.pop(key, None)
 
     def _own(self, key: object) -> Any:  # noqa: ANN401 - a key
         """The key as it is saved: one of another type that is equal to it has another encoding (True for 1)."""
@@ -324,8 +368,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
 
     def __setitem__(self, key: K, value: V) -> None:
         state = self.state
-        if not state.in_turn():
-            state.refuse_write(self.name)
+        state.check_write(self)
         schema = self.key_schema
         checked = key
         if not _is_just(key, schema.plain):
@@ -346,8 +389,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
 
     def __delitem__(self, key: K) -> None:
         state = self.state
-        if not state.in_turn():
-            state.refuse_write(self.name)
+        state.check_write(self)
         if key not in self:
             raise KeyError(key)
         own = key if type(key) is self.key_schema.plain else self._own(key)
@@ -467,6 +509,8 @@ class KeyedState(Cell, MutableMapping[K, V]):
 
     def apply(self) -> None:
         """See `Cell`."""
+        if self.mutable:
+            self._let_go_of_kept()
         data, live = self.data, self.live
         if self.order is not None:
             self.order.changed.update(key for key, new in self.writes.items() if new is DELETED or key not in data)
@@ -581,7 +625,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
             self.note(key, RELEASED)
         self.data = {}
         self.order = None
-        self.live = {}
+        self.live, self.turns = {}, 0
 
 
 class WholeCell(Cell):

@@ -10,7 +10,8 @@ Theory of operation:
     * The past that open cuts need is kept by `participant.state.history`: copy-on-write per key.
     * After a turn that set or changed a mutable value, the next turn gets a decoded copy of what came in: what an agent
       sees is what a restore would give it, two fields never share an object, and an object kept elsewhere (by a task that
-      outlives its turn, in a plain attribute) has no way back into the state. A working copy that is kept from turn to turn
+      outlives its turn, in a plain attribute) has no way back into the state, and
+      `participant.state.kept` warns of writes to it. A working copy that is kept from turn to turn
       is compared with the committed form when it is read.
 
 A handler that reads a mutable value pays for its encoding when it is read and at turn commit, also if it did not change it.
@@ -22,7 +23,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextvars import ContextVar
 from types import GenericAlias
-from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, Protocol, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar, cast, overload
 
 import msgspec
 
@@ -32,6 +33,8 @@ from participant.state.encoding.schema import Kind, Schema
 from participant.state.encoding.serializers import Serializer
 from participant.state.forms import BlocksForm, Form, PickleForm, whole_form
 from participant.state.history import MISSING, Cell, CutClock
+from participant.state.in_step import STEP_WATCH
+from participant.state.kept import Kept
 from participant.state.long.values import LongCell
 from participant.state.redaction import RedactedForm
 from protocol.errors import LocalProtocolError, Unsavable
@@ -62,7 +65,7 @@ is told from the next turn, which may be open by then."""
 class AgentState:
     """The fields of one agent and whether a turn is open."""
 
-    __slots__ = ("adopted", "agent_id", "as_json", "cells", "changes", "clock", "logged", "open", "touched")
+    __slots__ = ("adopted", "agent_id", "as_json", "cells", "changes", "clock", "kept", "logged", "open", "touched")
 
     def __init__(self, agent_id: str, specs: Iterable[tuple[Field[Any], Serializer]]) -> None:
         self.agent_id = agent_id
@@ -73,6 +76,7 @@ class AgentState:
         self.as_json = False
         """Epochs hold the fields as JSON."""
         self.touched: list[Cell] = []
+        self.kept = Kept()
         self.logged = False
         """Turn commits go into a write-ahead log."""
         self.changes: list[Change] = []
@@ -105,6 +109,8 @@ class AgentState:
         """Open a turn."""
         assert not self.open, "one turn at a time per agent"
         self.open = True
+        if self.kept.references:
+            self.kept.begin()
 
     def commit(self) -> None:
         """Make the turn's changes the committed state, all or none.
@@ -123,6 +129,8 @@ class AgentState:
             touched.clear()
         elif self.logged:
             self.changes = []
+        if self.kept.references:
+            self.kept.committed()
         self.open = False
 
     def rollback(self) -> None:
@@ -130,6 +138,7 @@ class AgentState:
         for cell in self.touched:
             cell.drop()
         self.touched.clear()
+        self.kept.rolled_back()
         self.open = False
 
     def abandon(self) -> None:
@@ -153,12 +162,17 @@ class AgentState:
                 cell.live.clear()
         self.touched.clear()
 
-    def refuse_write(self, name: str) -> NoReturn:
-        """Raise the error of a write outside of a turn."""
-        raise LocalProtocolError(
-            f"agent {self.agent_id}: {name} was written outside of a turn. State changes only inside a handler, where "
-            f"they take effect together with its sends or not at all; send the agent a message instead"
-        )
+    def check_write(self, cell: Cell) -> None:
+        """Refuse a write outside of a turn, and warn of one inside a step."""
+        context = TURN_CONTEXT.get()
+        # As `in_turn`, without its call: each write comes here.
+        if not self.open or (context is not None and context.closed and self.adopted):
+            raise LocalProtocolError(
+                f"agent {self.agent_id}: {cell.name} was written outside of a turn. State changes only inside a handler, where "
+                f"they take effect together with its sends or not at all; send the agent a message instead"
+            )
+        if (watch := STEP_WATCH.get()) is not None:
+            watch.wrote(cell)
 
 
 def list_schema(item: Any) -> Schema:  # noqa: ANN401 - a type form

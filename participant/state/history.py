@@ -87,6 +87,7 @@ class Cell:
         "spec",
         "state",
         "touched",
+        "turns",
     )
 
     def __init__(self, spec: Field[Any], state: AgentState) -> None:
@@ -94,6 +95,8 @@ class Cell:
         self.name = spec.name
         self.state = state
         self.touched = False
+        self.turns = 0
+        """Turns that had a working copy since the field was made or loaded; see `participant.state.kept`."""
         self.start(state.clock)
 
     def start(self, clock: CutClock) -> None:
@@ -130,6 +133,14 @@ class Cell:
 
     def drop(self) -> None:
         """Forget the turn's values."""
+        raise NotImplementedError
+
+    def working_copies(self) -> list[Any]:
+        """Values that the turn has read or set and can change in place; of many only the newest."""
+        return []
+
+    def committed_form(self, key: object) -> object:
+        """Of a value that can change in place. It stays the same object until a turn changes the value."""
         raise NotImplementedError
 
     def touch(self) -> None:

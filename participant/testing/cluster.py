@@ -25,7 +25,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from heapq import heappop, heappush
 from time import monotonic_ns
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar
 
 from participant.agents.agent import Agent
 from participant.agents.calls.errors import CallTimeout
@@ -270,7 +270,7 @@ class Cluster:
         faults: Faults | None = None,
         store: ObjectStore | None = None,
         local: str | None = None,
-        durability: str = "epoch",
+        durability: Literal["epoch", "turn"] = "epoch",
     ) -> None:
         self._hosted = hosted_classes(hosts)
         if not agents and not self._hosted:

@@ -206,6 +206,8 @@ class Ingested(Control, frozen=True, kw_only=True, tag="ingested"):
     """The token had come before: nothing was done again."""
     dead_letter: str = ""
     """If that input is a dead letter: why, and how to retry it."""
+    ignored: tuple[str, ...] = ()
+    """Fields of the body that the message does not have."""
 
 
 class Inspected(Control, frozen=True, kw_only=True, tag="inspected"):

@@ -15,3 +15,6 @@ assert_type(Participant(folder="./shop", durability="turn", sinks=[FileSink("out
 assert_type(Cluster(durability="epoch"), Cluster)
 
 MISSPELT = cleancut.Agnet  # type: ignore[attr-defined]
+Participant(foldr="./shop")  # type: ignore[arg-type]
+Participant(folder="./shop", durability="trun")  # type: ignore[arg-type]
+Cluster(durability="trun")  # type: ignore[arg-type]

@@ -137,7 +137,9 @@ class AgentMessages:
             headers = {"Retry-After": "1"} if status == 429 else {}
             raise ApiError(status, answer.code, answer.sentence, _HINT_OF.get(answer.code, ""), headers=headers)
         if wait is not None:
-            return await self._replies.reply(agent, answer.message, began + wait, token=document.get("token", ""))
+            return await self._replies.reply(
+                agent, answer.message, began + wait, token=document.get("token", ""), ignored=answer.ignored
+            )
         return json_answer(
             {
                 "agent": agent,  # its id
@@ -146,6 +148,7 @@ class AgentMessages:
                 "position": answer.position,  # in the participant's input log
                 "duplicate": answer.duplicate,  # whether the token had come before
                 "dead_letter": answer.dead_letter or None,  # if that input is one: why, and how to retry it
+                "ignored": answer.ignored,  # fields of the body that the message does not have; the first 100
             },
             status=200 if answer.duplicate else 201,
         )

@@ -112,7 +112,9 @@ class ReplyRequests:
     async def _passed_on(self, request: web.Request, seconds: float) -> web.Response:
         return await self._service.forward.pass_on(request, seconds_max=seconds + ASK_SECONDS, lasting=True)
 
-    async def reply(self, agent: str, message: str, end: float, *, token: str = "", raw: bool = False) -> web.Response:
+    async def reply(
+        self, agent: str, message: str, end: float, *, token: str = "", raw: bool = False, ignored: tuple[str, ...] = ()
+    ) -> web.Response:
         """How a call stands, once it has ended or the time is up."""
         loop = asyncio.get_running_loop()
         while True:
@@ -138,6 +140,7 @@ class ReplyRequests:
                 "state": ANSWERED if answered else PENDING,  # answered or pending
                 "reply": found.get("reply"),  # what the handler returned; null while it is pending
                 "location": location,  # where to ask again
+                "ignored": ignored,  # fields of the body just posted that the message does not have
             },
             status=200 if answered else 202,
         )

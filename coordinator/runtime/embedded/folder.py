@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
+    from coordinator.ledger.records import ParticipantRecord
     from coordinator.runtime.embedded.connections import DirectConnection
     from protocol.control.embedded import LocalConnection, RunningFolder
     from protocol.errors import SnapshotError
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.service")
 
 LAST_ROUND_SECONDS: Final = 2.0
+NAMED_MAX: Final = 10
 
 
 async def start(folder: Path, durability: str) -> RunningFolder:
@@ -58,6 +60,7 @@ class FolderCoordinator:
         self._folder = folder
         self._service = service
         self.declared_before = tuple(agent for each in service.ledger.participants.all() for agent in each.declared)
+        self._sessions_before = {each.session for each in service.ledger.participants.all()}
         self._thread = LoopThread()
         self._socket: socket.socket | None = None
         self._tasks: list[asyncio.Task[None]] = []
@@ -100,6 +103,7 @@ class FolderCoordinator:
         else:
             self._tasks.append(asyncio.create_task(self._serve(self._socket)))
         self._tasks.append(asyncio.create_task(self._watch()))
+        self._tasks.append(asyncio.create_task(self._tell_of_left_agents()))
 
     async def _serve(self, listening: socket.socket) -> None:
         """Load the API when the first command connects, so that a start does not wait for it."""
@@ -142,6 +146,30 @@ class FolderCoordinator:
                 )  # fmt: skip
             await coordinator.changes.wait_until(news, math.inf)
         coordinator.fail(RecoveryError(f"{self._folder}: {self._misfit()}"))
+
+    async def _tell_of_left_agents(self) -> None:
+        """Name suspended agents that the program will not resume. If their kind was renamed, it begins without their state."""
+        ledger, before = self._service.ledger, self._sessions_before
+
+        def program() -> ParticipantRecord | None:
+            return next((each for each in ledger.participants.all() if each.session not in before), None)
+
+        await self._service.coordinator.changes.wait_until(lambda: program() is not None, math.inf)
+        record = program()
+        assert record is not None
+        kinds = {*record.kinds, *(record.hosts or ())}
+        left = {f"{kind}/NAME" for part in ledger.state.suspended for kind in part.shards.kinds} | {
+            *ledger.state.suspended_agents()
+        }
+        left = {agent for agent in left.difference(record.declared) if agent.partition("/")[0] not in kinds}
+        if left:
+            kind, _, name = min(left).partition("/")
+            log.warning(
+                "%s keeps the state of agents that the program does not have now: %s. If you have renamed the kind, give its "
+                "class renamed_from=(%r,), and go on calling the agent %s/%s. To give them up: "
+                "cleancut epoch restore latest --allow-unclaimed --yes --dir %s",
+                self._folder, ", ".join(sorted(left)[:NAMED_MAX]), kind, kind, name, shlex.quote(str(self._folder)),
+            )  # fmt: skip
 
     def _misfit(self) -> str:
         """Why the program cannot load its agents; "": nothing says so."""

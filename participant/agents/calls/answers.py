@@ -98,7 +98,7 @@ def value_of(answer: Answer, target: str, *, wanted: Any, request: type, module:
             f"{target} has answered with the type {error}, which is not known here: name it with answer=..."
         ) from None
     try:
-        return schema_of(declared).decode(answer.value)
+        return schema_of(declared).read(answer.value)
     except Exception as error:  # noqa: BLE001 - a class's own validation may raise anything
         raise UndecodableMessage(f"the answer of {target} does not fit {declared!r}: {describe(error)}") from None
 

@@ -605,7 +605,7 @@ def outcome_of(finished: FinishedStep, schema: Schema, agent: str) -> Any:  # no
         raise QuestionExpired(f"agent {agent}: nobody answered in time: {finished.shown}")
     what = f"result of {finished.name}" if finished.kind == Kind.STEP else "answer"
     try:
-        return schema.decode(finished.result)
+        return schema.read(finished.result)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError) as error:
         raise Unsavable(agent, what, "what is recorded", f"it does not fit the declared type: {error}") from None
 

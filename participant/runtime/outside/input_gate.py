@@ -126,8 +126,9 @@ class InputGate:
         Returns:
             The answer; None if nobody knows whether the input was taken.
         """
+        ignored: list[str] = []
         try:
-            name, version, body = self._program.registry.encode_json(asked.name, asked.version, asked.body)
+            name, version, body = self._program.registry.encode_json(asked.name, asked.version, asked.body, ignored)
             taken = await self._take(asked.agent, name, -version if asked.call else version, body, asked.token)
         except SnapshotError as error:
             code = refusal_code(error)
@@ -141,6 +142,7 @@ class InputGate:
             position=taken.position,
             duplicate=taken.duplicate,
             dead_letter=taken.dead_letter,
+            ignored=tuple(ignored),
         )
 
     async def _take(self, agent: str, name: str, version: int, body: bytes, token: str) -> Taken:

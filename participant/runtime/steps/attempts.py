@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from participant.agents.failures.failed_steps import DONE_BUT
+from participant.agents.running import watched
 from participant.agents.steps.rules import (
     IN_STEP,
     AskCall,
@@ -318,7 +319,8 @@ class StepCaller:
             TimeoutError: The call took longer. A plain function runs on in its thread.
         """
         limit = TimeLimit(call.name, call.default_seconds if call.timeout_ns is None else call.timeout_ns / 1e9)
-        made = self._call(call, function, arguments, keywords, limit)
+        make = partial(self._call, call, function, arguments, keywords, limit)
+        made = watched(call.name, make, (*arguments, *keywords.values()), in_thread=not call.is_async)
         if call.timeout_ns is None:
             # Most calls have no limit of their own, so they do not pay for a second task.
             return await limit.within(made, "; timeout=... sets another limit")

@@ -160,7 +160,8 @@ class Places:
     async def token(self, host: AgentHost, context: Context, call: Call) -> tuple[str, str]:
         """The token of a call, and why it is unclear whether the call was made before; "": it is clear."""
         undone = None if host.undone is None else await self._learned(host)
-        if undone is None:
+        # What `on_restored` does, a login for instance, is new work after each restore. Only a key makes it the same.
+        if undone is None or (host.restoring and not call.key):
             return call.place, ""
         wanted = Wanted(
             place=call.place,

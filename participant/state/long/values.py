@@ -70,13 +70,15 @@ class LongCell(ObjectCell):
             if not self.touched:  # see `ObjectCell._renew`
                 self.live = value
                 self.touch()
-        return self.live
+        return self._handed_out()
 
     def set(self, value: Any) -> None:  # noqa: ANN401 - of the declared type
         """See `ObjectCell`. ``self.said = self.said[-1000:]`` finds its runs again, too."""
         if not self._long.parts or not self.state.in_turn():
             super().set(value)
-        elif value is not self.live or not self.touched:
+            return
+        self.state.check_write(self)
+        if value is not self.live or not self.touched:
             self._saved(value)  # refuses what cannot be saved
             if not self.touched:
                 self.touch()
@@ -106,6 +108,7 @@ class LongCell(ObjectCell):
     def apply(self) -> None:
         """See `Cell`."""
         if self._long.parts or self._next.parts:
+            self._let_go_if_kept(items=False)
             self.live = MISSING
         super().apply()
         self._long, self._next = self._next, _SHORT

@@ -5,8 +5,9 @@ from __future__ import annotations
 import dataclasses
 import enum
 import gc
-from itertools import chain
-from operator import is_
+from functools import lru_cache
+from itertools import chain, islice, repeat
+from operator import is_, length_hint
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -15,10 +16,13 @@ from participant.state.encoding.exact import LEAVES
 from participant.state.encoding.models import is_pydantic
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
 _IMMUTABLE: Final = frozenset(LEAVES.values()) - {bytearray}
 _SIZED: Final = frozenset({list, dict, set})
+NEAR_MAX: Final = 16
+"""So many objects of a value are looked at where the look must be quick."""
+_SHORT_MAX: Final = 256
 
 
 def same_objects(one: Sequence[object], other: Sequence[object]) -> bool:
@@ -27,18 +31,19 @@ def same_objects(one: Sequence[object], other: Sequence[object]) -> bool:
 
 
 class Watch:
-    """Remembers the parts of objects; made by `watch_of`."""
+    """Remembers the parts of objects; made by `watch_of` or `quick_watch`. Of those in `long` it remembers only the length."""
 
     __slots__ = ("_blind", "_dicts", "_holders", "_keys", "_parts", "_sized", "_sizes")
 
-    def __init__(self, holders: list[Any] | None) -> None:
+    def __init__(self, holders: list[Any] | None, long: Sequence[Any] = ()) -> None:
         self._blind = holders is None
         self._holders = holders or []
         self._parts = gc.get_referents(*self._holders)
         # The parts alone tell neither where one list ends and the next begins, nor keys that are text.
         self._sized = [each for each in self._holders if type(each) in _SIZED]
-        self._sizes = list(map(len, self._sized))
         self._dicts = [each for each in self._sized if type(each) is dict]
+        self._sized += long
+        self._sizes = list(map(len, self._sized))
         self._keys = list(chain.from_iterable(self._dicts))
 
     def unchanged(self) -> bool:
@@ -55,6 +60,32 @@ def watch_of(objects: Sequence[object]) -> Watch | None:
     """Remember all that is inside these objects now. None: they cannot change."""
     holders = _holders(objects)
     return None if holders == [] else Watch(holders)
+
+
+def quick_watch(value: object) -> Watch:
+    """A watch whose cost does not grow with the value. It sees the top and the newest items, and may miss other changes."""
+    found = [value]
+    for each in found:
+        if len(found) >= NEAR_MAX:
+            break
+        found += inner_holders(each)
+    # Attributes of an object are in a dict of their own, once somebody has asked for it.
+    found += [vars(each) for each in found if type(each).__dictoffset__]
+    long = [each for each in found if type(each) in _SIZED and length_hint(each) > _SHORT_MAX]
+    return Watch([each for each in found if not any(map(is_, long, repeat(each)))] if long else found, long)
+
+
+def inner_holders(holder: Any, *, items: bool = True) -> list[Any]:  # noqa: ANN401 - any value
+    """The lists, dicts and records directly inside one, its newest first. Without `items`, only those of a record."""
+    cls = type(holder)
+    parts: Iterable[object]
+    if cls is list or cls is dict:
+        parts = list(islice(reversed(holder.values() if cls is dict else holder), NEAR_MAX if items else 0))
+    elif cls is set or cls is frozenset:
+        return []
+    else:
+        parts = list(vars(holder).values()) if cls.__dictoffset__ else gc.get_referents(holder)
+    return [each for each in parts if type(each) not in _IMMUTABLE and _known_to_show(type(each))]
 
 
 def _holders(level: Sequence[object]) -> list[Any] | None:
@@ -74,3 +105,6 @@ def _shows_its_parts(cls: type) -> bool:
     if issubclass(cls, msgspec.Struct):
         return cls.__struct_config__.gc
     return cls in _SIZED or issubclass(cls, tuple | frozenset) or dataclasses.is_dataclass(cls) or is_pydantic(cls)
+
+
+_known_to_show: Final[Callable[[type], bool]] = lru_cache(1024)(_shows_its_parts)

@@ -143,7 +143,7 @@ async def run(spec: Spec) -> int:
             secret_file=spec.secret_file,
             targets=spec.targets,
             local=spec.local or None,
-            durability=spec.durability,
+            durability="turn" if spec.durability == "turn" else "epoch",
         ) as participant,
         asyncio.TaskGroup() as group,
     ):

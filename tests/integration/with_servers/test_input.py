@@ -328,6 +328,18 @@ async def test_a_message_over_the_api_is_durable_at_its_participant_when_it_is_a
         assert (a.cents, b.cents) == (3_000, 3)
 
 
+async def test_a_webhook_is_taken_whole_and_the_answer_names_the_fields_that_the_message_lacks(tmp_path) -> None:
+    till = Till("a")
+    async with cluster(tmp_path) as made, make(made, "p1", till, tmp_path / "local") as one:
+        await one.wait_member()
+        status, found = await post(made, "till/a", {"type": "Pay", "body": {"cents": 5, "livemode": True}})
+        assert (status, found["ignored"]) == (201, ["livemode"])
+        status, found = await post(made, "till/a", {"type": "Pay", "body": {"cents": 7, "notes": ""}})
+        assert (status, found["error"]["code"]) == (400, "bad-message")
+        await one.wait_idle()
+    assert till.cents == 5
+
+
 @pytest.mark.filterwarnings("ignore:Sending a large body")
 async def test_what_is_no_message_for_an_agent_is_refused_with_its_reason(tmp_path) -> None:
     async with cluster(tmp_path) as made, AsyncExitStack() as stack:

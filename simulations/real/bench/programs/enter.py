@@ -28,7 +28,9 @@ class Counter(Agent, kind="counter"):
 
 async def main(folder: str, durability: str) -> None:
     """Enter, report, and leave."""
-    async with Participant(Counter("main"), folder=folder, durability=durability) as participant:
+    async with Participant(
+        Counter("main"), folder=folder, durability="turn" if durability == "turn" else "epoch"
+    ) as participant:
         await participant.wait_member()
         sys.stdout.buffer.write(msgspec.json.encode({"cpu": time.process_time(), "modules": [*sys.modules]}))
         await participant.leave()

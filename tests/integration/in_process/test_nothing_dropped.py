@@ -1,0 +1,235 @@
+"""What a handler does works or is named, with ``folder=`` and real restarts."""
+
+import asyncio
+import dataclasses
+import itertools
+import time
+
+import pytest
+
+from cleancut import Agent, Participant, handler, keyed, message, value
+from cleancut.testing import Cluster
+
+
+@dataclasses.dataclass
+class Go:
+    pass
+
+
+async def until(condition):
+    async with asyncio.timeout(30):
+        while not condition():  # noqa: ASYNC110 - nothing signals these conditions
+            await asyncio.sleep(0.01)
+
+
+def chat_with(turn):
+    class Chat(Agent, kind="chat"):
+        tokens = value(int, default=0)
+        notes = value(list[str], default=[])
+        chats = keyed(str, list[str])
+
+        @handler
+        async def on_go(self, ctx, go: Go):
+            self.chats["ann"] = []
+            await turn(self, ctx)
+
+    return Chat("a")
+
+
+# --- state that a step changes ----------------------------------------------------------------------------------------
+
+
+async def add(notes):
+    await asyncio.sleep(0)
+    notes.append("x")
+
+
+async def add_in_a_task(chat):
+    async def work():
+        chat.notes.append("x")
+
+    await asyncio.create_task(work())
+
+
+async def look(notes):
+    for _ in range(5):
+        await asyncio.sleep(0.005)
+    return len(notes)
+
+
+def look_in_a_thread(notes):
+    time.sleep(0.025)
+    return len(notes)
+
+
+def step(ctx, function):
+    """The agent is in the function's closure, since a step's arguments must be savable."""
+
+    async def tool():
+        return await function()
+
+    return ctx.step(tool)
+
+
+CHANGING = {
+    "assigns": ("tokens", lambda chat, ctx: ctx.step(lambda: setattr(chat, "tokens", 1))),
+    "sets a key": ("chats", lambda chat, ctx: ctx.step(lambda: chat.chats.update(bob=[]))),
+    "through self": ("notes", lambda chat, ctx: step(ctx, lambda: add(chat.notes))),
+    "a keyed value": ("chats", lambda chat, ctx: step(ctx, lambda: add(chat.chats["ann"]))),
+    "an argument": ("notes", lambda chat, ctx: ctx.step(add, chat.notes, timeout=30)),
+    "in a thread": ("notes", lambda chat, ctx: ctx.step(lambda: chat.notes.append("x"))),
+    "an argument in a thread": ("notes", lambda chat, ctx: ctx.step(lambda notes: notes.append("x"), chat.notes)),
+    "in a task": ("notes", lambda chat, ctx: step(ctx, lambda: add_in_a_task(chat))),
+    "side by side": ("notes", lambda chat, ctx: asyncio.gather(ctx.step(look, []), ctx.step(add, chat.notes))),
+}
+
+
+@pytest.mark.parametrize("how", CHANGING)
+async def test_a_step_that_changes_state_is_named(how, tmp_path, caplog):
+    field, turn = CHANGING[how]
+    async with Participant(chat_with(turn), folder=tmp_path) as team:
+        await team.call("chat/a", Go(), timeout=30)
+    assert caplog.text.count(f"has changed self.{field} of an agent chat") == 1
+
+
+async def test_a_handler_that_changes_state_beside_its_steps_is_not_warned_of(tmp_path, caplog):
+    async def turn(chat, ctx):
+        async def branch(number, tool):
+            for attempt in range(number):
+                chat.notes.append(str(await ctx.step(tool, chat.notes, key=(number, attempt))))
+                chat.tokens += 1
+
+        await asyncio.gather(*map(branch, (1, 2, 3, 4), itertools.cycle((look, look_in_a_thread))))
+        for slow in (step(ctx, lambda: look(chat.notes)), ctx.step(time.sleep, 0.025)):
+            running = asyncio.ensure_future(slow)
+            while not running.done():
+                chat.notes.append("still working")
+                await asyncio.wait({running}, timeout=0.003)
+
+    chat = chat_with(turn)
+    async with Participant(chat, folder=tmp_path) as team:
+        await team.call("chat/a", Go(), timeout=30)
+    assert chat.tokens == 10
+    assert "has changed" not in caplog.text
+
+
+# --- code that has changed --------------------------------------------------------------------------------------------
+
+
+def bank_with(field, paid, *, timer):
+    pay = message("pay")(dataclasses.make_dataclass("Pay", [(field, int, 0)]))
+
+    async def price() -> pay:
+        return pay(500)
+
+    class Bank(Agent, kind="bank"):
+        @handler
+        async def on_go(self, ctx, go: Go):
+            if timer:
+                ctx.after(1, pay(500))
+                return
+            found = await ctx.step(price)
+            await ctx.ask("Pay?", answer=bool)
+            paid.append(found)
+
+        @handler
+        async def on_pay(self, ctx, found: pay):
+            await ctx.ask("Pay?", answer=bool)
+            paid.append(found)
+
+    return Bank("a")
+
+
+@pytest.mark.parametrize("timer", [True, False], ids=["timer", "recorded result"])
+async def test_a_renamed_field_is_named(timer, tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr("participant.runtime.one_folder.open_folder.LEAVE_SECONDS", 3)
+    paid = []
+    async with Participant(bank_with("amount", paid, timer=timer), folder=tmp_path) as team:
+        await team.ingest("bank/a", Go())
+        await (team.wait_idle() if timer else until(team.questions))
+    assert "dropped" not in caplog.text
+    async with Participant(bank_with("cents", paid, timer=timer), folder=tmp_path) as team:
+        await until(team.questions)
+        await team.answer(team.questions()[0].token, True)
+        await until(lambda: paid)
+    assert "values are dropped: amount" in caplog.text
+
+
+@pytest.mark.parametrize("on_demand", [False, True])
+async def test_agents_of_a_renamed_kind_are_named_and_come_back_as_the_warning_says(on_demand, tmp_path, caplog):
+    async def count(agent, **names):
+        class Counter(Agent, **names):
+            count = value(int, default=0)
+
+            @handler
+            def on_go(self, ctx, go: Go) -> int:
+                self.count += 1
+                return self.count
+
+        agents, hosts = ((), [Counter]) if on_demand else ((Counter(agent),), [])
+        async with Participant(*agents, hosts=hosts, folder=tmp_path) as team:
+            return await team.call(agent, Go(), timeout=30)
+
+    assert [await count("old/a", kind="old"), await count("old/a", kind="old")] == [1, 2]
+    assert "does not have now" not in caplog.text
+    assert await count("new/a", kind="new") == 1
+    assert "the program does not have now: old/" in caplog.text
+    assert "renamed_from=('old',)" in caplog.text
+    assert await count("old/a", kind="new", renamed_from=("old",)) == 3
+
+
+# --- steps of on_restored ---------------------------------------------------------------------------------------------
+
+
+def mailer_class():
+    counters = {name: itertools.count(1) for name in ("plain", "each", "once")}
+
+    async def log_in(name: str) -> int:
+        return next(counters[name])
+
+    class Mailer(Agent, kind="mailer"):
+        logins = (0, 0, 0)
+
+        async def on_restored(self, ctx, what):
+            self.logins = (
+                await ctx.step(log_in, "plain"),
+                await ctx.step(log_in, "each", key=(what.incarnation, what.session)),
+                await ctx.step(log_in, "once", key="once"),
+            )
+
+        @handler
+        def on_go(self, ctx, go: Go) -> list[int]:
+            return list(self.logins)
+
+    return Mailer
+
+
+EACH_TIME = [[1, 1, 1], [2, 2, 1], [3, 3, 1]]
+
+
+async def test_a_step_of_on_restored_is_done_at_each_rollback_unless_its_key_is_the_same(tmp_path):
+    async with Cluster(mailer_class()("a"), local=str(tmp_path)) as cluster:
+        epoch, found = await cluster.epoch(), []
+        for _ in EACH_TIME:
+            await cluster.crash("p1")
+            await cluster.restore(epoch)
+            await cluster.idle()
+            found.append(list(cluster["mailer/a"].logins))
+    assert found == EACH_TIME
+
+
+async def test_it_is_done_at_each_restart(tmp_path):
+    mailer, found = mailer_class(), []
+    for _ in range(4):
+        async with Participant(mailer("a"), folder=tmp_path) as team:
+            found.append(await team.call("mailer/a", Go(), timeout=30))
+    assert found[1:] == EACH_TIME
+
+
+async def test_it_is_done_at_each_waking(tmp_path):
+    found = []
+    async with Participant(hosts=[mailer_class()], folder=tmp_path, idle_after=0.05) as team:
+        for _ in range(4):
+            await until(lambda: not team.agents)
+            found.append(await team.call("mailer/a", Go(), timeout=30))
+    assert found[1:] == EACH_TIME

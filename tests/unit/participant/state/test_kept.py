@@ -1,0 +1,150 @@
+"""A write through an object that was kept from an earlier turn is warned of, and nothing else is."""
+
+import dataclasses
+from collections.abc import Callable
+
+import msgspec
+import pydantic
+import pytest
+
+from participant import Agent, DeadLetter, handler, keyed, value
+from tests.agents_world import AgentWorld
+
+
+@dataclasses.dataclass
+class Talk:
+    lines: list[str]
+
+
+class Packed(msgspec.Struct):
+    lines: list[str]
+
+
+class Model(pydantic.BaseModel):
+    lines: list[str]
+
+
+@dataclasses.dataclass
+class Go:
+    lines: list[str]
+
+
+LONG = [f"line {number}" for number in range(5000)]
+
+
+def run(*turns: Callable[[Agent], object]) -> Agent:
+    """A new agent of a new class has these turns."""
+    waiting = list(turns)
+
+    class Chat(Agent, kind="chat"):
+        failure = DeadLetter()
+        history = value(list[str], default=[])
+        long = value(list[str], default=LONG)
+        talk = value(Talk, default=Talk([]))
+        long_talk = value(Talk, default=Talk(LONG))
+        talks = value(list[Talk], default=[Talk([f"{number}" * 50]) for number in range(2000)])
+        packed = value(Packed, default=Packed([]))
+        model = value(Model, default=Model(lines=[]))
+        by_name = value(dict[str, list[str]], default={"ann": []})
+        chats = keyed(str, list[str])
+
+        def __init__(self, name):
+            super().__init__(name)
+            self.chats["ann"] = []
+
+        @handler
+        def on_go(self, ctx, go: Go):
+            self.message = go if waiting[0] is save_message else None
+            waiting.pop(0)(self)
+
+    world = AgentWorld(Chat("a"))
+    for _ in turns:
+        world.handle(Go([]))
+    return world.host.agent
+
+
+def save_message(chat):
+    chat.history, chat.message = chat.message.lines, None
+
+
+def keep(get):
+    return lambda chat: setattr(chat, "kept", get(chat))
+
+
+def write(chat):
+    chat.kept.append("lost")
+
+
+def idle(chat):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("field", "get"),
+    [
+        ("history", lambda chat: chat.history),
+        ("long", lambda chat: chat.long),
+        ("talk", lambda chat: chat.talk.lines),
+        ("long_talk", lambda chat: chat.long_talk.lines),
+        ("packed", lambda chat: chat.packed.lines),
+        ("model", lambda chat: chat.model.lines),
+        ("by_name", lambda chat: chat.by_name["ann"]),
+        ("chats", lambda chat: chat.chats["ann"]),
+        ("chats", lambda chat: chat.chats.setdefault("bob", [])),
+    ],
+)
+def test_a_write_through_what_was_kept_is_named_once(field, get, caplog):
+    chat = run(keep(get), idle, write, write)
+    assert caplog.text.count(f"kept from self.{field} in an earlier turn") == 1
+    assert "lost" not in repr([getattr(chat, field), dict(chat.chats)])
+
+
+def test_so_is_a_field_of_a_record_that_was_kept_after_many_turns(caplog):
+    run(*[lambda chat: chat.talk] * 6, keep(lambda chat: chat.talk), lambda chat: setattr(chat.kept, "lines", ["lost"]))
+    assert "changed a Talk that it kept from self.talk" in caplog.text
+
+
+def test_so_is_a_write_in_a_turn_that_also_reads_the_field(caplog):
+    run(keep(lambda chat: chat.history), lambda chat: (chat.history, write(chat)))
+    assert "self.history" in caplog.text
+
+
+def write_and_assign(chat):
+    write(chat)
+    chat.history = chat.kept
+
+
+def write_and_fail(chat):
+    write(chat)
+    raise ValueError
+
+
+def change_an_item(chat):
+    chat.talks[-1].lines.append("more")
+
+
+@pytest.mark.parametrize(
+    "turns",
+    [
+        (keep(lambda chat: chat.history), lambda chat: chat.history.append("a"), idle),
+        (keep(lambda chat: list(chat.history)), write),
+        (keep(lambda chat: chat.history), write_and_assign, write_and_assign, idle),
+        (keep(lambda chat: chat.history), write_and_fail, idle),
+        (keep(lambda chat: chat.talks), change_an_item, idle, change_an_item),
+        (save_message, lambda chat: chat.history.append("a")),
+    ],
+)
+def test_nothing_is_said_where_nothing_is_lost(turns, caplog):
+    run(*turns)
+    assert "kept from" not in caplog.text
+
+
+def use_all(chat):
+    chat.talk.lines.append("a")
+    chat.chats["ann"].append("a")
+    return chat.history, chat.long, chat.long_talk, chat.talks, chat.packed, chat.model, chat.by_name
+
+
+@pytest.mark.parametrize("turns", [(use_all, use_all), (keep(use_all), idle, keep(idle), idle), (save_message, idle)])
+def test_what_the_program_does_not_hold_is_not_watched(turns):
+    assert run(*turns)._cc_state.kept.references == {}
