@@ -264,7 +264,7 @@ class Turns:
         if sorted(now) != sorted(moment.agents):
             raise Violation("I17", f"{where}: it has {sorted(now)}, there were {sorted(moment.agents)}")
         for agent, there in moment.agents.items():
-            here = now[agent]
+            here = self._before_firing(now[agent], there)
             there.failed.check(f"{where}, {agent}", here.failed)
             if here.state != there.state and here.state and there.state:
                 raise Violation(
@@ -283,6 +283,12 @@ class Turns:
         found = [(envelope.target, data) for envelope, data in unrouted]
         if found != moment.unrouted:
             raise Violation("I17", f"{where}: {len(found)} unrouted messages, there were {len(moment.unrouted)}")
+
+    def _before_firing(self, here: AgentNow, there: AgentNow) -> AgentNow:
+        """No record says that a timer has fired. But a cut after the last record has its message, and no timer."""
+        now = self.cluster.world.now
+        due = {data: there.timers[data] for data in here.mailbox if there.timers.get(data, now + 1) <= now}
+        return here._replace(mailbox=[data for data in here.mailbox if data not in due], timers={**here.timers, **due})
 
     def _check_seen(self, where: str, line: _Line, moment: Moment) -> None:
         for stream in line.life.outgoing_ever:
