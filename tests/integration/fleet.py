@@ -7,11 +7,13 @@ from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Self
 
 import msgspec
+import pytest
 
 from coordinator.runtime.embedded.in_memory import InMemoryCoordinator
 from participant import Agent, Context, Participant, handler, value
 from participant.runtime.control.local import LocalControl
 from participant.runtime.transports.memory import MemoryHub, MemoryTransport
+from protocol.errors import FencedError
 from protocol.ids import cluster_name
 from protocol.keys import ClusterKeys
 from protocol.offline.reader import EpochReader
@@ -64,15 +66,25 @@ class Holder(Agent, kind="holder"):
             ctx.send(target, Token(token.cents, token.hops - 1))
 
 
+async def end_abruptly(participant: Participant) -> None:
+    """End a participant as a crash would: it says and writes nothing more."""
+    participant._driver.end(FencedError("killed"))
+    with pytest.raises(FencedError):
+        await participant.__aexit__(None, None, None)
+
+
 class Fleet:
     """Participants that reach each other, and what is needed to look at their epochs."""
 
+    coordinator_class = InMemoryCoordinator
+
     def __init__(self, kind: str, folder: Path, *, store: ObjectStore | None = None) -> None:
         self.kind = kind
+        self.folder = folder
         self.hub = MemoryHub()
         self.broker = Broker(folder) if kind == "mqtt" else None
         self.store = store or MemoryStore(CLUSTER)
-        self.coordinator = InMemoryCoordinator(cluster=CLUSTER, store=self.store, keys=KEYS)
+        self.coordinator = self.coordinator_class(cluster=CLUSTER, store=self.store, keys=KEYS)
         self.participants: dict[str, Participant] = {}
         self.controls: dict[str, LocalControl] = {}
         self._stack = AsyncExitStack()
@@ -90,21 +102,19 @@ class Fleet:
             if self.broker is not None:
                 self.broker.kill()
 
-    async def join(self, name: str, *agents: Agent, secret: bytes = SECRET, **options) -> Participant:
+    def make(self, name: str, *agents: Agent, **options) -> Participant:
+        """A participant of this fleet that has not started. The caller starts and ends it."""
+        usual = {
+            "transport": self.broker.url if self.broker is not None else self.kind,
+            "secret": SECRET,
+            "control": LocalControl(self.coordinator),
+            "wire": MemoryTransport(name, self.hub) if self.kind == "memory" else None,
+        }
+        return Participant(*agents, id=name, cluster=CLUSTER, store=self.store, **usual | options)
+
+    async def join(self, name: str, *agents: Agent, **options) -> Participant:
         control = LocalControl(self.coordinator)
-        wire = MemoryTransport(name, self.hub) if self.kind == "memory" else None
-        participant = Participant(
-            *agents,
-            id=name,
-            cluster=CLUSTER,
-            transport=self.broker.url if self.broker is not None else self.kind,
-            store=self.store,
-            secret=secret,
-            control=control,
-            wire=wire,
-            **options,
-        )
-        await self._stack.enter_async_context(participant)
+        participant = await self._stack.enter_async_context(self.make(name, *agents, control=control, **options))
         self.participants[name] = participant
         self.controls[name] = control
         return participant

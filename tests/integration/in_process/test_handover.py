@@ -6,7 +6,7 @@ import logging
 import msgspec
 import pytest
 
-from participant import Agent, Context, Participant, Stop, handler, migration, value
+from participant import Agent, Context, Stop, handler, migration, value
 from participant.sinks import MemorySink
 from protocol.errors import Refused
 from protocol.ids import cluster_name
@@ -15,8 +15,8 @@ from protocol.offline.verify import verify_all
 from protocol.restore.forks import make_fork
 from protocol.storage import ensure_format
 from protocol.storage.memory import MemoryStore
-from tests.integration import coordinators
-from tests.integration.fleet import KEYS, Fleet, until
+from tests.integration.fleet import KEYS, Fleet
+from tests.waiting import until
 
 
 class Note(msgspec.Struct, frozen=True):
@@ -114,7 +114,7 @@ class World(Fleet):
 @pytest.fixture(params=["epoch", "turn"])
 async def world(request, tmp_path):
     async with World("memory", tmp_path) as made:
-        made.folder, made.durability = tmp_path, request.param
+        made.durability = request.param
         made.a, made.b = await made.start("a", Book("a")), await made.start("b", Book("b"))
         await made.a.ingest("book/a", Note(1), token="first")
         await made.has("a", 1)
@@ -366,38 +366,3 @@ async def test_without_an_epoch_the_wait_ends_and_says_what_follows(world):
     await world.kill("b")
     with pytest.raises(TimeoutError, match=r"a has not left within 0\.2 s: no epoch has taken its agents"):
         await world.a.leave(timeout=0.2)
-
-
-async def test_operators_see_suspended_agents_and_posted_input_waits_for_them(tmp_path):
-    async with coordinators.cluster(tmp_path) as made:
-
-        def host(name, agent):
-            where = {"coordinators": [made.c1.http], "store": made.store_url, "secret_file": str(made.secret_file)}
-            return Participant(agent, id=name, cluster=coordinators.CLUSTER, local=str(tmp_path / "local"), **where)
-
-        async def alerts():
-            return [each["detail"] for each in (await made.get("/v1/status"))["alerts"]["listed"]]
-
-        async def says_why():
-            return "a cannot load them: agent book/a" in "".join(await alerts())
-
-        async with host("b", Book("b")) as stays:
-            await stays.wait_member()
-            async with host("a", Book("a")) as first:
-                await first.ingest("book/a", Note(1))
-                await first.leave()
-            assert await alerts() == ["a has left it in epoch 1"]
-            _, plan, _ = await made.call("POST", "/v1/epochs/latest/check", {})
-            assert plan["ok"]
-            assert "suspended agents stay so, and are not checked: book/a" in plan["notes"]
-            async with host("a", WithoutMigration("a")) as wrong:
-                await coordinators.until(says_why, "the status names the cause")
-                await wrong.leave()
-            body = {"type": "Note", "body": {"number": 2}}
-            posted = asyncio.ensure_future(made.call("POST", "/v1/agents/book/a/messages", body))
-            async with host("a", Book("a")) as second:
-                assert (await posted)[0] == 201
-                await second.leave()
-                assert (second.agents[0].notes, stays.incarnation) == ([1, 2], 1)
-            status, _, _ = await made.call("POST", "/v1/epochs/latest/restore", {"allow_unclaimed": True, "wait": True})
-            assert (status < 300, await alerts()) == (True, [])

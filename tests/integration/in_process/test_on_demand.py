@@ -97,7 +97,7 @@ class Hosts(World):
 async def world(request, tmp_path):
     CHARGED.clear()
     async with Hosts("memory", tmp_path) as made:
-        made.folder, made.durability = tmp_path, request.param
+        made.durability = request.param
         yield made
 
 

@@ -24,7 +24,8 @@ from participant.sinks import FileSink, MemorySink
 from participant.testing import Cluster
 from protocol.errors import ConfigError, FencedError, Overloaded, RecoveryError, Unsavable
 from protocol.offline.reader import EpochReader
-from tests.integration.fleet import Fleet, until
+from tests.integration.fleet import Fleet
+from tests.waiting import until
 
 
 class Order(msgspec.Struct, frozen=True):

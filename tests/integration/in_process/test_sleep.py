@@ -291,7 +291,7 @@ class Loud(Guest, kind="guest", state_version=2):
 async def test_sleepers_move_with_their_shards_and_migrate_when_they_wake(tmp_path, durability):
     names = [f"guest/{number}" for number in range(12)]
     async with Hosts("memory", tmp_path) as world:
-        world.folder, world.durability = tmp_path, durability
+        world.durability = durability
         old = await world.host("a", hosts=[Guest], idle_after="20ms")
         await asyncio.gather(*(old.ingest(name, Do("a")) for name in names))
         await until(lambda: old.statistics()["agents_asleep"] == 12)

@@ -1,7 +1,6 @@
 """Steps in whole participants: done once, whatever the turn does; parked where nobody can tell."""
 
 import asyncio
-from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -30,6 +29,7 @@ from participant.agents.failures.policies import Backoff
 from participant.effects.entries import State
 from participant.testing import Cluster
 from protocol.errors import LocalProtocolError, Refused, Unreachable, Unsavable
+from tests.waiting import until
 
 FAST = Backoff(first=0, maximum=0)
 
@@ -112,13 +112,6 @@ def told(cluster: Cluster, agent: str = "buyer/main") -> list[Any]:
 
 
 found_tasks: list[asyncio.Task[None]] = []
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Without the cluster's help: while a step hangs it is never idle."""
-    async with asyncio.timeout(20):
-        while not condition():  # noqa: ASYNC110 - what is waited for has no event
-            await asyncio.sleep(0.001)
 
 
 async def test_a_step_returns_what_its_function_returned_and_is_recorded_with_its_token():

@@ -11,15 +11,12 @@ from typing import TYPE_CHECKING, Self
 import msgspec
 import pytest
 
-from coordinator.runtime.embedded.in_memory import InMemoryCoordinator
 from participant import Agent, Context, Participant, ReleasedBeyond, Restoration, Resumed, handler, value
-from participant.runtime.control.local import LocalControl
 from participant.runtime.disk.folder import Life, LocalFolder
-from participant.runtime.transports.memory import MemoryHub, MemoryTransport
 from participant.runtime.turn_log.log import TurnLog
 from participant.sinks.memory import MemorySink
 from protocol.errors import ConfigError, FencedError
-from tests.integration.fleet import CLUSTER, KEYS, SECRET
+from tests.integration.fleet import CLUSTER, SECRET, Fleet, end_abruptly
 from tests.waiting import until
 
 if TYPE_CHECKING:
@@ -79,17 +76,13 @@ class Purse(Agent, kind="purse"):
         self.ticks = [*self.ticks, tick.number]
 
 
-class Turned:
+class Turned(Fleet):
     """Participants with a log of turns each, a coordinator in memory, and crashes that leave only what is on the disk."""
 
     def __init__(self, folder: Path, names: tuple[str, ...]) -> None:
-        self.folder = folder
+        super().__init__("memory", folder)
         self.names = names
-        self.hub = MemoryHub()
-        self.store = MemoryStore(CLUSTER)
-        self.coordinator = InMemoryCoordinator(cluster=CLUSTER, store=self.store, keys=KEYS)
         self.sink = MemorySink("bank")
-        self.participants: dict[str, Participant] = {}
         self.events: dict[str, list] = {name: [] for name in names}
         self.lives = dict.fromkeys(names, 0)
         self._listening: list[asyncio.Task] = []
@@ -105,25 +98,15 @@ class Turned:
             await participant.__aexit__(None, None, None)
         for task in self._listening:
             await task
+        await super().__aexit__()
 
     def local(self, name: str) -> Path:
         return self.folder / f"{name}-{self.lives[name]}"
 
     async def start(self, name: str, **options) -> Participant:
         others = tuple(other for other in self.names if other != name)
-        participant = Participant(
-            Purse(name, others),
-            id=name,
-            cluster=CLUSTER,
-            transport="memory",
-            store=self.store,
-            secret=SECRET,
-            durability="turn",
-            local=str(self.local(name)),
-            sinks=[self.sink],
-            control=LocalControl(self.coordinator),
-            wire=MemoryTransport(name, self.hub),
-            **options,
+        participant = self.make(
+            name, Purse(name, others), durability="turn", local=str(self.local(name)), sinks=[self.sink], **options
         )
         await participant.__aenter__()
         self.participants[name] = participant
@@ -140,10 +123,7 @@ class Turned:
         before = self.local(name)
         self.lives[name] += 1
         shutil.copytree(before, self.local(name))
-        participant = self.participants.pop(name)
-        participant._driver.end(FencedError("killed"))
-        with pytest.raises(FencedError):
-            await participant.__aexit__(None, None, None)
+        await end_abruptly(self.participants.pop(name))
         self.coordinator.lose(name)
 
     async def back(self, *names: str) -> None:

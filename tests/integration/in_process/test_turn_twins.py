@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import pytest
@@ -21,10 +21,10 @@ from participant.runtime.outside.input_log import InputLog
 from participant.runtime.transports.memory import MemoryHub, MemoryTransport
 from participant.runtime.turn_log.base import BASE_NAME, TurnBase, read_base
 from participant.runtime.turn_log.log import TurnLog
-from protocol.errors import FencedError, RecoveryError, SnapshotError
+from protocol.errors import RecoveryError, SnapshotError
 from protocol.restore.ancestry import Ancestry, Named
-from protocol.storage.memory import MemoryStore
-from tests.integration.fleet import CLUSTER, KEYS, SECRET, until
+from tests.integration.fleet import CLUSTER, KEYS, Fleet, end_abruptly
+from tests.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -102,56 +102,41 @@ class Deaf(LocalControl):
         pass
 
 
-class World:
+class World(Fleet):
     """Participants with logs of turns, in folders that several processes may open."""
 
+    coordinator_class = Fresh
+
     def __init__(self, folder: Path) -> None:
-        self.hub = MemoryHub()
-        self.store = MemoryStore(CLUSTER)
-        self.coordinator = Fresh(cluster=CLUSTER, store=self.store, keys=KEYS)
+        super().__init__("memory", folder)
         self.local = {"a": folder / "a", "b": folder / "b"}
         self.takes: list[Any] | dict[str, Any] = [Book]
-        self.here: dict[str, Participant] = {}
         self._open: list[Participant] = []
-
-    async def __aenter__(self) -> Self:
-        return self
 
     async def __aexit__(self, *_: object) -> None:
         for participant in self._open:
             with suppress(SnapshotError):
                 await participant.__aexit__(None, None, None)
+        await super().__aexit__()
 
-    def make(self, name: str, control: LocalControl | None = None, *, hub: MemoryHub | None = None) -> Participant:
-        participant = Participant(
-            Book(name),
-            id=name,
-            cluster=CLUSTER,
-            transport="memory",
-            store=self.store,
-            secret=SECRET,
-            durability="turn",
-            takes=self.takes,
-            local=str(self.local[name]),
-            control=control or LocalControl(self.coordinator),
-            wire=MemoryTransport(name, hub or self.hub),
-        )
-        self._open.append(participant)
-        return participant
+    def make(self, name: str, **options: Any) -> Participant:
+        local = str(self.local[name])
+        self._open.append(super().make(name, Book(name), durability="turn", takes=self.takes, local=local, **options))
+        return self._open[-1]
 
     async def start(self, *names: str) -> None:
         for name in names:
-            self.here[name] = await self.make(name).__aenter__()
+            self.participants[name] = await self.make(name).__aenter__()
         for name in names:
             async with asyncio.timeout(20):
-                await self.here[name].wait_member()
-        await self.coordinator.wait_members(*self.here)
+                await self.participants[name].wait_member()
+        await self.coordinator.wait_members(*self.participants)
         for name in names:
             await until(lambda name=name: self.has_begun(name))
 
     def has_begun(self, name: str) -> bool:
         """Whether the participant's present process writes the log."""
-        here = self.here[name]
+        here = self.participants[name]
         if not (self.local[name] / name / BASE_NAME).exists():
             return False
         base = self.base_on_disk(name)
@@ -165,12 +150,12 @@ class World:
 
     async def kill(self, name: str) -> None:
         """End a participant without a word to anybody."""
-        await self.end(self.here.pop(name))
+        await self.end(self.participants.pop(name))
         self.coordinator.lose(name)
 
     async def forsake(self, name: str) -> Participant:
         """Treat a participant as dead and cut it off, while its process lives on."""
-        participant = self.here.pop(name)
+        participant = self.participants.pop(name)
         await participant._driver.wire.close()
         await participant._driver.control.close()
         self.coordinator.lose(name)
@@ -178,28 +163,26 @@ class World:
 
     async def end(self, participant: Participant) -> None:
         self._open.remove(participant)
-        participant._driver.end(FencedError("killed"))
-        with pytest.raises(FencedError):
-            await participant.__aexit__(None, None, None)
+        await end_abruptly(participant)
 
     def forget(self, participant: Participant) -> None:
         """It has ended."""
         self._open.remove(participant)
 
     async def leave(self, name: str) -> None:
-        participant = self.here.pop(name)
+        participant = self.participants.pop(name)
         self._open.remove(participant)
         await participant.leave(keep_agents=False)
         await participant.__aexit__(None, None, None)
 
     def book(self, name: str) -> Book:
-        (agent,) = self.here[name].agents
+        (agent,) = self.participants[name].agents
         assert isinstance(agent, Book)
         return agent
 
     async def add(self, name: str, *numbers: int) -> None:
         for number in numbers:
-            await self.here[name].ingest(f"book/{name}", Add(number), token=f"{name}-{number}")
+            await self.participants[name].ingest(f"book/{name}", Add(number), token=f"{name}-{number}")
 
     async def has(self, name: str, *numbers: int) -> None:
         await until(lambda: self.book(name).numbers == [*numbers])
@@ -256,7 +239,7 @@ async def test_input_that_a_twin_acknowledged_before_a_rollback_took_the_folder_
             return found
 
         monkeypatch.setattr(Restorer, "recover", late)
-        world.here["a"] = await world.make("a").__aenter__()
+        world.participants["a"] = await world.make("a").__aenter__()
         await until(lambda: world.coordinator.ledger.state.participants["a"].live)
         await world.coordinator.roll_back(1)
         await world.has("a", 1, 2)
@@ -268,11 +251,11 @@ async def test_nothing_that_a_twin_writes_behind_what_its_successor_has_read_cou
         await world.start("a", "b")
         await world.add("a", 1, 2)
         await world.has("a", 1, 2)
-        await until(lambda: not world.here["a"].busy)
+        await until(lambda: not world.participants["a"].busy)
         twin = await world.forsake("a")
         found = []
         for _ in range(3):
-            successor = await world.make("a", Deaf(world.coordinator)).__aenter__()
+            successor = await world.make("a", control=Deaf(world.coordinator)).__aenter__()
             (agent,) = successor.agents
             assert isinstance(agent, Book)
             found.append(
@@ -285,8 +268,8 @@ async def test_nothing_that_a_twin_writes_behind_what_its_successor_has_read_cou
                 await until(lambda: twin._lifetime.failure is not None)
                 assert size_of(world.local["a"] / "a" / "turns") > before, "it has written, and told nobody"
         assert found == [([1, 2], 3, found[0][2])] * 3
-        world.here["a"] = await world.make("a").__aenter__()
-        await world.here["a"].wait_member()
+        world.participants["a"] = await world.make("a").__aenter__()
+        await world.participants["a"].wait_member()
         await world.add("a", 4)
         await world.has("a", 1, 2, 4)
 
@@ -304,17 +287,17 @@ async def test_process_that_found_no_log_does_not_register_once_a_twin_has_begun
             await world.start("a")
             await world.add("a", 1, 2)
             await world.has("a", 1, 2)
-            await world.end(world.here.pop("a"))
+            await world.end(world.participants.pop("a"))
             world.coordinator.lose("a")
 
-        late = world.make("a", Waiting(world.coordinator, meanwhile), hub=MemoryHub())
+        late = world.make("a", control=Waiting(world.coordinator, meanwhile), wire=MemoryTransport("a", MemoryHub()))
         with pytest.raises(RecoveryError, match="another process has begun a log of turns here meanwhile; start again"):
             await late.__aenter__()
         world.forget(late)
         # It is started again, as it says, and goes on from that log.
         await world.start("a")
         await world.has("a", 1, 2)
-        assert world.here["a"].incarnation == 1
+        assert world.participants["a"].incarnation == 1
 
 
 @pytest.mark.parametrize("epoch", [False, True])
@@ -334,7 +317,7 @@ async def test_agents_that_began_do_not_begin_again_when_their_log_is_replayed(
         if restored:
             await world.coordinator.roll_back(1 if epoch else 0)
             # A death before its life is written down is one without a log: another rollback would follow.
-            await until(lambda: world.here["a"].incarnation == 2 and world.has_begun("a"))
+            await until(lambda: world.participants["a"].incarnation == 2 and world.has_begun("a"))
         for number in (2, 3):
             await world.add("a", number)
             await world.has("a", *range(1, number + 1))
@@ -344,7 +327,7 @@ async def test_agents_that_began_do_not_begin_again_when_their_log_is_replayed(
         await world.add("a", 4)
         await world.has("a", 1, 2, 3, 4)
         assert world.book("a").starts == 1
-        assert {each.incarnation for each in world.here.values()} == {1 + restored}
+        assert {each.incarnation for each in world.participants.values()} == {1 + restored}
 
 
 async def test_who_goes_on_from_its_log_does_so_under_the_first_name_under_which_it_joined(
@@ -358,7 +341,7 @@ async def test_who_goes_on_from_its_log_does_so_under_the_first_name_under_which
             await world.start("a")
             await world.add("a", 1)
             await world.has("a", 1)
-            assert [host.lineage for host in world.here["a"]._program.roster.hosts] == ["book/old"]
+            assert [host.lineage for host in world.participants["a"]._program.roster.hosts] == ["book/old"]
             assert world.book("a").starts == 1
             await world.kill("a")
 
@@ -382,7 +365,7 @@ async def test_input_of_a_member_that_died_before_it_had_noted_its_membership_is
 
         monkeypatch.setattr(InputLog, "_begin", never)
         await world.start("a")
-        keeper = world.here["a"]._driver.turn_log
+        keeper = world.participants["a"]._driver.turn_log
         assert keeper is not None
         await until(lambda: world.book("a").starts == 1 and keeper._logger.log.durable > keeper._base.position)
         await world.kill("a")
@@ -396,9 +379,9 @@ async def test_input_of_a_member_that_died_before_it_had_noted_its_membership_is
         await world.kill("a")
         await world.start("a")
         await world.has("a", 4, 5)
-        assert world.here["a"].incarnation == 1
+        assert world.participants["a"].incarnation == 1
         await world.coordinator.roll_back(1)
-        await until(lambda: world.here["a"].incarnation == 2)
+        await until(lambda: world.participants["a"].incarnation == 2)
         await world.has("a", 4, 5)
         await world.add("a", 6)
         await world.has("a", 4, 5, 6)
@@ -417,7 +400,7 @@ async def test_rollback_that_comes_while_a_life_begins_to_log_lets_it_put_that_d
     async with World(tmp_path) as world:
         await world.start("b")
         monkeypatch.setattr(TurnLog, "_release", late)
-        late_one = world.here["a"] = await world.make("a").__aenter__()
+        late_one = world.participants["a"] = await world.make("a").__aenter__()
         await late_one.wait_member()
         await world.coordinator.wait_members("a", "b")
         outcome = asyncio.create_task(world.coordinator.roll_back(0))
@@ -431,7 +414,7 @@ async def test_rollback_that_comes_while_a_life_begins_to_log_lets_it_put_that_d
             await outcome
         await world.add("a", 1)
         await world.has("a", 1)
-        assert {name: each.incarnation for name, each in world.here.items()} == {"a": 2, "b": 2}
+        assert {name: each.incarnation for name, each in world.participants.items()} == {"a": 2, "b": 2}
 
 
 async def test_who_joins_begins_all_that_it_is_to_have(tmp_path: Path) -> None:
@@ -439,7 +422,7 @@ async def test_who_joins_begins_all_that_it_is_to_have(tmp_path: Path) -> None:
     async with World(tmp_path) as world:
         world.coordinator = Generous(cluster=CLUSTER, store=world.store, keys=KEYS)
         await world.start("a")
-        await world.here["a"].ingest("book/more-a", Add(1), token="a-1")
+        await world.participants["a"].ingest("book/more-a", Add(1), token="a-1")
         await until(lambda: books(world, "a") == {"book/a": [], "book/more-a": [1]})
         await world.coordinator.epoch()
 
@@ -453,14 +436,14 @@ async def given(world: World) -> None:
     await world.has("b", 10)
     await world.coordinator.epoch()
     await world.coordinator.restore(1, "a move", (("book/a", "b"),))
-    await until(lambda: all(world.here[name].incarnation == 2 and world.has_begun(name) for name in "ab"))
-    await world.here["b"].ingest("book/a", Add(2), token="a-2")
-    await world.here["b"].ingest("book/b", Add(11), token="b-11")
+    await until(lambda: all(world.participants[name].incarnation == 2 and world.has_begun(name) for name in "ab"))
+    await world.participants["b"].ingest("book/a", Add(2), token="a-2")
+    await world.participants["b"].ingest("book/b", Add(11), token="b-11")
     await until(lambda: books(world, "b") == {"book/a": [1, 2], "book/b": [10, 11]})
 
 
 def books(world: World, name: str) -> dict[str, list[int]]:
-    return {str(agent.id): agent.numbers for agent in world.here[name].agents if isinstance(agent, Book)}
+    return {str(agent.id): agent.numbers for agent in world.participants[name].agents if isinstance(agent, Book)}
 
 
 @pytest.mark.parametrize("epoch", [False, True])
@@ -478,10 +461,10 @@ async def test_who_was_given_agents_goes_on_with_them_from_its_log_and_who_gave_
             await world.kill("a")
             await world.start("a", "b")
             assert books(world, "a") == {}
-            await world.here["b"].ingest("book/a", Add(number), token=f"a-{number}")
+            await world.participants["b"].ingest("book/a", Add(number), token=f"a-{number}")
             numbers = list(range(1, number + 1))
             await until(lambda numbers=numbers: books(world, "b") == {"book/a": numbers, "book/b": [10, 11]})
-        assert {each.incarnation for each in world.here.values()} == {2}
+        assert {each.incarnation for each in world.participants.values()} == {2}
 
 
 async def test_who_may_not_go_on_with_what_it_was_given_is_as_its_program_began(tmp_path: Path) -> None:
@@ -490,7 +473,7 @@ async def test_who_may_not_go_on_with_what_it_was_given_is_as_its_program_began(
         await given(world)
         await world.kill("b")
         world.coordinator.ledger.state.participants["b"].damaged = True
-        participant = world.here["b"] = await world.make("b").__aenter__()
+        participant = world.participants["b"] = await world.make("b").__aenter__()
         await until(lambda: bool(participant.session) and participant._driver.membership.turns_recovered == 0)
         assert books(world, "b") == {"book/b": []}
         assert {name: host.agent.numbers for name, host in participant._driver.restorer._known.items()} == {

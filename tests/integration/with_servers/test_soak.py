@@ -22,7 +22,8 @@ from participant.testing import Cluster
 from protocol.epochs.walk import walk_epoch
 from protocol.errors import Refused
 from protocol.storage import open_store
-from tests.integration.fleet import CLUSTER, Fleet, Holder, Token, until
+from tests.integration.fleet import CLUSTER, Fleet, Holder, Token
+from tests.waiting import until
 
 if TYPE_CHECKING:
     from coordinator.runtime.embedded.in_memory import InMemoryCoordinator
