@@ -1,0 +1,197 @@
+"""A program whose messages end its process in many ways: ``harmful_program.py FOLDER SCENARIO [WAY] [DURABILITY]``.
+
+It prints one line of JSON for each thing that the tests wait for.
+"""
+
+import asyncio
+import ctypes
+import faulthandler
+import json
+import os
+import resource
+import signal
+import sys
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+from participant import Agent, BlockingContext, Context, DeadLetter, Participant, Stop, handler
+from participant.runtime.turns import suspects
+
+FOLDER, SCENARIO, WAY, DURABILITY = [*sys.argv[1:], "", ""][:4]
+MENDED = Path(FOLDER + ".mended")
+"""If this file is there, nothing kills the process, and no turn lasts."""
+
+
+def say(**what):
+    print(json.dumps(what), flush=True)
+
+
+class Panic(BaseException):
+    pass
+
+
+def die():
+    if MENDED.exists():
+        return
+    if WAY == "plain":
+        os._exit(3)
+    if WAY == "thread":
+        faulthandler.disable()
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        ctypes.string_at(0)
+    if WAY == "panic":
+        raise Panic
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def die_later():
+    time.sleep(0.3)  # so that the other turns are open by then
+    die()
+
+
+async def die_in_task():
+    await asyncio.sleep(0.3)
+    die()
+
+
+def last_long(*, busy=False):
+    say(begun=True)
+    while not MENDED.exists():
+        sum(range(20_000)) if busy else time.sleep(600)
+
+
+@dataclass
+class Plain:
+    bad: bool = False
+
+
+@dataclass
+class Awaits:
+    what: str
+
+
+@dataclass
+class Blocks:
+    pass
+
+
+class Worker(Agent, kind="worker"):
+    failure = DeadLetter()
+
+    async def on_start(self, ctx: Context) -> None:
+        if WAY == "on_start" and self.id == "worker/bad":
+            await die_in_task()
+
+    @handler
+    def on_plain(self, ctx: Context, plain: Plain) -> str:
+        if plain.bad:
+            die()
+        return "served"
+
+    @handler(blocking=True)
+    def on_blocks(self, ctx: BlockingContext, blocks: Blocks) -> None:
+        die_later()
+
+    @handler
+    async def on_awaits(self, ctx: Context, awaits: Awaits) -> str:
+        match awaits.what:
+            case "step":
+                await ctx.step(die_later, idempotent=True)
+            case "thread":
+                await asyncio.to_thread(die_later)
+            case "task" | "stop":
+                await asyncio.gather(die_in_task())
+            case "panic":
+                await die_in_task()
+            case "sleeps" | "busy":
+                await ctx.step(last_long, busy=awaits.what == "busy", idempotent=True)
+            case "asks":
+                await ctx.ask("Go?", answer=bool)
+            case "undoes":
+                await ctx.step(say, booked=True)
+                try:
+                    await asyncio.gather(ctx.ask("Go?", answer=bool), ctx.call("worker/asks", Plain()))
+                except BaseException:
+                    await ctx.step(say, undone=True, name="undo")
+                    raise
+            case "holds the loop":
+                last_long()
+        return "done"
+
+
+class Ordered(Worker, kind="ordered"):
+    failure = Stop()
+
+
+def make():
+    return Participant(hosts=[Worker, Ordered], folder=FOLDER, durability=DURABILITY)
+
+
+def report(team):
+    say(
+        dead={each.agent: each.reason for each in team.dead_letters},
+        stopped=dict(team.stopped),
+        questions=len(team.questions()),
+    )
+
+
+async def wait_for(condition):
+    async with asyncio.timeout(60):
+        while not condition():  # noqa: ASYNC110 - there is no event for all of them
+            await asyncio.sleep(0.02)
+
+
+async def killer(*innocents):
+    """One message kills the process, beside turns that do nothing wrong."""
+    async with make() as team:
+        for what in innocents:
+            await team.ingest(f"worker/{what}", Awaits(what), token=what)
+        message = {"plain": Plain(bad=True), "blocking": Blocks(), "on_start": Plain()}.get(WAY, Awaits(WAY))
+        await team.ingest("ordered/bad" if WAY == "stop" else "worker/bad", message, token="bad")
+        await wait_for(lambda: team.dead_letters or team.stopped or team._lifetime.ended.is_set())
+        team._lifetime.check()
+        assert await team.call("worker/other", Plain()) == "served"
+        report(team)
+        MENDED.touch()  # noqa: ASYNC240
+        if team.dead_letters:
+            await team.retry_dead_letters()
+            await wait_for(lambda: not team._driver.roster.get("worker/bad").mailbox)
+            report(team)
+        os._exit(0)
+
+
+async def long_turn():
+    async with make() as team:
+        say(reply=await team.call("worker/long", Awaits(WAY), token="long"))
+        report(team)
+
+
+async def ends():
+    """The main function returns, or a task of the program exits, while the participant runs in the background."""
+    team = make()
+    if WAY == "run":
+        ends.background = asyncio.create_task(team.run())
+        await wait_for(lambda: team.session and team._lifetime.member.is_set())
+    else:
+        await team.__aenter__()
+    for what in ("asks", "undoes"):
+        await team.ingest(f"worker/{what}", Awaits(what), token=what)
+    await wait_for(lambda: len(team.questions()) + len(team.dead_letters) == 2)
+    report(team)
+    if WAY == "exit":
+        asyncio.get_running_loop().call_soon(sys.exit, 0)
+        await asyncio.Event().wait()
+
+
+if SCENARIO == "signal":
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(5))
+suspects.ALONE_NS = 1_000_000_000
+SCENARIOS = {
+    "killer": lambda: killer("asks", "sleeps"),
+    "killer and busy": lambda: killer("busy"),
+    "long": long_turn,
+    "signal": long_turn,
+    "ends": ends,
+}
+asyncio.run(SCENARIOS[SCENARIO]())
