@@ -13,6 +13,7 @@ from participant.agents.host import AgentHost
 from participant.agents.messages import MessageRegistry
 from participant.agents.unmade import Unmade
 from participant.runtime.roster import Roster
+from participant.runtime.turns.exits import contained
 from participant.runtime.turns.hooks import Hooks
 from participant.state.fields import CutClock
 from protocol.errors import ConfigError, RecoveryError, SnapshotError
@@ -121,7 +122,10 @@ class Program:
 def make_agent(factory: Callable[[str], Agent], agent: str) -> Agent:
     """Call a user's factory for the agent with this id. Raises `RecoveryError`."""
     try:
-        made = factory(agent.partition("/")[2])
+        try:
+            made = factory(agent.partition("/")[2])
+        except SystemExit as error:
+            raise contained(error) from error
     except Exception as error:  # a user's code may raise anything
         log.exception("agent %s cannot be made here", agent)
         raise RecoveryError(f"agent {agent} cannot be made here: {type(error).__name__}: {error}") from error

@@ -5,7 +5,6 @@ It prints one line of JSON for each thing that the tests wait for.
 
 import asyncio
 import ctypes
-import faulthandler
 import json
 import os
 import resource
@@ -37,7 +36,6 @@ def die():
     if WAY == "plain":
         os._exit(3)
     if WAY == "thread":
-        faulthandler.disable()
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         ctypes.string_at(0)
     if WAY == "panic":

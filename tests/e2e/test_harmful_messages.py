@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from participant.runtime.turns.cause_of_death import _memory_kills
+
 pytestmark = pytest.mark.timeout(300)
 
 PROGRAM = Path(__file__).with_name("harmful_program.py")
@@ -75,7 +77,8 @@ def interrupt(tmp_path, number, *arguments):
     with start(tmp_path, *arguments) as process:
         try:
             assert json.loads(process.stdout.readline()) == {"begun": True}
-            wait_asleep(process.pid)
+            if "busy" not in arguments:
+                wait_asleep(process.pid)
             process.send_signal(number)
             return process.wait(60)
         finally:
@@ -96,8 +99,10 @@ def assert_turn_ends_well(tmp_path, *arguments):
     assert (code, said[-2:]) == (0, [{"reply": "done"}, {"dead": {}, "stopped": {}, "questions": 0}])
 
 
-@pytest.mark.parametrize("way", ["sleeps", "holds the loop"])
+@pytest.mark.parametrize("way", ["sleeps", "holds the loop", "busy"])
 def test_a_long_turn_outlives_many_kills_from_outside(tmp_path, way):
+    if way == "busy" and _memory_kills() is None:
+        pytest.skip("this system does not tell a kill from a lack of memory")
     for _ in range(5):
         assert interrupt(tmp_path, signal.SIGKILL, "long", way) == -signal.SIGKILL
     assert_turn_ends_well(tmp_path, "long", way)

@@ -6,7 +6,8 @@ handled again after each start, and no other agent of the participant would ever
 At a first death only the open turns are known. They are suspects, and are watched when they run again
 (`participant.runtime.turns.watch`). A further death counts only against those whose code was running, so a turn that waits
 for a model, a person or time is never blamed, however often somebody kills the process. A turn that has finished more
-steps than ever before is on its way, and its count begins anew.
+steps than ever before is on its way, and its count begins anew. One that computes gets more chances while the deaths are known
+to be kills from outside.
 """
 
 from __future__ import annotations
@@ -21,6 +22,8 @@ DEATHS_MAX: Final = 3
 """A message is guilty after so many deaths, if no other turn may have been running at the last one."""
 DEATHS_IN_A_CROWD_MAX: Final = 6
 """In a busy process some other turn always runs. Then it is guilty after so many, if it has more than each of them."""
+KILLS_MAX: Final = 10
+"""So many if the last was a kill from outside. That may be an operator, but also a supervisor that limits memory or time."""
 NOT_COUNTED: Final = 0xFFFF
 """In place of a number of steps. No turn has so many."""
 
@@ -34,6 +37,8 @@ class State(IntEnum):
     WAITS = 2
     RUNS = 3
     GUILTY = 4
+    ENDS = 5
+    """Its code has just asked for the end of a process, as with ``os._exit``."""
 
 
 class Mark(NamedTuple):
@@ -49,15 +54,23 @@ class Mark(NamedTuple):
     """Steps that its turn has finished in this process."""
 
 
-def after_death(left: Iterable[Mark]) -> list[Mark]:
-    """The marks with which a process begins, from those that the process before it has left."""
+def after_death(left: Iterable[Mark], *, killed: bool = False) -> list[Mark]:
+    """The marks with which a process begins.
+
+    Args:
+        left: The marks that the process before it has left.
+        killed: That process is known to have neither crashed nor run out of memory.
+    """
+    left = list(left)
+    killed = killed and all(mark.state != State.ENDS for mark in left)
+    left = [mark._replace(state=State.RUNS) if mark.state == State.ENDS else mark for mark in left]
     marks = {mark.message: mark for mark in sorted(left, key=lambda mark: (mark.deaths, mark.state))}.values()
     somebody_ran = any(mark.state == State.RUNS for mark in marks)
     counted = [_counted(mark, somebody_ran=somebody_ran) for mark in marks]
     present = sorted(
         (mark for mark in counted if mark.state in {State.OPEN, State.RUNS}), key=lambda mark: -mark.deaths
     )
-    guilty = present[0] if present and _is_guilty(present[0], present[1:]) else None
+    guilty = present[0] if present and _is_guilty(present[0], present[1:], killed=killed) else None
     return [
         mark._replace(state=State.GUILTY if mark is guilty or mark.state == State.GUILTY else State.NOT_BEGUN)
         for mark in counted
@@ -78,8 +91,8 @@ def _counted(mark: Mark, *, somebody_ran: bool) -> Mark:
     return Mark(mark.message, mark.state, deaths, most)
 
 
-def _is_guilty(mark: Mark, others: list[Mark]) -> bool:
-    if mark.state != State.RUNS:
+def _is_guilty(mark: Mark, others: list[Mark], *, killed: bool) -> bool:
+    if mark.state != State.RUNS or (killed and mark.deaths < KILLS_MAX):
         return False
     if not others:
         return mark.deaths >= DEATHS_MAX

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import threading
 import traceback
 from itertools import pairwise
 from typing import TYPE_CHECKING
@@ -21,7 +22,7 @@ class ExitCalled(RuntimeError):
 
 
 def contained(error: SystemExit) -> ExitCalled:
-    """The error to raise in place of one that was caught on the event loop.
+    """The error to raise in place of one that was caught.
 
     Raises:
         SystemExit: The same one, if it is meant for the process.
@@ -40,7 +41,8 @@ def _in_forked_child() -> bool:
     try:
         asyncio.get_running_loop()
     except RuntimeError:
-        return True  # asyncio forgets the running loop at a fork
+        # asyncio forgets the running loop at a fork, and the thread that has forked is the child's main thread.
+        return threading.current_thread() is threading.main_thread()
     return False
 
 

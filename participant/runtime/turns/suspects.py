@@ -15,6 +15,7 @@ from blake3 import blake3
 from participant.agents.failures.deaths import DEATHS_MAX, NOT_COUNTED, Mark, State, after_death
 from participant.agents.messages import RESERVED_PREFIX
 from participant.runtime.disk.marks import Marks
+from participant.runtime.turns.cause_of_death import CauseOfDeath
 from participant.runtime.turns.watch import Watch
 from protocol.ids import MESSAGE_ID_BYTES
 
@@ -66,17 +67,20 @@ class Suspects:
         """Of turns that await, and are not watched."""
         self._suspects: dict[bytes, Suspect] = {}
         self._on_trial: set[bytes] = set()
-        """Those among them that one more death would make guilty."""
+        """Those among them that one more death may make guilty."""
         self._watch_all_until = now + WATCH_ALL_NS
         self._alone: tuple[bytes, int] = b"", 0
         """The one of these that has begun last, and until when."""
         self._put_aside: dict[Slot, set[int]] = {}
         """Marks of guilty messages, each with the epochs that have its dead letter. Until one commits, a restart may
         bring the message back."""
-        for mark in after_death(self._marks.left):
+        self._cause = CauseOfDeath(folder)
+        for mark in after_death(self._marks.left, killed=self._cause.killed):
             self._add(mark)
             if mark.deaths >= DEATHS_MAX - 1 and mark.state != State.GUILTY:
                 self._on_trial.add(mark.message)
+        if self._on_trial:
+            self._cause.prepare()
 
     def begins(self, message: Envelope, now: int) -> Suspect | None:
         """A turn is about to begin. Returns None if it needs no watch; it is then marked until `rest`."""
@@ -116,7 +120,7 @@ class Suspects:
                 return None
             self._alone = key, now + (ALONE_NS << min(deaths - (DEATHS_MAX - 1), 10))
             log.warning(
-                "agent %s: the process has died %d times while message %s of type %a was handled. If it dies again "
+                "agent %s: the process has died %d times while message %s of type %a was handled. If it crashes "
                 "while that turn's code runs, the message is put aside",
                 host.id, deaths, message.id.hex(), message.type,
             )  # fmt: skip
@@ -139,7 +143,7 @@ class Suspects:
         """This message's turn has raised something that ends the participant. That counts as a death."""
         suspect = self._suspects.get(key := _key(message)) or self._add(Mark(key, State.NOT_BEGUN))
         self._remove(suspect)
-        suspect.slot.set_state(State.RUNS)
+        suspect.slot.set_state(State.ENDS)
 
     def cut(self, epoch: int) -> None:
         """This epoch has all dead letters so far."""
@@ -174,6 +178,8 @@ class Suspects:
             return False
         del self._suspects[key]
         self._on_trial.discard(key)
+        if not self._on_trial:
+            self._cause.close()
         if suspect.watch is not None:
             suspect.watch.end()
         return True

@@ -37,6 +37,7 @@ _WAITS: Final = frozenset({
     "read", "readline", "open", "close", "write", "flush", "print", "fsync", "fdatasync",
 })  # fmt: skip
 """Built-in functions in which a thread waits for something else."""
+_ENDS: Final = frozenset({"_exit", "kill", "killpg", "raise_signal", "pthread_kill"})
 
 
 class Watch:
@@ -52,6 +53,7 @@ class Watch:
         self._steps = steps
         self._threads: set[int] = set()
         """Those in which the turn's code runs now."""
+        self._ends = False
         _watch_pools()
 
     def end(self) -> None:
@@ -76,6 +78,9 @@ class Watch:
     def _profile(self, _frame: object, event: str, called: Any) -> None:  # noqa: ANN401 - depends on the event
         if event == "c_call" and called.__name__ in _WAITS and not _reads_file(called):
             self._note(runs=False)
+        elif event in {"c_call", "c_return", "c_exception"} and called.__name__ in _ENDS:
+            self._ends = event == "c_call"
+            self._note(runs=True)
         elif get_ident() not in self._threads:
             self._note(runs=True)
 
@@ -84,7 +89,7 @@ class Watch:
         (threads.add if runs else threads.discard)(get_ident())
         if slot is not None:
             slot.set_steps(self._steps())
-            slot.set_state(State.RUNS if threads else State.WAITS)
+            slot.set_state(State.ENDS if self._ends else State.RUNS if threads else State.WAITS)
 
 
 def watched(work: Callable[..., T]) -> Callable[..., T]:

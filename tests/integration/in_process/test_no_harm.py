@@ -104,6 +104,19 @@ async def test_an_exit_in_a_tool_is_the_failure_of_its_message(message):
         assert named in letter.reason
 
 
+async def test_an_exit_in_the_constructor_of_an_agent_on_demand_holds_up_only_that_agent(tmp_path):
+    def make(name):
+        if name == "bad":
+            tool()
+        return Tools(name)
+
+    async with Participant(hosts={Tools: make}, folder=tmp_path / "team") as team:
+        await team.ingest("tools/bad", Plain())
+        (waiting,) = await until(lambda: team.retrying)
+        assert "SystemExit(2)" in waiting.reason
+        assert await team.call("tools/good", Plain()) == 1
+
+
 async def test_the_task_factory_of_the_program_makes_the_tasks_of_turns_too():
     made = []
 

@@ -160,6 +160,21 @@ async def test_messages_that_are_held_up_block_input_only_for_their_agent(tmp_pa
             await one.ingest("archive/main", Note("memory has its limit"))
 
 
+async def test_what_waits_for_a_participant_that_is_down_blocks_input_only_for_its_agents(tmp_path):
+    archive = Archive("near")
+    async with shop(tmp_path, durability="turn") as world:
+        front = await world.join("front", Clerk("a"), archive, durability="turn", in_flight_bytes_max=10_000)
+        await world.join("back", Archive("far"), durability="turn")
+        await until(lambda: front.statistics()["peers_connected"] == 1, "they are connected")
+        await world.crash("back")
+        await until(lambda: front.statistics()["peers_connected"] == 0, "the connection is lost")
+        await front.ingest("archive/far", Note("x" * 12_000))
+        with pytest.raises(Overloaded, match="wait for back, a participant that is out of reach"):
+            await front.ingest("archive/far", Note(""))
+        await front.ingest("archive/near", Note("passes"))
+        await until(lambda: archive.texts == ["passes"], "other input goes on")
+
+
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
 async def test_input_of_a_type_that_is_not_handled_here_arrives_once_over_a_restart(tmp_path, durability):
     archive = Archive("main")

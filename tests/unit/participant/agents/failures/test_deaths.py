@@ -2,19 +2,19 @@
 
 import pytest
 
-from participant.agents.failures.deaths import DEATHS_IN_A_CROWD_MAX, NOT_COUNTED, Mark, State, after_death
+from participant.agents.failures.deaths import DEATHS_IN_A_CROWD_MAX, KILLS_MAX, NOT_COUNTED, Mark, State, after_death
 
 OPEN, WAITS, RUNS = State.OPEN, State.WAITS, State.RUNS
 
 
-def guilty_after(*deaths):
+def guilty_after(*deaths, killed=False):
     """Each death says of some messages what their turns were doing: a state, or a state and the finished steps."""
     marks = {}
     for death in deaths:
         for name, doing in death.items():
             state, steps = doing if isinstance(doing, tuple) else (doing, NOT_COUNTED if doing == OPEN else 0)
             marks[name] = marks.get(name, Mark(name.encode(), state))._replace(state=state, steps=steps)
-        marks = {mark.message.decode(): mark for mark in after_death(marks.values())}
+        marks = {mark.message.decode(): mark for mark in after_death(marks.values(), killed=killed)}
     return sorted(name for name, mark in marks.items() if mark.state == State.GUILTY)
 
 
@@ -35,6 +35,13 @@ def test_a_turn_that_waits_is_never_blamed_for_kills_from_outside():
 
 def test_nor_is_one_that_some_of_them_happen_to_find_running():
     assert guilty_after({"slow": OPEN}, *[{"slow": RUNS}, {"slow": WAITS}] * 50) == []
+
+
+def test_a_turn_that_computes_gets_more_chances_while_the_kills_come_from_outside():
+    deaths = [{"busy": OPEN}, *[{"busy": RUNS}] * (KILLS_MAX - 1)]
+    assert guilty_after(*deaths[:-1], killed=True) == []
+    assert guilty_after(*deaths, killed=True) == ["busy"]
+    assert guilty_after(*deaths[:2], {"busy": State.ENDS}, killed=True) == ["busy"]
 
 
 def test_a_turn_that_gets_further_each_time_is_not_blamed_until_it_does_not():

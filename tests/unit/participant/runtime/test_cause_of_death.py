@@ -1,0 +1,41 @@
+"""What a process can tell of the death of the one before it."""
+
+import faulthandler
+
+import pytest
+
+from participant.runtime.turns import cause_of_death
+from participant.runtime.turns.cause_of_death import FILE, CauseOfDeath
+
+
+@pytest.fixture
+def counters(tmp_path, monkeypatch):
+    """The kernel's counters. The test run keeps its own `faulthandler`."""
+    path = tmp_path / "vmstat"
+    path.write_text("pgfault 7\noom_kill 2\n")
+    monkeypatch.setattr(cause_of_death, "_COUNTERS", path)
+    for name in ("is_enabled", "enable", "disable"):
+        monkeypatch.setattr(faulthandler, name, lambda *_: False)
+    return path
+
+
+@pytest.mark.parametrize(
+    ("after", "words", "killed"),
+    [("pgfault 9\noom_kill 2\n", "", True), ("oom_kill 3\n", "", False), ("oom_kill 2\n", "Segmentation fault", False)],
+)
+def test_a_death_is_a_kill_unless_memory_ran_out_or_it_left_words(tmp_path, counters, caplog, after, words, killed):
+    dead = CauseOfDeath(tmp_path)
+    dead.prepare()
+    counters.write_text(after)
+    with (tmp_path / FILE).open("a") as file:
+        file.write(words)
+    assert CauseOfDeath(tmp_path).killed is killed
+    assert words in caplog.text
+    assert not CauseOfDeath(tmp_path).killed, "it tells only of the process before"
+    dead.close()
+
+
+def test_no_death_is_excused_where_the_system_does_not_count(tmp_path, counters):
+    counters.unlink()
+    CauseOfDeath(tmp_path).prepare()
+    assert not CauseOfDeath(tmp_path).killed
