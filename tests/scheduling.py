@@ -11,7 +11,7 @@ from xdist.scheduler import LoadFileScheduling
 COMPUTING = ("tests/simulation/", "tests/model/", "tests/property/")
 LONG_FILES = ("tests/e2e/", "tests/stores/", "tests/benchmarks/", "tests/typing/", "tests/smoke/")
 """They begin first: a long file that begins last leaves the other workers idle."""
-SPREAD = re.compile(r"tests/(simulation/\w*mutants\w*|model/test_model)\.py")
+SPREAD = re.compile(r"tests/(simulation/(planted_bugs|regress)/|model/test_model\.py)")
 """Long files whose tests share nothing. Any other file stays on one worker, so that its tests can share a cluster."""
 
 

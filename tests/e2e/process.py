@@ -48,6 +48,8 @@ class OddSpec(Spec, frozen=True, kw_only=True):
     """Folder for what it remembers over restarts."""
     takes: bool = False
     """It takes the bank's agents, and notebooks, of participants that stay away."""
+    calm: bool = False
+    """Its accounts send a fifth as often."""
 
     def factories(self) -> dict[str, Callable[[str], Agent]]:
         """How agents of others are made here."""
@@ -151,6 +153,8 @@ def main() -> int:
     """Entry point."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s %(message)s")
     spec = msgspec.json.decode(Path(sys.argv[1]).read_bytes(), type=OddSpec)
+    if spec.calm:
+        bank.TICK_SECONDS *= 5
     if VARIABLE in os.environ:
         os.environ[VARIABLE] = os.environ[VARIABLE].replace(ME, spec.id)
     try:

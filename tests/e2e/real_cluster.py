@@ -55,6 +55,7 @@ class RealCluster(LocalCluster):
     store_folder: Path | None = None
     takes: bool = False
     """Participants take the agents of those that stay away."""
+    calm: bool = False
     alone: list[children.Child] = field(default_factory=list)
     """Participants that nobody waited for."""
     started_alone: int = 0
@@ -119,6 +120,7 @@ class RealCluster(LocalCluster):
                 advertise=advertise,
                 local=str(self.folder / "local"),
                 takes=self.takes,
+                calm=self.calm,
                 durability=policy.get("durability", "epoch"),
             )
         await asyncio.gather(*(self.join(name) for name in self.specs))
@@ -293,6 +295,7 @@ async def real_cluster(
     variables: dict[str, str] | None = None,
     store: Path | None = None,
     takes: bool = False,
+    calm: bool = False,
 ) -> AsyncIterator[RealCluster]:
     """A cluster that works.
 
@@ -308,9 +311,15 @@ async def real_cluster(
         variables: For every process.
         store: The store's folder, if not in `folder`.
         takes: Participants take the agents of those that stay away.
+        calm: Less money moves. For tests of coordinators that wait long: the usual traffic takes almost half a core.
     """
     cluster = RealCluster(
-        folder, coordinator_count=coordinators, store_folder=store, variables=dict(variables or {}), takes=takes
+        folder,
+        coordinator_count=coordinators,
+        store_folder=store,
+        variables=dict(variables or {}),
+        takes=takes,
+        calm=calm,
     )
     if lease_ms:
         cluster.variables["CLEANCUT_LEASE_MS"] = str(lease_ms)
