@@ -20,17 +20,20 @@ costs several microseconds. Changes of arrays are not seen.
 from __future__ import annotations
 
 import sys
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
 from participant.state.long.watch import NEAR_MAX, Watch, inner_holders, quick_watch
 from participant.state.warn_once import warn_once
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from participant.state.history import Cell
 
 
 def _counts(objects: list[Any]) -> list[int]:
-    return list(map(sys.getrefcount, objects))
+    return [*map(sys.getrefcount, objects)]
 
 
 _ALONE: Final = _counts([[]])[0]
@@ -87,25 +90,32 @@ class Kept:
             own: How many references the field has to it.
             items: Also look at the items of lists and dicts. Those of long ones are shared between turns.
         """
-        if next(map(sys.getrefcount, level)) <= _ALONE + own and cell.turns & (cell.turns - 1):
+        if _counts(level)[0] > _ALONE + own and self._add(cell, key, level[0]):
+            return True
+        if cell.turns & (cell.turns - 1):
             return False
         found, left = False, NEAR_MAX
-        while level:
-            held = [count > _ALONE + own for count in _counts(level)]
-            below: list[Any] = []
-            for at, is_held in enumerate(held):
-                if is_held and not _is_frozen(type(level[at])):
-                    found = True
-                    if len(self.references) < NEAR_MAX:
-                        self.references[id(level[at])] = _Reference(cell, key, level[at])
-                elif len(below) < left:
-                    below += inner_holders(level[at], items=items)
-            level, own, left = below, 1, left - len(below)
+        while level and left > 0:
+            # Each of these has one reference from the object that it is in.
+            level = [part for each in level for part in inner_holders(each, items=items)][:left]
+            left -= len(level)
+            held = [count > _ALONE + 1 and self._add(cell, key, level[at]) for at, count in enumerate(_counts(level))]
+            found = found or any(held)
+            level = [each for each, is_held in zip(level, held, strict=True) if not is_held]
         return found
+
+    def _add(self, cell: Cell, key: object, value: object) -> bool:
+        if _is_frozen(type(value)) and not inner_holders(value):
+            return False
+        if len(self.references) < NEAR_MAX:
+            self.references[id(value)] = _Reference(cell, key, value)
+        return True
 
     def begin(self) -> None:
         """A turn begins."""
-        self.references = {at: each for at, each in self.references.items() if each.begin()}
+        for at, each in [*self.references.items()]:
+            if not each.begin():
+                del self.references[at]
 
     def committed(self) -> None:
         """A turn has committed."""
@@ -129,9 +139,12 @@ class Kept:
             each.forget_parts()
 
 
-def _is_frozen(cls: Any) -> bool:  # noqa: ANN401 - any class
+def _cannot_change(cls: Any) -> bool:  # noqa: ANN401 - any class
     """Many turns may share such an object, as a constant."""
     config = getattr(cls, "__struct_config__", None) or getattr(cls, "__dataclass_params__", None)
     return getattr(config, "frozen", False) or issubclass(
         cls, tuple | frozenset | str | bytes | int | float | type(None)
     )
+
+
+_is_frozen: Final[Callable[[type], bool]] = lru_cache(1024)(_cannot_change)

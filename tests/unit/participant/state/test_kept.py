@@ -46,6 +46,7 @@ def run(*turns: Callable[[Agent], object]) -> Agent:
         packed = value(Packed, default=Packed([]))
         model = value(Model, default=Model(lines=[]))
         by_name = value(dict[str, list[str]], default={"ann": []})
+        pair = value(tuple[str, list[str]], default=("ann", []))
         chats = keyed(str, list[str])
 
         def __init__(self, name):
@@ -102,6 +103,11 @@ def test_a_write_through_what_was_kept_is_named_once(field, get, caplog):
 def test_so_is_a_field_of_a_record_that_was_kept_after_many_turns(caplog):
     run(*[lambda chat: chat.talk] * 6, keep(lambda chat: chat.talk), lambda chat: setattr(chat.kept, "lines", ["lost"]))
     assert "changed a Talk that it kept from self.talk" in caplog.text
+
+
+def test_so_is_a_list_in_a_tuple_that_was_kept(caplog):
+    run(keep(lambda chat: chat.pair), lambda chat: chat.kept[1].append("lost"))
+    assert "kept from self.pair" in caplog.text
 
 
 def test_so_is_a_write_in_a_turn_that_also_reads_the_field(caplog):
