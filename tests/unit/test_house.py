@@ -113,6 +113,8 @@ def test_every_dependency_has_a_lower_bound_to_be_tested_at() -> None:
     assert len(requirements()) == len(PROJECT["project"]["dependencies"]) + len(["pydantic", *TOOLS])
 
 
-@pytest.mark.parametrize("folder", ["protocol", "participant", "coordinator", "simulations", "tests", "examples"])
+@pytest.mark.parametrize(
+    "folder", ["cleancut", "protocol", "participant", "coordinator", "simulations", "tests", "examples"]
+)
 def test_every_top_level_folder_says_what_belongs_there(folder: str) -> None:
     assert (ROOT / folder / "README.md").read_text(encoding="utf-8").startswith(f"# {folder}\n")
