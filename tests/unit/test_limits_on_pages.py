@@ -8,6 +8,7 @@ from coordinator.config import COORDINATORS_MAX
 from coordinator.policy import PolicySettings
 from coordinator.runtime.participants.inputs import PER_SECOND
 from participant.agents.context import OUTPUTS_MAX, SENDS_MAX
+from participant.agents.failures.deaths import DEATHS_MAX, KILLS_MAX
 from participant.logs.inputs import MARKS_KEPT, TOKEN_BLOCKS_MAX, TOKEN_CHARS_MAX, TOKENS_KEPT, TOKENS_PER_BLOCK
 from protocol import limits
 from protocol.limits import MIB
@@ -17,6 +18,7 @@ SECOND = 1_000_000_000
 POLICY = PolicySettings()
 
 assert SENDS_MAX == OUTPUTS_MAX
+IN_WORDS = {3: "three", 10: "ten"}
 
 NAMED = [
     (
@@ -67,6 +69,9 @@ NAMED = [
     ("reference/steps.md", f"The default is {limits.STEP_SECONDS // 60} minutes"),
     ("reference/steps.md", f"{limits.STEP_THREADS_MAX} threads for steps"),
     ("outside.md", f"`TimeoutError` after {limits.STEP_SECONDS // 60} minutes"),
+    ("reference/failures.md", f"killed the process {IN_WORDS[DEATHS_MAX]} times"),
+    ("reference/failures.md", f"only after {IN_WORDS[KILLS_MAX]} such kills"),
+    ("reference/input.md", f"When {(limits.UNROUTED_BYTES_MAX + 2 * limits.IN_FLIGHT_BYTES_MAX) // MIB} MiB are held"),
     ("calls.md", f"The default is {limits.CALL_SECONDS // 60} minutes"),
 ]
 
