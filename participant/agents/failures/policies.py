@@ -147,6 +147,14 @@ class Stopped(Plain, frozen=True, kw_only=True):
 FailureOutcome: TypeAlias = RetryAfter | DeadLettered | Stopped
 
 
+def _reason(error: BaseException) -> str:
+    """The error of a task group only counts the errors of its tasks, so the first of these is named, too."""
+    first = error
+    while isinstance(first, BaseExceptionGroup):
+        first = first.exceptions[0]
+    return describe(error) if first is error else f"{describe(error)}: {describe(first)}"
+
+
 def decide(
     policy: FailurePolicy, *, agent: str, message: Envelope, data: bytes, error: BaseException, attempt: int, now: int
 ) -> FailureOutcome:
@@ -161,7 +169,7 @@ def decide(
         attempt: From 1.
         now: Driver time, nanoseconds.
     """
-    reason = describe(error)
+    reason = _reason(error)
     if isinstance(error, NoHost) and attempt < PATIENT.attempts:
         # Participants start in any order. That must cost no message, however impatient the policy is.
         return RetryAfter(at=now + PATIENT.backoff.wait_ns(attempt), attempt=attempt, reason=reason)

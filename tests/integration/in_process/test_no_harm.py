@@ -100,8 +100,7 @@ async def test_an_exit_in_a_tool_is_the_failure_of_its_message(message):
         await cluster.send("tools/main", message)
         assert await cluster.call("tools/main", Plain()) == 1
         (letter,) = cluster.dead_letters
-        named = "ExceptionGroup" if message == Awaits("group") else "SystemExit(2) in ArgumentParser.exit"
-        assert named in letter.reason
+        assert "SystemExit(2) in ArgumentParser.exit" in letter.reason
 
 
 async def test_an_exit_in_the_constructor_of_an_agent_on_demand_holds_up_only_that_agent(tmp_path):
