@@ -31,7 +31,9 @@ if TYPE_CHECKING:
 def describe_options(options: Options) -> str:
     """All of them in one line."""
     fields = msgspec.to_builtins(options)
-    return "options: " + " ".join(f"{name}={value}" for name, value in fields.items() if value != "")
+    return "options: " + " ".join(
+        f"{name}={value}" for name, value in fields.items() if value != "" and name != "runtimes"
+    )
 
 
 def describe_fault(fault: Any) -> str:  # noqa: ANN401 - a Fault, imported late
@@ -51,7 +53,7 @@ RECOVERING_WORKLOADS: Final = (*WORKLOADS, "orders", "failing", "calls", "custom
 """All workloads, also those that need recovery."""
 
 
-KNOBS: Final = (
+LIMITS: Final = (
     "frame_bytes",
     "window_bytes",
     "reorder_bytes",
@@ -154,11 +156,11 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     by_hand: bool = False
     """With `recovery`: the policy is manual, and an operator asks for each rollback."""
     turns: bool = False
-    """With `recovery`, in the second mode: turns are logged, and a participant that crashes continues from its log."""
+    """With `recovery`: turns are logged, and a participant that crashes continues from its log."""
     listens: bool = False
     """Participants have addresses that coordinators can ask whether their process is still there."""
     runtimes: bool = False
-    """The second mode: the asyncio drivers of participants and coordinators run, too."""
+    """Has no effect, since the drivers always run. Stored replay files have it."""
     elsewhere: bool = False
     """With `recovery`: an operator moves, renames and gives up agents, and participants come and go for good (`simulations.faults.operators.operator`)."""
     takeover_ns: int = 0
@@ -171,11 +173,11 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     losses: bool = False
     """With `orders`: participants lose their disks whole, and customers come who give no token."""
     deploys: bool = False
-    """With recovery, in the second mode: participants leave in order, and their agents are kept."""
+    """With recovery: participants leave in order, and their agents are kept."""
     policy: Literal["periodic", "event", "adaptive"] = "periodic"
-    """Only participants of the second mode report their activity."""
+    """When the leader starts epochs."""
     collects: bool = False
-    """In the second mode: the collector runs often, and keeps two or three epochs."""
+    """The collector runs often, and keeps two or three epochs."""
     checkpoint_bytes: int = 0
     """With `turns`: the participants' ``own_checkpoints``."""
     markers: Literal["all", "in-use", "mixed"] = "all"

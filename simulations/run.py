@@ -11,9 +11,9 @@ from __future__ import annotations
 
 import gc
 import traceback
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, TextIO, cast
+from typing import TYPE_CHECKING, Final, TextIO
 
 import msgspec
 
@@ -97,7 +97,7 @@ def run(
         recorder: Records the instants for a picture; in place of `trace_file`.
         make_workload: Makes the workload from options and targets. Default: the one that the options name.
     """
-    with _calm_collector():
+    with calm_collector():
         return _run(what, Trace(trace_file) if recorder is None else recorder, recorder, make_workload)
 
 
@@ -106,15 +106,13 @@ def _run(what: Run, trace: Trace, recorder: Recorder | None, make_workload: Make
     cluster: SimulatedCluster | None = None
     injector: Injector | None = None
     try:
-        with planted(what.options.mutant), ExitStack() as stack:
-            cluster = _cluster(what, trace, make_workload)
-            stack.enter_context(cluster.surroundings())
-            stack.callback(cluster.unwind)
-            if recorder is not None:
-                recorder.attach(cluster)
-            injector = Injector(cluster)
-            _phases(cluster, injector, what)
         with planted(what.options.mutant):
+            cluster = SimulatedCluster(what.options, trace, make_workload)
+            with cluster.surroundings():
+                if recorder is not None:
+                    recorder.attach(cluster)
+                injector = Injector(cluster)
+                _phases(cluster, injector, what)
             for forked in cluster.forks:
                 _run_fork(what, forked, cluster, trace, make_workload)
             if what.options.namesake:
@@ -143,12 +141,10 @@ def _run(what: Run, trace: Trace, recorder: Recorder | None, make_workload: Make
 def _run_fork(what: Run, forked: Forked, original: SimulatedCluster, trace: Trace, make_workload: MakeWorkload) -> None:
     options = options_of_fork(what.options)
     trace.note(original.world.now, "fork", "Begins", options, b"%d" % forked.fork.epoch)
-    cluster = _cluster(msgspec.structs.replace(what, options=options), trace, make_workload, forked)
+    cluster = SimulatedCluster(options, trace, make_workload, forked)
     cluster.workload.names = original.workload.names
     try:
-        with ExitStack() as stack:
-            stack.enter_context(cluster.surroundings())
-            stack.callback(cluster.unwind)
+        with cluster.surroundings():
             run_fork(cluster)
     finally:
         for name, count in cluster.probes.hits.items():
@@ -164,28 +160,18 @@ def _run_namesake(what: Run, first: SimulatedCluster, trace: Trace, make_workloa
     )
     what = msgspec.structs.replace(what, options=options, faults=[])
     trace.note(first.world.now, "namesake", "Begins", options)
-    cluster = _cluster(what, trace, make_workload)
+    cluster = SimulatedCluster(what.options, trace, make_workload)
     cluster.workload.beside(first.workload)
     try:
-        with ExitStack() as stack:
-            stack.enter_context(cluster.surroundings())
-            stack.callback(cluster.unwind)
+        with cluster.surroundings():
             _phases(cluster, Injector(cluster), what)
             first.probes.hit("namesake.run")
     finally:
         cluster.workload.close()
 
 
-def _cluster(what: Run, trace: Trace, make_workload: MakeWorkload, forked: Forked | None = None) -> SimulatedCluster:
-    if what.options.runtimes:
-        return SimulatedCluster(what.options, trace, make_workload, forked)
-    from simulations.nodes import cluster
-
-    return cast("SimulatedCluster", cluster.SimulatedCluster(what.options, trace, make_workload, forked))
-
-
 @contextmanager
-def _calm_collector() -> Iterator[None]:
+def calm_collector() -> Iterator[None]:
     """Collect garbage only once, after the run: a run keeps nearly all objects that it makes, in one world full of cycles.
 
     In between only a run that makes very many objects is searched. Afterwards only objects that are younger than the run are
@@ -220,14 +206,12 @@ def _phases(cluster: SimulatedCluster, injector: Injector, what: Run) -> None:
         if what.options.policy != "periodic":
             demand_no_epochs(cluster)
     cluster.oracles.collection.judge_end()
-    if what.options.runtimes:
-        demand_nothing_left(cluster)
+    demand_nothing_left(cluster)
     check_rot(cluster)
     cluster.oracles.history.check_replicas()
     cluster.oracles.history.check_forsaken()
     cluster.workload.judge_end(cluster)
-    if what.options.runtimes:
-        demand_scrub(cluster)
+    demand_scrub(cluster)
 
 
 def _fill(outcome: Outcome, cluster: SimulatedCluster, injector: Injector) -> None:

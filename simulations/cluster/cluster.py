@@ -163,7 +163,7 @@ class SimulatedCluster:
         self.coordinator_deaths = 0
         self.loops: list[DriverLoop] = []
         """The event loops of all processes, to be closed at the end of the run."""
-        self.limits = Limits(options.seed, self.name)
+        self.limits = Limits(options, self.name)
         self.acting: Process | None = None
         """The process whose code runs now."""
         self.over = False
@@ -209,7 +209,7 @@ class SimulatedCluster:
 
     @contextmanager
     def surroundings(self) -> Iterator[None]:
-        """Change the interpreter as a run needs it, and restore it afterwards."""
+        """Change the interpreter as a run needs it. Afterwards end all processes, and restore it."""
         with ExitStack() as stack:
             stack.callback(disarm_failpoints)
             watch_failpoints(self._passed)
@@ -220,11 +220,10 @@ class SimulatedCluster:
                 logger.setLevel(logging.INFO if name == "cleancut" else logging.CRITICAL)
                 logger.propagate = False
                 logger.addHandler(handler)
-            self.limits.turn(stack, self._clocks)
-            if self.options.turns:
-                self.limits.turn_logs(stack, self._clocks, quick=self.options.store_ns < 5 * MS)
+            self.limits.apply(stack, self._clocks)
             if isinstance(forms := self.workload.forms, AwaitingForms):
                 self._watch_turns(stack, forms)
+            stack.callback(self.unwind)
             yield
 
     def _watch_turns(self, stack: ExitStack, forms: AwaitingForms) -> None:

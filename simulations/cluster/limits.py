@@ -1,7 +1,8 @@
-"""Sets limits of the drivers to extreme values in some runs, so that the code behind them runs."""
+"""Gives the drivers a run's limits, which have extreme values in some runs so that the code behind them runs."""
 
 from __future__ import annotations
 
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING
 
@@ -12,7 +13,9 @@ import participant.runtime.base.backoff as backoff
 import participant.runtime.build as parts
 import participant.runtime.control.retention as retention
 import participant.runtime.disk.durable_log as durable_log
+import participant.runtime.driver as participant_driver
 import participant.runtime.epochs.scrubber as scrubber
+import participant.runtime.epochs.writer as writer
 import participant.runtime.listeners as listeners
 import participant.runtime.steps.local_ledger as local_ledger
 import participant.runtime.turn_log.file as turn_logger
@@ -20,7 +23,11 @@ import participant.runtime.turn_log.log as turn_keeper
 import participant.runtime.turn_log.own_checkpoints as own_checkpoints
 from coordinator.retention import Retention
 from coordinator.runtime.logs import refusals
+from participant.machine.machine import ParticipantMachine
+from participant.machine.peers import ChannelLimits
+from participant.snapshots.packing import PACK_BYTES_MIN, EncodingLimits
 from protocol.limits import LOG_BATCH_TARGET_BYTES, MIB, SCRUB_NS
+from simulations.world.event_queue import MS
 from simulations.world.prng import stream
 
 if TYPE_CHECKING:
@@ -28,6 +35,7 @@ if TYPE_CHECKING:
     from contextlib import ExitStack
 
     from protocol.system.uptime import Clocks
+    from simulations.options import Options
 
 
 class _SeededNames:
@@ -44,7 +52,8 @@ class _SeededNames:
 class Limits:
     """The limits of one run, drawn from its seed."""
 
-    def __init__(self, seed: int, cluster: str = "") -> None:
+    def __init__(self, options: Options, cluster: str = "") -> None:
+        self._options, seed = options, options.seed
         self._jitter = Random(seed)  # noqa: S311 - not a secret
         """For pauses between retries. Other threads, such as those of Dask, draw from the global generator, too."""
         self._names = _SeededNames(f"{seed} {cluster}")
@@ -66,8 +75,9 @@ class Limits:
         self.batch_bytes = random.pick((400, 4000)) if random.chance(1, 3) else LOG_BATCH_TARGET_BYTES
         self.wants_epoch_bytes = random.pick((4_000, 40_000)) if random.chance(1, 4) else turn_keeper.WANTS_EPOCH_BYTES
 
-    def turn_logs(self, stack: ExitStack, clocks: Callable[[], Clocks], *, quick: bool) -> None:
+    def _of_logs(self, stack: ExitStack, clocks: Callable[[], Clocks]) -> None:
         """Limits of logs of turns. Batches are small only on a quick disk."""
+        quick = self._options.store_ns < 5 * MS
         self._put(
             stack,
             (turn_keeper, "SEGMENT_BYTES", self.segment_bytes),
@@ -79,8 +89,11 @@ class Limits:
             (turn_logger, "read_clocks", clocks),
         )
 
-    def turn(self, stack: ExitStack, clocks: Callable[[], Clocks]) -> None:
+    def apply(self, stack: ExitStack, clocks: Callable[[], Clocks]) -> None:
         """Set the limits, the jitter, and the time of day of calls, until the stack is closed."""
+        self._of_options(stack)
+        if self._options.turns:
+            self._of_logs(stack, clocks)
         self._put(
             stack,
             (backoff, "random", self._jitter),
@@ -96,6 +109,34 @@ class Limits:
             (connections, "WAITING_BYTES_MAX", self.waiting_bytes),
             (connections, "IDLE_SECONDS_MAX", self.idle_seconds),
             (connections, "WRITE_SECONDS_MAX", self.write_seconds),
+        )
+
+    def _of_options(self, stack: ExitStack) -> None:
+        """Sizes and times of channels and stored objects. They are options, so a failing run can be shrunk by them."""
+        options = self._options
+        channels = ChannelLimits(
+            frame_bytes=options.frame_bytes,
+            window_bytes=options.window_bytes,
+            reorder_bytes=options.reorder_bytes,
+            resend_ns=options.resend_ns,
+            resend_ns_max=options.resend_ns_max,
+            parked_bytes=options.parked_bytes,
+        )
+        encoding = partial(
+            EncodingLimits,
+            segment_bytes=options.segment_bytes,
+            piece_bytes=options.piece_bytes,
+            pack_bytes=options.pack_bytes,
+            pack_bytes_min=min(PACK_BYTES_MIN, options.pack_bytes),
+        )
+        # Encoding looks at the stopwatch after each step, and each look takes the time of a turn.
+        slice_ns = options.slice_steps * options.turn_ns
+        self._put(
+            stack,
+            (participant_driver, "ParticipantMachine", partial(ParticipantMachine, channel_limits=channels)),
+            (writer, "EncodingLimits", encoding),
+            (writer, "CAPTURE_SLICE_NS", slice_ns),
+            (own_checkpoints, "CAPTURE_SLICE_NS", slice_ns),
         )
 
     @staticmethod

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import click
 
@@ -12,10 +12,8 @@ from coordinator.cli.exits import Exit, Failure
 from simulations.commands.exits import EPILOG_MUTANTS, EPILOG_WORK
 
 if TYPE_CHECKING:
+    from simulations.mutants.search import Caught
     from simulations.options import Run
-
-TABLE_BEGIN: Final = "<!-- mutants: begin -->"
-TABLE_END: Final = "<!-- mutants: end -->"
 
 
 @click.command("mutants", epilog=EPILOG_MUTANTS)
@@ -23,45 +21,43 @@ TABLE_END: Final = "<!-- mutants: end -->"
 @click.option("--only", multiple=True, help="Only this one; may be repeated.")
 @click.option("--jobs", type=click.IntRange(1, 256), default=1, show_default=True, help="Processes.")
 @click.option(
-    "--write", type=click.Path(exists=True, dir_okay=False, path_type=Path), help="Put the table into this file."
+    "--write",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="Update the table in this file. Each search begins at the seed that the table has.",
 )
 def mutants_command(seeds: int, only: tuple[str, ...], jobs: int, write: Path | None) -> None:
-    """Plant bugs, one after the other, and tell after how many seeds each is caught, and by what."""
+    """Plant bugs, one after the other, and tell at which seed each is caught, and by what."""
     from multiprocessing import get_context
 
     from simulations.mutants.planted import MUTANTS, no_mutant
+    from simulations.mutants.search import TABLE, read_table, row, with_table
 
-    rows = ["| planted bug | what | seeds until caught | by |", "| --- | --- | --- | --- |"]
-    missed = []
     names = only or tuple(MUTANTS)
     for name in names:
         if name not in MUTANTS:
             raise click.BadParameter(no_mutant(name), param_hint="--only")
+    page = "" if write is None else write.read_text(encoding="utf-8")
+    if write is not None and not TABLE.search(page):
+        marks = "the lines <!-- mutants: begin --> and <!-- mutants: end -->"
+        raise click.BadParameter(f"{write} has no place for the table; add {marks}", param_hint="--write")
+    known = read_table(page)
+    searches = [(name, known[name].seed if name in known else 0, seeds) for name in names]
+    missed = []
     with get_context("spawn").Pool(jobs) as pool:
-        for name, number, by in pool.imap(_caught, [(name, seeds) for name in names], chunksize=1):
-            if not number:
+        for name, caught in zip(names, pool.imap(_search, searches), strict=True):
+            if caught is None:
                 missed.append(name)
-            rows.append(f"| `{name}` | {MUTANTS[name].what} | {number or 'never'} | {by} |")
-            click.echo(rows[-1])
-    if write is not None:
-        text = write.read_text(encoding="utf-8")
-        before, _, rest = text.partition(TABLE_BEGIN)
-        _, _, after = rest.partition(TABLE_END)
-        write.write_text(f"{before}{TABLE_BEGIN}\n\n" + "\n".join(rows) + f"\n\n{TABLE_END}{after}", encoding="utf-8")
+            click.echo(row(name, caught))
+            if write is not None:  # at once, so that Ctrl-C keeps what was found
+                write.write_text(with_table(write.read_text(encoding="utf-8"), {name: caught}), encoding="utf-8")
     if missed:
         raise click.ClickException(f"never caught: {', '.join(missed)}")
 
 
-def _caught(which: tuple[str, int]) -> tuple[str, int, str]:
-    """(mutant, seeds until it is caught, by what); 0 seeds: it is not."""
-    from simulations.sweeps.seeds import run_seed
+def _search(arguments: tuple[str, int, int]) -> Caught | None:
+    from simulations.mutants.search import search
 
-    name, seeds = which
-    for seed in range(seeds):
-        outcome = run_seed(seed, name)
-        if not outcome.ok:
-            return name, seed + 1, outcome.invariant
-    return name, 0, ""
+    return search(*arguments)
 
 
 @click.command("shrink", epilog=EPILOG_WORK)
@@ -73,7 +69,7 @@ def _caught(which: tuple[str, int]) -> tuple[str, int, str]:
 def shrink_command(file: Path, output: Path | None, trials: int) -> None:
     """Make the failing run of a FILE as small as it gets; only what breaks the same invariant is kept.
 
-    Kinds of faults go first, then single ones, then participants, time and knobs of the world; of your own agents' runs also
+    Kinds of faults go first, then single ones, then participants, time and limits of the world; of your own agents' runs also
     messages from outside. The smallest so far is in the output file at any time: Ctrl-C keeps it.
     """
     from simulations.options import describe_fault, encode_run

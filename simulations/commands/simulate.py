@@ -49,7 +49,7 @@ def simulate() -> None:
 @click.option("--seconds", type=click.FloatRange(1, 3600), help="Virtual length of the phase with faults.")
 @click.option("--steps", type=click.IntRange(min=1000), help="Events after which the run counts as stuck.")
 @click.option("--mutant", default="", help="Plant this bug (`cleancut simulate mutants` lists them).")
-@click.option("--runtimes", is_flag=True, help="The second mode: the asyncio drivers run, too (slower).")
+@click.option("--runtimes", is_flag=True, expose_value=False, help="Has no effect: the real drivers always run.")
 @click.option("--trace", type=click.Path(dir_okay=False, path_type=Path), help="Write every event to this file.")
 @click.option("--save", type=click.Path(dir_okay=False, path_type=Path), help="Write options and faults to this file.")
 @click.option("--json", "as_json", is_flag=True, help="One JSON document, nothing else.")
@@ -62,26 +62,22 @@ def run_command(
     seconds: float | None,
     steps: int | None,
     mutant: str,
-    runtimes: bool,  # noqa: FBT001 - click's shape
     trace: Path | None,
     save: Path | None,
     as_json: bool,  # noqa: FBT001 - click's shape
 ) -> None:
     """Run one seed."""
-    from simulations.faults.swarm import draw_faults, draw_options, for_drivers
-    from simulations.mutants.planted import MUTANTS
+    from simulations.faults.swarm import draw_faults, draw_options
     from simulations.options import Run, check_run, encode_run
     from simulations.replay_files import stored
     from simulations.sweeps.seeds import drawn
 
     swept = None
     if nodes is None and workload is None and topology is None:
-        swept = drawn(seed, mutant, runtimes=runtimes)  # the run that a sweep has for this seed
+        swept = drawn(seed, mutant)  # the run that a sweep has for this seed
         options = swept.options
     else:
         options = draw_options(seed, workload)
-        if runtimes or (mutant in MUTANTS and MUTANTS[mutant].runtimes):
-            for_drivers(options)
     changes: dict[str, Any] = {
         "nodes": nodes,
         "topology": topology,
@@ -108,8 +104,6 @@ def run_command(
     given += [f"--{name} {chosen}" for name, chosen in (("seconds", seconds), ("steps", steps)) if chosen]
     if faults is not None:
         given.append(f"--faults {shlex.quote(faults)}")
-    if runtimes:
-        given.append("--runtimes")
     if mutant:
         given.append(f"--mutant {mutant}")
     again = " ".join(["cleancut simulate run", f"--seed {seed}", *given])

@@ -18,7 +18,6 @@ from simulations.faults.deploys import deploy
 from simulations.faults.operators.forking import take_fork
 from simulations.faults.operators.operator import REASON
 from simulations.faults.operators.requests import Wish
-from simulations.nodes.control import PATIENCE_NS
 from simulations.options import PATIENT_NS, Fault
 from simulations.oracles.stored.rot import check_listing
 from simulations.world.event_queue import SECOND
@@ -103,13 +102,13 @@ OUTSIDE_POINTS: Final = (
     "effect.before_record",
     "effect.recorded",
 )
-"""Points of steps, outputs and logged input. Only the workload `orders` has them, in the second mode."""
+"""Points of steps, outputs and logged input. Only the workload `orders` has them."""
 TURN_POINTS: Final = (
     "turns.before_replay",
     "turns.base_written",
     "log.before_truncate",
 )
-"""Points of logs of turns, in the second mode."""
+"""Points of logs of turns."""
 NOT_IN_WORLDS: Final = ("sink.", "retire.", "collector.")
 """Beginnings of the points that no simulated participant passes: sinks of the product."""
 
@@ -262,17 +261,9 @@ def _pause_coordinator(cluster: SimulatedCluster, fault: Fault, injector: Inject
         cluster.log.look()
         random = injector._random  # noqa: SLF001 - one module
         cluster.world.after(fault.for_ns, random, _wake_coordinator, cluster, life)
-        cluster.world.after(PATIENCE_NS, random, _unanswered, life)
         return True
 
     return _now_or_at(cluster, fault, injector, pause)
-
-
-def _unanswered(life: CoordinatorLife) -> None:
-    """Participants whose coordinator has stopped get no answers to pings, and look for another one."""
-    if life.alive and life.asleep is not None:
-        for line in list(life.lines.values()):
-            line.cut("no answer to a ping")
 
 
 def _wake_coordinator(cluster: SimulatedCluster, life: CoordinatorLife) -> None:
@@ -794,7 +785,7 @@ def _rename(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool
     return True
 
 
-# --- drivers (the second mode) ------------------------------------------------------------------------------------------
+# --- drivers ----------------------------------------------------------------------------------------------------------
 
 
 def _stop(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
@@ -921,6 +912,6 @@ STUCK_AT: Final = ("local.frozen", "local.encoded", "reports.applied", "seal.app
 TURNS_ONLY: Final = ("crash-together", "local-fails", "local-lost", "local-rot", "restore")
 """Kinds of worlds in which turns are logged."""
 DRIVERS_ONLY: Final = ("half-open-control", "stop", "stop-coordinator", "store-stuck", "stranger")
-"""Kinds that do nothing in the first mode, and are not drawn there."""
+"""Kinds that aim at the drivers. Where several kinds are on, each of these is on with a chance of one in three."""
 LOSSES_ONLY: Final = ("disk-lost",)
 """Kinds of worlds in which disks are lost whole."""

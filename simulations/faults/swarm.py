@@ -40,6 +40,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 PER_KIND_MAX: Final = 12
+STEP_NS_MAX: Final = 20 * US
+"""Longest `Options.turn_ns` with tiny pieces or segments. Each is a step of encoding, and a step takes as long as a turn."""
 SHORT_NS: Final = 8 * SECOND
 """Length of the phase with faults in small worlds, at most."""
 HEAVY: Final = (
@@ -174,12 +176,12 @@ def draw_options(seed: int, workload: str | None = None) -> Options:
     )
     if options.max_concurrent > 1:
         # Short intervals, so that epochs really overlap.
-        options.interval_ns = log_uniform(random, 50 * MS, 400 * MS)
+        options.interval_ns = max(150 * MS, log_uniform(random, 50 * MS, 400 * MS))
     if random.chance(1, 12):
         options.recording_bytes_max = random.pick((64, 1024))
     markers = stream(seed, "markers")
     options.markers = "in-use" if markers.chance(3, 4) else "mixed" if markers.chance(2, 3) else "all"
-    _draw_knobs(options, stream(seed, "knobs"))
+    _draw_limits(options, stream(seed, "knobs"))
     _draw_size(options, stream(seed, "size"))
     options.workload = workload or options.workload
     fit_workload(options)
@@ -187,14 +189,20 @@ def draw_options(seed: int, workload: str | None = None) -> Options:
     return options
 
 
-def for_recovery(options: Options, *, elsewhere: bool | None = None) -> None:
-    """Change a world to one with recovery. `elsewhere` says whether agents go elsewhere; None: the seed does."""
+def for_recovery(options: Options, *, elsewhere: bool | None = None, outside: bool = False) -> None:
+    """Change a world to one with recovery.
+
+    Args:
+        options: Of the world.
+        elsewhere: Whether agents go elsewhere; None: the seed says.
+        outside: Half of such worlds get the workload `orders`, which has a world outside.
+    """
     options.recovery = True
     options.by_hand = bool(stream(options.seed, "by hand").chance(1, 6))
     options.listens = not options.broker and bool(stream(options.seed, "listens").chance(1, 2))
     random = stream(options.seed, "recovery")
     workload = options.workload if options.workload in RECOVERABLE else random.pick(RECOVERABLE)
-    if options.runtimes and random.chance(1, 2):
+    if outside and random.chance(1, 2):
         workload = "orders"
     if workload != options.workload:
         options.workload = workload
@@ -264,7 +272,7 @@ def fit_workload(options: Options) -> None:
         options.topology = random.pick(("star", "star", options.topology))
 
 
-def _draw_knobs(options: Options, random: Prng) -> None:
+def _draw_limits(options: Options, random: Prng) -> None:
     """Set some sizes and times of the product to extreme values."""
     often = random.pick((0, 0, 1, 3))  # of six: in half of the worlds everything is as in production
     if random.chance(often, 6):
@@ -278,12 +286,15 @@ def _draw_knobs(options: Options, random: Prng) -> None:
         options.resend_ns_max = log_uniform(random, options.resend_ns, SECOND)
     if random.chance(often, 6):
         options.segment_bytes = random.pick((1, 30, 300))
+        options.turn_ns = min(options.turn_ns, STEP_NS_MAX)
     if random.chance(often, 6):
         options.piece_bytes = random.pick((1, 7, 64))
+        options.turn_ns = min(options.turn_ns, STEP_NS_MAX)
     if random.chance(often, 6):
         options.pack_bytes = random.pick((1, 200, 2000))
-        # Among many puts one is always slow, and an epoch must last longer than that.
-        options.deadline_ns = max(options.deadline_ns, SECOND + 50 * options.store_ns)
+        # A part may have hundreds of packs, and the writer has only a few of them on their way at a time.
+        options.store_ns = min(options.store_ns, 3 * MS)
+        options.deadline_ns = max(options.deadline_ns, 4 * SECOND)
     if random.chance(often, 6) and options.latency_ns + options.jitter_ns < 10 * MS and options.burst <= 3:
         # One frame at a time, only if a round trip is short enough. Agents then send less if necessary (`slow_down`).
         options.window_bytes = random.pick((1, 300, 5000))
@@ -295,12 +306,6 @@ def _draw_size(options: Options, random: Prng) -> None:
         options.nodes = min(options.nodes, random.pick((2, 3, 3)))
         options.coordinators = min(options.coordinators, 3)
         options.faults_ns = log_uniform(random, 3 * SECOND, SHORT_NS)
-
-
-def for_drivers(options: Options) -> None:
-    """Change a world to the second mode. It is slower, so there are fewer epochs."""
-    options.runtimes = True
-    options.interval_ns = max(options.interval_ns, 150 * MS)
 
 
 def draw_faults(options: Options, kinds: Sequence[str] | None = None, *, force: bool = True) -> list[Fault]:
@@ -324,8 +329,7 @@ def draw_faults(options: Options, kinds: Sequence[str] | None = None, *, force: 
     else:
         density = chooser.pick((2, 3, 6, 12))
         on = [kind for kind in every if chooser.chance(1, density)]
-        if options.runtimes:
-            on += [kind for kind in DRIVERS_ONLY if chooser.chance(1, 3)]
+        on += [kind for kind in DRIVERS_ONLY if chooser.chance(1, 3)]
     points = points_of(options)
     found: list[Fault] = (
         forced(options, points[options.seed % len(points)]) if force and kinds is None and draw >= 20 else []
@@ -388,7 +392,7 @@ def points_of(options: Options) -> tuple[str, ...]:
     if options.turns:
         logs = (*TURN_POINTS, *OUTSIDE_POINTS[:5])
         return (*POINTS, *SEALED_POINTS, *RECOVERY_POINTS, *logs, *logs)
-    outside = OUTSIDE_POINTS if options.workload == "orders" and options.runtimes else ()
+    outside = OUTSIDE_POINTS if options.workload == "orders" else ()
     return (*POINTS, *SEALED_POINTS, *RECOVERY_POINTS, *RECOVERY_POINTS, *outside, *outside)
 
 
@@ -437,7 +441,6 @@ def forced(options: Options, point: str) -> list[Fault]:
 def draw_run(
     seed: int,
     *,
-    runtimes: bool = False,
     recovery: bool | None = None,
     workload: str | None = None,
     turns: bool | None = None,
@@ -449,13 +452,10 @@ def draw_run(
     Args:
         seed: Draws all of it.
         workload: In place of the one that the seed draws.
-        runtimes: In the second mode.
-        turns: Whether turns are logged, which needs recovery and the second mode; None: the seed says, if nothing else is asked for.
-        recovery: Whether lost participants come back with rollbacks; None: the seed says. Some of these worlds have an outside world, and
-            are then in the second mode.
+        turns: Whether turns are logged, which needs recovery; None: the seed says, if nothing else is asked for.
+        recovery: Whether lost participants come back with rollbacks; None: the seed says. Some of these worlds have an outside world.
         elsewhere: Whether agents go elsewhere, in a world with recovery; None: the seed says.
-        deploys: Whether participants leave in order and come back, which needs recovery and the second mode; None: the seed
-            says, if nothing else is asked for.
+        deploys: Whether participants leave in order and come back, which needs recovery; None: the seed says, if nothing else is asked for.
     """
     policy: Literal["periodic", "event", "adaptive"] = "periodic"
     collects = checkpoints = False
@@ -469,33 +469,24 @@ def draw_run(
         random = stream(seed, "has failures")
         failing = random.chance(1, FAILING_ONE_OF)
         if failing or stream(seed, "has calls").chance(1, CALLS_ONE_OF):
-            runtimes, recovery, workload = True, True, "failing" if failing else "calls"
+            recovery, workload = True, "failing" if failing else "calls"
             turns, deploys = bool(random.chance(1, 2)), bool(random.chance(1, 5))
         elif stream(seed, "has customers").chance(1, CUSTOMERS_ONE_OF):
             workload, deploys = "guests" if stream(seed, "has guests").chance(1, 2) else "customers", True
     if deploys or (deploys is None and workload in {"customers", "guests"}):  # their worlds hand shards over
         turns = bool(stream(seed, "deploys with turns").chance(1, 2)) if turns is None else turns
-        run = draw_run(
-            seed, runtimes=True, recovery=True, workload=workload, turns=turns, elsewhere=elsewhere, deploys=False
-        )
-        run.options.deploys, run.options.namesake, run.options.policy = True, False, policy
-        run.options.collects = collects
-        if checkpoints and turns:
-            add_checkpoints(run)
-        return Run(options=run.options, faults=with_deploys(run.options, run.faults))
+        recovery = deploys = True
     options = draw_options(seed)
-    recovers = recovery or (recovery is None and stream(seed, "recovers").chance(1, 3))
-    if recovery is None and recovers and workload is None and stream(seed, "outside").chance(1, OUTSIDE_ONE_OF):
-        runtimes, workload = True, "orders"
-    if turns is None and recovery is None and recovers and workload is None and not runtimes:
-        turns = bool(stream(seed, "logs turns").chance(1, TURNS_ONE_OF))
-    if turns:
-        runtimes = recovers = True
-    if runtimes:
-        for_drivers(options)
-        options.policy, options.collects = policy, collects
+    options.policy, options.collects = policy, collects
+    recovers = recovery or turns or (recovery is None and stream(seed, "recovers").chance(1, 3))
+    if recovers and recovery is None and workload is None and turns is None:
+        if stream(seed, "outside").chance(1, OUTSIDE_ONE_OF):
+            workload = "orders"
+        else:
+            turns = bool(stream(seed, "logs turns").chance(1, TURNS_ONE_OF))
     if recovers:
-        for_recovery(options, elsewhere=elsewhere)
+        outside = bool(turns or deploys) or workload not in (None, *WORKLOADS)
+        for_recovery(options, elsewhere=elsewhere, outside=outside)
     if workload is not None:
         options.workload = workload
         fit_workload(options)
@@ -505,13 +496,16 @@ def draw_run(
             _draw_elsewhere(options, stream(seed, "elsewhere"), elsewhere)
     if turns:
         for_turns(options)
-    if options.workload == "orders" and options.runtimes and not (options.elsewhere or options.turns):
+    if options.workload == "orders" and not (options.elsewhere or options.turns):
         options.losses = bool(stream(seed, "losses").chance(1, LOSSES_ONE_OF))
         options.namesake = bool(stream(seed, "namesake").chance(1, NAMESAKE_ONE_OF))
     slow_down(options)  # options that were drawn since may need it
     run = Run(options=options, faults=draw_faults(options))
     if checkpoints and turns:
         add_checkpoints(run)
+    if deploys:
+        options.deploys, options.namesake = True, False
+        run.faults = with_deploys(options, run.faults)
     if recovery is None and run.faults and stream(seed, "blocked").chance(1, BLOCKED_ONE_OF):
         add_blocked_loop(run)
     return run

@@ -1,4 +1,4 @@
-"""Planted bugs in the drivers, which only the second mode can find."""
+"""Planted bugs in the drivers of participants and coordinators."""
 
 from __future__ import annotations
 
@@ -24,6 +24,20 @@ def unheard_report(patcher: Patcher) -> None:
         return eager
 
     patcher.method(EpochWriter, "_upload", make)
+
+
+def snapshot_before_packs(patcher: Patcher) -> None:
+    """A part is reported as soon as its local snapshot is durable, whatever has become of its packs."""
+    from participant.runtime.epochs.writer import EpochWriter
+
+    def make(finish: Any) -> Any:  # noqa: ANN401 - the patched method
+        def hasty(self: EpochWriter, part: Any) -> Any:  # noqa: ANN401 - as the method
+            part.uploads.clear()
+            return finish(self, part)
+
+        return hasty
+
+    patcher.method(EpochWriter, "_finish", make)
 
 
 def effects_reversed(patcher: Patcher) -> None:

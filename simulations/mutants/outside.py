@@ -1,4 +1,4 @@
-"""Planted bugs in steps, outputs, outside input and their logs. The workload `orders` finds them, in the second mode."""
+"""Planted bugs in steps, outputs, outside input and their logs. The workload `orders` finds them."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Planted bugs (mutants) for testing the simulator. A run's options switch one on.
 
-Most mutants patch the product's code for one run. Some are wrong steps of the simulated driver, which asks for them by name (`on`).
+A mutant patches the product's code for one run.
 With most mutants the cluster's own check of each cut (the assembler) is switched off, so that the simulator's oracles must find the
 bug, and not the product. Each mutant must be caught within 2,000 seeds. ``cleancut simulate mutants --write
 docs/design/simulator.md`` updates the table of results.
@@ -9,7 +9,7 @@ docs/design/simulator.md`` updates the table of results.
 from __future__ import annotations
 
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from inspect import isfunction, signature
 from typing import TYPE_CHECKING, Any, Final, Literal
 
@@ -33,9 +33,11 @@ from simulations.mutants import shards as at_shards
 from simulations.mutants import sleep as at_sleep
 from simulations.mutants import stores as at_store
 from simulations.mutants import turns as at_turns
+from simulations.options import PATIENT_NS, Fault
+from simulations.world.event_queue import MS, SECOND
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Mapping
 
 _active = ""
 
@@ -100,8 +102,6 @@ class Mutant:
     """A bug in rollbacks, which only worlds with recovery have."""
     elsewhere: bool = False
     """A bug in placement or renames, which only worlds with `Options.elsewhere` have."""
-    runtimes: bool = False
-    """A bug in the drivers, which only the second mode has."""
     turns: bool = False
     """A bug in logs of turns, which only worlds that log turns have."""
     deploys: bool = False
@@ -116,8 +116,10 @@ class Mutant:
     """A bug that only worlds with a blocked event loop have."""
     markers: Literal["all", "in-use", "mixed"] = "all"
     """`Options.markers` of its worlds."""
-    overlaps: bool = False
-    """A bug that needs an epoch to begin before the one before has closed its channels."""
+    faults: tuple[str | Fault, ...] | None = None
+    """The faults of its worlds, or their kinds, for a bug that drawn ones seldom bring out; None: those that the seed draws."""
+    world: Mapping[str, Any] = field(default_factory=dict)
+    """Options that its worlds have in place of drawn ones."""
     workload: str | None = None
     """The only workload that finds the bug; None: any that the seed draws."""
 
@@ -383,10 +385,6 @@ def _channel_dropped(patcher: Patcher) -> None:
     patcher.method(Frozen, "channel_slices", make)
 
 
-def _in_driver(patcher: Patcher) -> None:
-    """No code is patched: the simulated driver asks whether the mutant is on."""
-
-
 # --- coordinators -----------------------------------------------------------------------------------------------------
 
 
@@ -547,13 +545,28 @@ def _no_retry(patcher: Patcher) -> None:
 
 
 _ELSEWHERE: Final[dict[str, Any]] = {"blind": False, "recovery": True, "elsewhere": True}
-_CALLS: Final[dict[str, Any]] = {"blind": False, "recovery": True, "runtimes": True, "workload": "calls"}
+_CALLS: Final[dict[str, Any]] = {"blind": False, "recovery": True, "workload": "calls"}
 _SHARDS: Final[dict[str, Any]] = {**_CALLS, "deploys": True, "workload": "customers"}
 _SLEEP: Final[dict[str, Any]] = {**_SHARDS, "workload": "guests"}
-_FAILING: Final[dict[str, Any]] = {"blind": False, "recovery": True, "runtimes": True, "workload": "failing"}
-_OUTSIDE: Final[dict[str, Any]] = {"blind": False, "recovery": True, "runtimes": True, "workload": "orders"}
-_TURNS: Final[dict[str, Any]] = {"recovery": True, "runtimes": True, "turns": True}
+_FAILING: Final[dict[str, Any]] = {"blind": False, "recovery": True, "workload": "failing"}
+_OUTSIDE: Final[dict[str, Any]] = {"blind": False, "recovery": True, "workload": "orders"}
+_TURNS: Final[dict[str, Any]] = {"recovery": True, "turns": True}
 """Properties that all planted bugs of one kind share."""
+_SMALL: Final = {"nodes": 3, "topology": "mesh", "faults_ns": 4 * SECOND, "interval_ns": 300 * MS, "store_ns": 5 * MS}
+"""A world in which epochs commit while there are faults."""
+_BUSY: Final = {
+    **_SMALL,
+    "workload": "bank",
+    "tick_ns": 60 * MS,
+    "burst": 3,
+    "latency_ns": 5 * MS,
+    "jitter_ns": 40 * MS,
+}
+"""The same, with messages in flight at most cuts."""
+_OVERLAPPING: Final = {**_BUSY, "max_concurrent": 3, "interval_ns": 20 * MS, "pause_ns": 0, "faults_ns": 2 * SECOND}
+"""An epoch begins before the one before has closed its channels."""
+_SLOW: Final = {"interval_ns": 3 * SECOND, "max_concurrent": 1, "tick_ns": SECOND, "burst": 1, "deep": False}
+"""For bugs that show only when minutes have passed: little happens in them, so the run is short."""
 
 MUTANTS: Final[dict[str, Mutant]] = {
     "late-marker": Mutant(what="a message overtakes the marker", patch=_late_marker),
@@ -565,7 +578,11 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a message leaves without the deferred marker", patch=at_markers.never_ahead, markers="in-use"
     ),
     "idle-is-empty": Mutant(
-        what="what was recorded on an idle channel is dropped", patch=at_markers.idle_is_empty, markers="in-use"
+        what="what was recorded on an idle channel is dropped",
+        patch=at_markers.idle_is_empty,
+        markers="in-use",
+        faults=(),
+        world={**_BUSY, "tick_ns": 200 * MS},
     ),
     "idle-too-early": Mutant(
         what="channels are called idle before all have recorded", patch=at_markers.word_early, markers="in-use"
@@ -573,8 +590,9 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "deferred-overwritten": Mutant(
         what="a new epoch drops the deferred markers of an open one",
         patch=at_markers.overlap_forgets,
-        overlaps=True,
         markers="in-use",
+        faults=(),
+        world={**_OVERLAPPING, "tick_ns": 200 * MS},
     ),
     "deferred-unlogged": Mutant(
         what="a turn is logged before the marker ahead of its message",
@@ -582,22 +600,55 @@ MUTANTS: Final[dict[str, Mutant]] = {
         markers="in-use",
         **_TURNS,
     ),
-    "no-fifo": Mutant(what="a frame ahead of a gap is taken as the next", patch=_no_fifo),
+    "no-fifo": Mutant(
+        what="a frame ahead of a gap is taken as the next",
+        patch=_no_fifo,
+        faults=("lose", "reorder"),
+        world={**_BUSY, "broker": True},
+    ),
     "repeats": Mutant(what="a frame that comes again is taken again", patch=_repeats),
-    "early-ack": Mutant(what="acknowledged before it was handed on", patch=_early_ack),
-    "no-resend": Mutant(what="what was lost does not leave again", patch=_no_resend),
+    "early-ack": Mutant(
+        what="acknowledged before it was handed on",
+        patch=_early_ack,
+        faults=("lose", "reorder"),
+        world={
+            **_SMALL,
+            "workload": "bank",
+            "tick_ns": 100 * MS,
+            "broker": True,
+            "reorder_bytes": 500,
+            "interval_ns": SECOND,
+        },
+    ),
+    "no-resend": Mutant(
+        what="what was lost does not leave again", patch=_no_resend, faults=("lose",), world={**_SMALL, "broker": True}
+    ),
     "old-session": Mutant(what="frames of a peer's older session are taken", patch=_old_session),
-    "early-report": Mutant(what="reported before the last marker is in", patch=_early_report),
-    "stale-marker": Mutant(what="the marker of an ended epoch counts for an open one", patch=_stale_marker),
-    "newest-only": Mutant(what="of overlapping epochs only the newest records", patch=_newest_only),
+    "early-report": Mutant(what="reported before the last marker is in", patch=_early_report, faults=(), world=_BUSY),
+    "stale-marker": Mutant(
+        what="the marker of an ended epoch counts for an open one",
+        patch=_stale_marker,
+        faults=("abort", "slow"),
+        world=_BUSY,
+    ),
+    "newest-only": Mutant(
+        what="of overlapping epochs only the newest records", patch=_newest_only, faults=(), world=_OVERLAPPING
+    ),
     "wrong-message": Mutant(
         what="the last message of a batch is recorded as the one before", patch=_first_marker_recorded
     ),
-    "live-state": Mutant(what="the epoch holds the state when it was encoded, not at the cut", patch=_live_state),
+    "live-state": Mutant(
+        what="the epoch holds the state when it was encoded, not at the cut",
+        patch=_live_state,
+        faults=(),
+        world={**_BUSY, "slice_steps": 1, "turn_ns": MS},
+    ),
     "mailbox-forgotten": Mutant(what="mailboxes are not part of the cut", patch=_mailbox_forgotten),
     "unrouted-forgotten": Mutant(what="messages without a host are not part of the cut", patch=_unrouted_forgotten),
     "channel-dropped": Mutant(what="recorded channel states are not written", patch=_channel_dropped),
-    "snapshot-before-packs": Mutant(what="reported while packs are not durable yet", patch=_in_driver),
+    "snapshot-before-packs": Mutant(
+        what="reported while packs are not durable yet", patch=at_drivers.snapshot_before_packs
+    ),
     "no-file-sync": Mutant(
         what="a put is answered before its bytes are synced", patch=at_store.sync_of_files(lambda *_: None)
     ),
@@ -611,27 +662,55 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "digest-unchecked": Mutant(
         what="an object is decoded although its digest is not that of its name", patch=at_store.digest_unchecked
     ),
-    "chunk-unchecked": Mutant(what="a chunk is taken whatever its digest is", patch=at_store.chunk_unchecked),
-    "packs-unread": Mutant(what="verification does not look into packs", patch=at_store.packs_unread),
-    "listing-believed": Mutant(what="what a listing does not name is called lost", patch=at_store.listing_believed),
-    "damage-stays": Mutant(what="a damaged object is in the way of the right one", patch=at_store.damage_stays),
+    "chunk-unchecked": Mutant(
+        what="a chunk is taken whatever its digest is",
+        patch=at_store.chunk_unchecked,
+        faults=("store-rot",),
+        world=_SMALL,
+    ),
+    "packs-unread": Mutant(
+        what="verification does not look into packs", patch=at_store.packs_unread, faults=("store-rot",), world=_SMALL
+    ),
+    "listing-believed": Mutant(
+        what="what a listing does not name is called lost",
+        patch=at_store.listing_believed,
+        faults=("store-stale-list",),
+        world=_SMALL,
+    ),
+    "damage-stays": Mutant(
+        what="a damaged object is in the way of the right one",
+        patch=at_store.damage_stays,
+        faults=("store-rot-manifest",),
+        world=_SMALL,
+    ),
     "packs-unscrubbed": Mutant(
-        what="the scrub reads no packs", patch=at_store.scrub_skips("_check_packs"), runtimes=True
+        what="the scrub reads no packs",
+        patch=at_store.scrub_skips("_check_packs"),
+        faults=(),
+        world={**_SMALL, **_SLOW, "nodes": 2, "coordinators": 1},
     ),
-    "layers-unscrubbed": Mutant(
-        what="the scrub reads no local snapshots", patch=at_store.scrub_skips("_check_layers"), runtimes=True
-    ),
+    "layers-unscrubbed": Mutant(what="the scrub reads no local snapshots", patch=at_store.scrub_skips("_check_layers")),
     "scrub-needs-commits": Mutant(
-        what="a cluster at rest is not scrubbed", patch=at_store.scrub_needs_commits, runtimes=True, adaptive=True
+        what="a cluster at rest is not scrubbed", patch=at_store.scrub_needs_commits, adaptive=True
     ),
     "damaged-pack-kept": Mutant(
-        what="a pack is found damaged and named again", patch=at_store.damaged_pack_kept, runtimes=True
+        what="a pack is found damaged and named again",
+        patch=at_store.damaged_pack_kept,
+        faults=(),
+        world={**_SMALL, **_SLOW, "nodes": 2, "coordinators": 1},
     ),
-    "mac-unchecked": Mutant(what="frames are taken whatever their MAC is", patch=at_store.mac_unchecked),
+    "mac-unchecked": Mutant(
+        what="frames are taken whatever their MAC is", patch=at_store.mac_unchecked, faults=("forge",), world=_BUSY
+    ),
     "aborted-forgets": Mutant(
         what="what had changed before an aborted epoch counts as stored", patch=at_store.aborted_forgets
     ),
-    "aborted-named": Mutant(what="chunks of an aborted epoch are named by the next", patch=at_store.aborted_named),
+    "aborted-named": Mutant(
+        what="chunks of an aborted epoch are named by the next",
+        patch=at_store.aborted_named,
+        faults=("abort",),
+        world={**_SMALL, "workload": "growth", "nodes": 2, "tick_ns": 200 * MS, "collects": True},
+    ),
     "repeated-wrongly": Mutant(
         what="a snapshot is reported again although messages are in flight", patch=at_layers.repeated_despite_messages
     ),
@@ -645,7 +724,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "patch-empty": Mutant(what="a patch copies the old record", patch=at_layers.patch_empty, workload="growth"),
     "table-not-stored": Mutant(what="a manifest is stored without its member table", patch=at_layers.table_not_stored),
     "busy-overlooked": Mutant(
-        what="a cut looks only at agents that have begun a turn", patch=at_layers.busy_overlooked, runtimes=True
+        what="a cut looks only at agents that have begun a turn", patch=at_layers.busy_overlooked
     ),
     "any-report": Mutant(what="a report of an older epoch counts for the open one", patch=_any_report),
     "epoch-reused": Mutant(what="an aborted epoch's number is used again", patch=_epoch_reused),
@@ -656,7 +735,9 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="committed while the manifest is being written", patch=_commit_before_manifest
     ),
     "told-at-seal": Mutant(what="the commit is announced at the seal", patch=_told_at_seal),
-    "sealed-aborted": Mutant(what="a sealed epoch can be aborted", patch=_sealed_aborted),
+    "sealed-aborted": Mutant(
+        what="a sealed epoch can be aborted", patch=_sealed_aborted, faults=("abort",), world=_SMALL
+    ),
     "forsaken-unasked": Mutant(
         what="a sealed epoch is given up although its manifest can still come", patch=at_store.forsaken_unasked
     ),
@@ -664,15 +745,40 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a sealed epoch whose parts are gone is never given up", patch=at_store.sealed_for_ever
     ),
     "any-term": Mutant(what="the ledger takes commands of a deposed leader", patch=_any_term),
-    "obeys-any-term": Mutant(what="participants obey a deposed leader", patch=_obeys_any_term),
+    "obeys-any-term": Mutant(
+        what="participants obey a deposed leader",
+        patch=_obeys_any_term,
+        faults=("split-leader",),
+        world={**_SMALL, "coordinators": 3, "faults_ns": 8 * SECOND},
+    ),
     "join-open": Mutant(what="the topology changes while an epoch is open", patch=_join_open),
-    "maker-matters": Mutant(what="a manifest's bytes depend on who leads", patch=_maker_matters),
-    "no-retry": Mutant(what="a proposal that was lost is not made again", patch=_no_retry),
+    "maker-matters": Mutant(
+        what="a manifest's bytes depend on who leads",
+        patch=_maker_matters,
+        faults=("crash-leader", "depose"),
+        world={**_SMALL, "coordinators": 3, "store_ns": 100 * MS},
+    ),
+    "no-retry": Mutant(
+        what="a proposal that was lost is not made again",
+        patch=_no_retry,
+        faults=("log-lose", "log-refuse"),
+        world=_SMALL,
+    ),
     "not-handed-over": Mutant(
-        what="what was in flight does not come back", patch=at_recovery.not_handed_over, blind=False, recovery=True
+        what="what was in flight does not come back",
+        patch=at_recovery.not_handed_over,
+        blind=False,
+        recovery=True,
+        faults=("crash",),
+        world=_BUSY,
     ),
     "handed-over-twice": Mutant(
-        what="what was in flight comes back twice", patch=at_recovery.handed_over_twice, blind=False, recovery=True
+        what="what was in flight comes back twice",
+        patch=at_recovery.handed_over_twice,
+        blind=False,
+        recovery=True,
+        faults=("crash",),
+        world=_BUSY,
     ),
     "timers-lost": Mutant(what="timers do not come back", patch=at_recovery.timers_lost, blind=False, recovery=True),
     "state-kept": Mutant(
@@ -683,6 +789,8 @@ MUTANTS: Final[dict[str, Mutant]] = {
         patch=at_recovery.not_acknowledged_again,
         blind=False,
         recovery=True,
+        faults=("crash", Fault(kind="crash-at", for_ns=SECOND, point="restore.sent", nth=2)),
+        world={**_SMALL, **_SLOW, "nodes": 2, "coordinators": 3, "by_hand": False},
     ),
     "begun-early": Mutant(
         what="an incarnation begins before all have their parts",
@@ -704,6 +812,8 @@ MUTANTS: Final[dict[str, Mutant]] = {
         patch=at_recovery.left_as_it_was,
         blind=False,
         recovery=True,
+        faults=("crash",),
+        world={**_SMALL, **_SLOW, "nodes": 2, "coordinators": 1},
     ),
     "back-to-the-base": Mutant(
         what="a rollback goes to where the incarnation began, not to its newest epoch",
@@ -731,6 +841,8 @@ MUTANTS: Final[dict[str, Mutant]] = {
         patch=at_recovery.restored_again,
         blind=False,
         recovery=True,
+        faults=("crash", "cut-control", "crash-leader"),
+        world={**_SMALL, "store_ns": 100 * MS},
     ),
     "timers-twice": Mutant(what="timers come back twice", patch=at_recovery.timers_twice, blind=False, recovery=True),
     "timers-by-wall-clock": Mutant(
@@ -738,12 +850,25 @@ MUTANTS: Final[dict[str, Mutant]] = {
         patch=at_recovery.timers_by_wall_clock,
         blind=False,
         recovery=True,
+        faults=("clock", "crash"),
+        world={**_SMALL, "coordinators": 1},
     ),
     "no-way-further-back": Mutant(
         what="an epoch that cannot be restored is tried for ever",
         patch=at_recovery.no_way_further_back,
         blind=False,
         recovery=True,
+        faults=("epoch-spoilt",),
+        world={
+            **_SMALL,
+            **_SLOW,
+            "interval_ns": SECOND,
+            "faults_ns": 6 * SECOND,
+            "nodes": 2,
+            "coordinators": 1,
+            "refuse": False,
+            "by_hand": False,
+        },
     ),
     "input-of-two-hosts": Mutant(
         what="input that an agent has had by another way is delivered again",
@@ -784,11 +909,15 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="what was in flight to an agent from another host is not delivered",
         patch=at_elsewhere.left_on_the_way,
         **_ELSEWHERE,
+        faults=("move",),
+        world={**_BUSY, "takeover_ns": SECOND},
     ),
     "names-on-the-way": Mutant(
         what="what was in flight keeps the names of the epoch",
         patch=at_elsewhere.names_on_the_way,
         **_ELSEWHERE,
+        faults=("swap",),
+        world=_BUSY,
     ),
     "names-of-one-rollback": Mutant(
         what="only the names of the newest rollback count, wherever the next one goes",
@@ -814,11 +943,22 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="an agent that was given up begins anew as the one that it was",
         patch=at_elsewhere.begun_as_before,
         **_ELSEWHERE,
+        faults=("give-up",),
+        world={**_SMALL, "workload": "pipeline", "takeover_ns": 0, "spares": 0, "lease_ns": 1500 * MS},
     ),
     "behind-its-sender": Mutant(
         what="what waits for an agent goes on from an heir, wherever its sender is",
         patch=at_elsewhere.behind_its_sender,
         **_ELSEWHERE,
+        faults=("leave", "move", "swap"),
+        world={
+            **_BUSY,
+            "workload": "pipeline",
+            "interval_ns": 100 * MS,
+            "takeover_ns": PATIENT_NS,
+            "spares": 0,
+            "burst": 1,
+        },
     ),
     "policy-ignored": Mutant(
         what="a rollback goes further back although the policy refuses",
@@ -989,6 +1129,20 @@ MUTANTS: Final[dict[str, Mutant]] = {
         patch=at_turns.twins_input_unread,
         **_TURNS,
         workload="orders",
+        # The twin has to wake while its successor starts, between two reads.
+        faults=tuple(
+            Fault(kind="twin", at_ns=(4 + n) * SECOND // 2, for_ns=(60 + 8 * n) * MS, who=f"p{1 + n % 2}")
+            for n in range(12)
+        ),
+        world={
+            **_SMALL,
+            **_SLOW,
+            "nodes": 2,
+            "coordinators": 1,
+            "store_ns": 20 * MS,
+            "tick_ns": 300 * MS,
+            "faults_ns": 8 * SECOND,
+        },
     ),
     "own-agents-only": Mutant(
         what="who has other agents than its program declares does not go on from its log",
@@ -1025,33 +1179,42 @@ MUTANTS: Final[dict[str, Mutant]] = {
         turns=True,
     ),
     "unheard-report": Mutant(
-        what="the uploader reports before the store has answered", patch=at_drivers.unheard_report, runtimes=True
+        what="the uploader reports before the store has answered", patch=at_drivers.unheard_report
     ),
     "effects-reversed": Mutant(
-        what="a participant carries out effects from right to left", patch=at_drivers.effects_reversed, runtimes=True
+        what="a participant carries out effects from right to left", patch=at_drivers.effects_reversed
     ),
     "orders-reversed": Mutant(
-        what="a coordinator carries out effects from right to left", patch=at_drivers.orders_reversed, runtimes=True
+        what="a coordinator carries out effects from right to left", patch=at_drivers.orders_reversed
     ),
-    "replaced-kept": Mutant(
-        what="the hub keeps the older connection of a session", patch=at_drivers.replaced_kept, runtimes=True
-    ),
+    "replaced-kept": Mutant(what="the hub keeps the older connection of a session", patch=at_drivers.replaced_kept),
     "store-awaited": Mutant(
-        what="the leader waits for ever for a store that hangs", patch=at_drivers.store_awaited, runtimes=True
+        what="the leader waits for ever for a store that hangs",
+        patch=at_drivers.store_awaited,
+        faults=("store-stuck",),
+        world={**_SMALL, "nodes": 2, "coordinators": 1},
     ),
     "timer-kept": Mutant(
         what="the coordinator's timer is not set anew for an earlier instant",
         patch=at_drivers.timer_kept,
-        runtimes=True,
     ),
     "timer-unheard": Mutant(
-        what="a participant's timer rings, and its machine is not told", patch=at_drivers.timer_unheard, runtimes=True
+        what="a participant's timer rings, and its machine is not told",
+        patch=at_drivers.timer_unheard,
+        faults=("lose",),
+        world={**_SMALL, **_SLOW, "nodes": 2, "coordinators": 1, "broker": True},
     ),
     "failure-unheard": Mutant(
-        what="an upload that failed counts as done", patch=at_drivers.failure_unheard, runtimes=True
+        what="an upload that failed counts as done",
+        patch=at_drivers.failure_unheard,
+        faults=("store-fail",),
+        world=_SMALL,
     ),
     "lost-unsaid": Mutant(
-        what="the hub does not tell of connections that are lost", patch=at_drivers.lost_unsaid, runtimes=True
+        what="the hub does not tell of connections that are lost",
+        patch=at_drivers.lost_unsaid,
+        faults=("cut-control",),
+        world={**_SMALL, **_SLOW, "nodes": 2, "coordinators": 1},
     ),
     "busy-unheard": Mutant(what="the leader ignores watchdogs", patch=at_busy.unheard, blocked=True),
     "busy-needs-connection": Mutant(
@@ -1066,20 +1229,23 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "change-unheard": Mutant(
         what="the leader ignores reports of changes",
         patch=at_policies.change_unheard,
-        runtimes=True,
         adaptive=True,
     ),
     "reports-wait-for-ever": Mutant(
         what="reports wait for the seal without a time limit", patch=at_reports.wait_for_ever
     ),
-    "abort-overtakes-reports": Mutant(what="an abort overtakes the reports that wait", patch=at_reports.lost_in_abort),
+    "abort-overtakes-reports": Mutant(
+        what="an abort overtakes the reports that wait",
+        patch=at_reports.lost_in_abort,
+        faults=("abort", "slow", "store-slow"),
+        world=_SMALL,
+    ),
     "seal-drops-reports": Mutant(
         what="the ledger does not keep the reports of a seal", patch=at_reports.dropped_by_seal
     ),
     "never-idle": Mutant(
         what="a participant does not count anew from its cut",
         patch=at_policies.never_idle,
-        runtimes=True,
         adaptive=True,
     ),
     "impatient": Mutant(
@@ -1121,14 +1287,12 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="the collector marks only the newest epoch",
         patch=at_retention.newest_marked_only,
         blind=False,
-        runtimes=True,
         collects=True,
     ),
     "steps-expire-at-once": Mutant(
         what="steps are forgotten that a kept epoch brings back",
         patch=at_retention.steps_expire_at_once,
         blind=False,
-        runtimes=True,
         recovery=True,
         workload="orders",
         collects=True,
@@ -1156,7 +1320,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "sleeps-unsaved": Mutant(
         what="an agent falls asleep as soon as any epoch has it", patch=at_sleep.sleeps_unsaved, **_SLEEP
     ),
-    "oversleeps": Mutant(what="no timer wakes an agent", patch=at_sleep.oversleeps, **_SLEEP),
+    "oversleeps": Mutant(what="no timer wakes an agent", patch=at_sleep.oversleeps, **_SLEEP, world=_SLOW),
     "wakes-without-timers": Mutant(
         what="an agent gets only its state back", patch=at_sleep.wakes_without_timers, **_SLEEP
     ),
@@ -1195,7 +1359,9 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "shard-unlogged": Mutant(
         what="the log of turns does not say which shards are here", patch=at_shards.unlogged, **_SHARDS, turns=True
     ),
-    "shard-never-released": Mutant(what="a host that joins gets no shards", patch=at_shards.never_released, **_SHARDS),
+    "shard-never-released": Mutant(
+        what="a host that joins gets no shards", patch=at_shards.never_released, **_SHARDS, world=_SLOW
+    ),
     "begins-without-doubt": Mutant(
         what="an agent that begins again beside another effect ledger repeats its steps",
         patch=at_shards.begins_without_doubt,

@@ -105,10 +105,9 @@ def listing_believed(patcher: Patcher) -> None:
 
 def damage_stays(patcher: Patcher) -> None:
     """A put never replaces an object, not even a damaged one."""
-    import simulations.storage.object_store as store
+    import protocol.storage.repair as repair
 
-    for name in ("put_content", "put_manifest"):
-        patcher.method(store, name, lambda _: lambda there, key, data: there.put(key, data))
+    patcher.method(repair, "_put", lambda _: lambda store, key, data, damaged: store.put(key, data))
 
 
 def mac_unchecked(patcher: Patcher) -> None:
@@ -191,10 +190,8 @@ def aborted_named(patcher: Patcher) -> None:
 def forsaken_unasked(patcher: Patcher) -> None:
     """A leader gives up a sealed epoch without asking the store."""
     import coordinator.runtime.driver as driver
-    import simulations.storage.object_store as store
 
-    for module in (driver, store):
-        patcher.method(module, "take_manifest_key", lambda _: lambda *_args, **_more: True)
+    patcher.method(driver, "take_manifest_key", lambda _: lambda *_args, **_more: True)
 
 
 def sealed_for_ever(patcher: Patcher) -> None:

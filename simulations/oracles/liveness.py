@@ -148,7 +148,7 @@ def commits_at_work(cluster: SimulatedCluster) -> bool:
     if options.recording_bytes_max < RECORDING_ENOUGH or load(options) > LOAD_MAX:
         return False
     waiting = 0
-    for life in [] if options.runtimes else cluster.lives.values():
+    for life in cluster.lives.values():
         behind = sum(len(stream.sent) - stream.delivered for stream in life.ghost.incoming.values())
         waiting = max(waiting, behind + max((len(host.unhandled()) for host in life.hosts), default=0))
     return captured_ns(options, waiting) <= options.deadline_ns // 2

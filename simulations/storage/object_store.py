@@ -23,26 +23,22 @@ from protocol.epochs.digests import (
     PACKS_PREFIX,
     SNAPSHOTS_PREFIX,
     digest,
-    manifest_key,
     pack_key,
 )
-from protocol.epochs.tombstones import tombstone
 from protocol.errors import ObjectConflict, ObjectMissing, StoreError
 from protocol.ids import IDENTITY_CHARS
 from protocol.ports import PutResult
 from protocol.storage import ensure_format
 from protocol.storage.filesystem import FilesystemStore
-from protocol.storage.repair import put_content, put_manifest, take_manifest_key
 from simulations.storage.store_disk import SimulatedDisk
 from simulations.storage.store_rot import HOWS, LostDeletes, RottenReader, Spoiled, StaleListing, damaged
 from simulations.storage.store_view import OpenMemory, StoreView
-from simulations.world.event_queue import MS, SECOND
+from simulations.world.event_queue import SECOND
 from simulations.world.prng import stream
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
-    from coordinator.leader.events import ForsakeManifest
     from protocol.ids import ClusterName
     from protocol.ports import ObjectStore
     from simulations.options import Options
@@ -108,7 +104,6 @@ class SimulatedStore:
         self.down: set[str] = set()
         """Processes that cannot reach the store; "" stands for all. Only looked up, never iterated."""
         self.slow = 0
-        self.puts = 0
         self._seen: dict[str, int] = {}
         """Key of each object that was ever visible -> since when."""
         self.spoiled = Spoiled()
@@ -246,98 +241,6 @@ class SimulatedStore:
             return StoreError(operation, key, "no answer", errno_name="ETIMEDOUT", definite=False)
         return None
 
-    def forsake(self, who: str, order: ForsakeManifest, done: Callable[[bool, StoreError | None], None]) -> None:
-        """Begin to put a tombstone under the key of a sealed epoch's manifest. `done` also gets whether it is there now."""
-        taken = [False]
-
-        def take(store: ObjectStore, key: str, data: bytes) -> PutResult:
-            taken[0] = take_manifest_key(
-                store,
-                order.epoch,
-                cluster=order.request.cluster,
-                sealed=order.digest,
-                snapshots=dict(order.request.snapshots),
-            )
-            return PutResult.ALREADY_THERE
-
-        stone = tombstone(order.request.cluster, order.epoch, order.digest)
-        self.put(who, manifest_key(order.epoch), stone, lambda error: done(taken[0], error), take)
-
-    def put(
-        self,
-        who: str,
-        key: str,
-        data: bytes,
-        done: Callable[[StoreError | None], None],
-        work: Callable[[ObjectStore, str, bytes], PutResult] | None = None,
-    ) -> None:
-        """Begin a put; `done` is called with the outcome. The caller checks that its process still lives.
-
-        Args:
-            who: The process that puts.
-            key: Key of the object.
-            data: Bytes of the object.
-            done: Called with the error, if there is one.
-            work: Stores the object in the end; None: the product's put of such an object.
-        """
-        error = self.trouble(who, "put", key)
-        if error is not None:
-            self._world.after(self.delay(), self._random, done, error)
-            return
-        if self.hang and self._random.chance(self.hang, 1000):
-            self._probes.hit("store.timeout")
-            lost = StoreError("put", key, "no answer", errno_name="ETIMEDOUT", definite=False)
-            self._world.after(SECOND + self._random.below(500 * MS), self._random, done, lost)
-            if self._random.chance(1, 2):
-                self._probes.hit("store.put_after_timeout")
-                late = SECOND + self._random.below(4 * SECOND)
-                self._world.after(late, self._random, self._do_put, who, key, data, False, _nobody, work)  # noqa: FBT003 - of the queue
-            return
-        unheard = self.unheard and self._random.chance(self.unheard, 1000)
-        self._world.after(self.delay(), self._random, self._do_put, who, key, data, bool(unheard), done, work)
-
-    def _do_put(
-        self,
-        who: str,
-        key: str,
-        data: bytes,
-        unheard: bool,  # noqa: FBT001 - of the queue
-        done: Callable[[StoreError | None], None],
-        work: Callable[[ObjectStore, str, bytes], PutResult] | None,
-    ) -> None:
-        self.puts += 1
-        error: StoreError | None = None
-        created = False
-        spoiled = key in self.spoiled.meant and self.is_spoiled(key)
-        try:
-            put = work or (put_manifest if key.startswith(EPOCHS_PREFIX) else put_content)
-            created = put(self._deleting_store_of(who), key, data) is PutResult.CREATED
-        except ObjectConflict as conflict:
-            done(conflict)
-            return
-        except StoreError as failed:
-            error = failed
-        except DiedInPut:
-            self._look(key, data)
-            self._probes.hit("disk.died_in_put")
-            if self.crash is not None:
-                self.crash(who)
-            return
-        self._look(key, data)
-        if spoiled and error is None:
-            self._probes.hit("store.repaired")
-        rot = max(self.rot_upload, self.rot_manifest if key.startswith(EPOCHS_PREFIX) else 0)
-        if created and rot and self._rot_random.chance(rot, 1000):
-            self.spoil(key)
-            # The put is cut off in the middle, and does not report success.
-            unheard = unheard or bool(self._rot_random.chance(1, 3))
-        if error is None and unheard:
-            self._probes.hit("store.timeout_after_success")
-            lost = StoreError("put", key, "no answer", errno_name="ETIMEDOUT", definite=False)
-            self._world.after(SECOND + self._random.below(500 * MS), self._random, done, lost)
-        else:
-            done(error)
-
     def put_plain(self, who: str, key: str, data: bytes) -> PutResult:
         """Put an object now, without delay. The caller provides repair, delays and lost answers.
 
@@ -345,7 +248,6 @@ class SimulatedStore:
             StoreError: As `ObjectStore.put`.
             DiedInPut: The process was killed in it.
         """
-        self.puts += 1
         spoiled = key in self.spoiled.meant and self.is_spoiled(key)
         try:
             result = self._store_of(who).put(key, data)
@@ -363,8 +265,12 @@ class SimulatedStore:
         self._look(key, data)
         if spoiled:
             self._probes.hit("store.repaired")
-        if result is PutResult.CREATED and self.rot_upload and self._rot_random.chance(self.rot_upload, 1000):
+        rot = max(self.rot_upload, self.rot_manifest if key.startswith(EPOCHS_PREFIX) else 0)
+        if result is PutResult.CREATED and rot and self._rot_random.chance(rot, 1000):
             self.spoil(key)
+            if self._rot_random.chance(1, 3):  # the put was cut off in the middle
+                self._probes.hit("store.timeout_after_success")
+                raise StoreError("put", key, "no answer", errno_name="ETIMEDOUT", definite=False)
         return result
 
     def replace_plain(self, who: str, key: str, data: bytes) -> None:
@@ -403,7 +309,7 @@ class SimulatedStore:
             if repacked is not None and key in self.spoiled.meant and self.visible(key) == repacked:
                 self.spoiled.meant[key] = repacked
             # The driver would take a violation in its thread for a failure of the store.
-            self._world.soon(self._random, lambda: self.collected(key))
+            self._world.after(0, self._random, self.collected, key)
         self._probes.hit("collector.deleted" if repacked is None else "collector.repacked")
 
     def _deleting_store_of(self, who: str) -> ObjectStore:
@@ -495,7 +401,3 @@ class SimulatedStore:
         self.fail = self.unheard = self.slow = self.fsync_fails = self.die_in_put = 0
         self.busy = self.hang = self.lose_delete = self.rot_upload = self.rot_manifest = self.rot_read = 0
         self.down.clear()
-
-
-def _nobody(error: StoreError | None) -> None:
-    """Does nothing: the caller has its answer already."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from simulations.faults.injection import DRIVERS_ONLY, KINDS, LOSSES_ONLY, POINTS, SEALED_POINTS, TURNS_ONLY
+from simulations.faults.injection import KINDS, LOSSES_ONLY, POINTS, SEALED_POINTS, TURNS_ONLY
 
 SEEDS_ENOUGH: Final = 15 * (len(POINTS) + len(SEALED_POINTS))
 WANTED_PROBES: Final = (
@@ -134,7 +134,7 @@ WANTED_PROBES: Final = (
     *SEALED_POINTS,
     "busy.beyond_its_lease",
     "busy.frozen_found",
-    *(f"fault.{kind}" for kind in KINDS if kind not in (*DRIVERS_ONLY, *TURNS_ONLY, *LOSSES_ONLY)),
+    *(f"fault.{kind}" for kind in KINDS if kind not in (*TURNS_ONLY, *LOSSES_ONLY)),
     *(f"fault.crash-at {point}" for point in (*POINTS, *SEALED_POINTS)),
 )
 """All that must be reached: rare states, points of the protocol, and faults that had an effect."""

@@ -11,9 +11,11 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
 from simulations.faults.blocked_loops import add_blocked_loop
 from simulations.faults.checkpoints import add_checkpoints
-from simulations.faults.swarm import draw_run
+from simulations.faults.swarm import draw_faults, draw_run
 from simulations.mutants.planted import MUTANTS
 from simulations.run import CRASH, Outcome, run
 
@@ -79,47 +81,38 @@ class Totals:
         return f"{self._sum:032x}"
 
 
-def drawn(seed: int, mutant: str = "", *, runtimes: bool = False) -> Run:
-    """The run of a seed. It is in the second mode if `runtimes` says so or if the planted bug is in a driver."""
+def drawn(seed: int, mutant: str = "") -> Run:
+    """The run of a seed. With a planted bug, the world is one in which that bug can have an effect."""
     planted = MUTANTS.get(mutant)
-    recovery = None if planted is None else planted.recovery
-    of_drivers = runtimes or (planted is not None and planted.runtimes)
-    workload = None if planted is None else planted.workload
-    elsewhere = True if planted is not None and planted.elsewhere else None
-    turns = True if planted is not None and planted.turns else None
-    deploys = None if planted is None else planted.deploys
+    if planted is None:
+        what = draw_run(seed)
+        what.options.mutant = mutant  # whoever runs it says that there is no such bug
+        return what
     what = draw_run(
         seed,
-        runtimes=of_drivers,
-        recovery=recovery,
-        workload=workload,
-        turns=turns,
-        elsewhere=elsewhere,
-        deploys=deploys,
+        recovery=planted.recovery,
+        workload=planted.workload,
+        turns=planted.turns or None,
+        elsewhere=planted.elsewhere or None,
+        deploys=planted.deploys,
     )
-    if planted is not None:
-        what.options.markers = planted.markers
-    if planted is not None and planted.overlaps:
-        what.options.max_concurrent, what.options.interval_ns, what.options.pause_ns = 3, 20_000_000, 0
-    if planted is not None and planted.blocked:
+    what.options = options = replace(what.options, mutant=mutant, markers=planted.markers, **planted.world)
+    options.collects |= planted.collects
+    if planted.adaptive:
+        options.policy = "adaptive"
+    if planted.faults is not None:
+        what.faults = draw_faults(options, [each for each in planted.faults if isinstance(each, str)])
+        what.faults += [each for each in planted.faults if not isinstance(each, str)]
+    if planted.blocked:
         add_blocked_loop(what)
-    if planted is not None and planted.checkpoints:
+    if planted.checkpoints:
         add_checkpoints(what)
-    if planted is not None and planted.adaptive:
-        what.options.policy = "adaptive"
-    what.options.collects |= planted is not None and planted.collects
-    what.options.mutant = mutant
     return what
 
 
 def run_seed(seed: int, mutant: str = "") -> Outcome:
     """Run one seed with the options and faults that the swarm draws."""
     return run(drawn(seed, mutant))
-
-
-def run_seed_of_drivers(seed: int, mutant: str = "") -> Outcome:
-    """Run one seed in the second mode; as `run_seed`."""
-    return run(drawn(seed, mutant, runtimes=True))
 
 
 def lost(seed: int, how: str) -> Outcome:

@@ -8,12 +8,11 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from protocol.errors import ConfigError
-from protocol.limits import CHANNEL_WINDOW_BYTES
 from simulations.faults.deploys import NOT_WITH_DEPLOYS, with_deploys
 from simulations.faults.injection import LOSSES_ONLY, POINTS, TURNS_ONLY
 from simulations.faults.operators.requests import ELSEWHERE_ONLY
 from simulations.faults.swarm import SPOILING, draw_faults, draw_options, for_turns
-from simulations.options import TOPOLOGIES, Fault, Run
+from simulations.options import LIMITS, TOPOLOGIES, Fault, Options, Run
 from simulations.oracles.liveness import RECORDING_ENOUGH
 from simulations.run import Outcome, run
 from simulations.sweeps.shrink import NODES_MIN, Shrinker, with_options
@@ -26,7 +25,7 @@ if TYPE_CHECKING:
     from typing import TextIO
 
     from simulations.commands.pictures.recorder import Recorder
-    from simulations.options import Options, UserTest
+    from simulations.options import UserTest
     from simulations.users.workload import UserPlan
 
 LOSING: Final = ("crash", "takeover", "leave", "power-cut", "disk-died")
@@ -53,14 +52,16 @@ def draw(
     options.workload, options.topology = "user", plan.topology
     if plan.topology == ANY:
         options.topology = stream(seed, "user topology").pick(TOPOLOGIES)
-    options.window_bytes = CHANNEL_WINDOW_BYTES  # it is not known how much users' agents send
+    # It is not known how much users' agents send and keep. Tiny windows or packs might never carry it.
+    production = Options(seed=seed, recording_bytes_max=options.recording_bytes_max)
+    for name in LIMITS:
+        setattr(options, name, getattr(production, name))
     options.nodes = len(plan.groups)
     options.steps_max = steps
     options.faults_ns = log_uniform(random, 4 * SECOND, 8 * SECOND)
     options.interval_ns = min(options.interval_ns, options.faults_ns // 8)
     options.deep = random.chance(1, 8)
     options.disk = options.disk and bool(random.chance(1, 4))
-    options.runtimes, options.interval_ns = True, max(options.interval_ns, 150 * MS)
     if plan.eventually or plan.sinks:  # both wait for epochs
         options.recording_bytes_max = max(options.recording_bytes_max, 16 * RECORDING_ENOUGH)
     chosen = _draw_recovery(options, plan, kinds)

@@ -215,7 +215,6 @@ class UserPlan:
 
     def begin_run(self, what: Run) -> None:
         """Forget the findings of the last run, and watch the turns until `end_run`."""
-        what.options.runtimes = True
         self.nodes = min(what.options.nodes, len(self.groups))
         self.left_out = frozenset(what.user.left_out if what.user is not None else ())
         self.put_aside = []

@@ -1,4 +1,4 @@
-"""Base for workloads whose handlers await. Each life gets an event loop with virtual time."""
+"""Base for workloads whose handlers await."""
 
 from __future__ import annotations
 
@@ -6,15 +6,12 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from simulations.nodes.awaiting import AwaitingScheduler
 from simulations.workloads.base import Workload
 from simulations.world.state_forms import AwaitingForms, StateForms, agent_fields
 
 if TYPE_CHECKING:
     from participant.agents.agent import Agent
-    from participant.runtime.turns.scheduler import TurnScheduler
     from protocol.envelope import Envelope
-    from simulations.cluster.participant import ParticipantLife
     from simulations.options import Options
 
 
@@ -38,21 +35,7 @@ class AwaitedWorkload(Workload):
 
     def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
         super().__init__(options, targets)
-        self._schedulers: list[AwaitingScheduler] = []
-        self._forms = self.forms = PlainForms()
-
-    def scheduler(self, life: ParticipantLife) -> TurnScheduler:
-        """A scheduler with an event loop."""
-        scheduler = AwaitingScheduler(life, self._forms)
-        self._schedulers.append(scheduler)
-        return scheduler
-
-    def close(self) -> None:
-        """Cancel the tasks that are left."""
-        for scheduler in self._schedulers:
-            scheduler.unwind()
-        self._schedulers.clear()
-        self._forms.before.clear()
+        self.forms = PlainForms()
 
 
 class WorkloadWithoutTotal(AwaitedWorkload):

@@ -7,10 +7,8 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import msgspec
 
-from participant.runtime.turns.scheduler import TurnScheduler
 from protocol.envelope import Envelope
 from protocol.limits import IN_FLIGHT_BYTES_MAX
-from simulations.nodes.turns import TurnClock
 from simulations.world.names import Names
 from simulations.world.state_forms import StateForms
 from simulations.world.violations import Violation
@@ -88,11 +86,6 @@ class Workload(ABC):
     def brings(self, agent: str) -> int:
         """Amount that a fresh agent adds to the total; only for `kinds`."""
         raise NotImplementedError
-
-    def scheduler(self, life: ParticipantLife) -> TurnScheduler:
-        """The scheduler that runs the turns of a life."""
-        old: Any = life
-        return TurnScheduler(old.hosts, clock=TurnClock(old), listener=old, tasks=old.cluster.no_tasks)
 
     def connected(self, cluster: SimulatedCluster) -> None:  # noqa: B027 - most have nothing to do here
         """The cluster was made. Nothing runs yet."""

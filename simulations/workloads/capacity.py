@@ -13,9 +13,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from protocol.limits import CHANNEL_WINDOW_BYTES
 from simulations.workloads.catalog import kind_of
-from simulations.world.event_queue import US
 from simulations.world.topologies import targets_of
 
 if TYPE_CHECKING:
@@ -25,8 +23,6 @@ DRAWN_LOAD_MAX: Final = 0.5
 """Greatest load in drawn worlds. A queue that has grown while a participant was away is gone after the same time again."""
 LOAD_MAX: Final = 0.75
 """With a greater load queues are long by chance alone. Then commits are demanded only while agents are at rest."""
-SLICE_NS: Final = 300 * US
-"""Time between two slices of a capture if no turn is waiting."""
 _LOOKS: Final = 6
 """How often the clock is read, for `Options.turn_ns` each, between a frame that arrives and the frames that leave: a turn or two."""
 
@@ -38,11 +34,8 @@ def round_trip_ns(options: Options) -> int:
 
 def frame_trip_ns(options: Options) -> float:
     """Longest time that a channel needs for each message of a long queue."""
-    if options.runtimes:
-        window = CHANNEL_WINDOW_BYTES  # drivers use the window of production
-    else:
-        # Behind a gap the receiver keeps only what has room. The rest is sent again, one frame for each round trip.
-        window = min(options.window_bytes, max(options.reorder_bytes, options.frame_bytes))
+    # Behind a gap the receiver keeps only what has room. The rest is sent again, one frame for each round trip.
+    window = min(options.window_bytes, max(options.reorder_bytes, options.frame_bytes))
     return round_trip_ns(options) / max(1, window // kind_of(options).item_bytes)
 
 
@@ -68,11 +61,16 @@ def drained_ns(options: Options, queued: int) -> int:
 
 
 def captured_ns(options: Options, messages: int) -> int:
-    """Longest time that the capture of one mailbox takes while turns run between its slices.
+    """Longest time that the capture and upload of one mailbox take while turns run between the slices.
 
     Args:
-        options: Options of the world. Its pieces may be as small as a message; drivers use the sizes of production.
+        options: Options of the world. Its pieces may be as small as a message.
         messages: Number of messages in the mailbox.
     """
-    pieces = 0 if options.runtimes else min(messages, messages * kind_of(options).item_bytes // options.piece_bytes)
-    return pieces * (SLICE_NS + _LOOKS * options.turn_ns) // options.slice_steps
+    size = messages * kind_of(options).item_bytes
+    pieces = min(messages, size // options.piece_bytes)
+    packs = min(pieces, size // options.pack_bytes)
+    # A put takes twice `store_ns` on average, and a slow one holds up those behind it.
+    return (
+        pieces * options.turn_ns * (options.slice_steps + _LOOKS) // options.slice_steps + packs * 2 * options.store_ns
+    )

@@ -18,7 +18,7 @@ import msgspec
 from participant import Agent, Context, handler, keyed, value
 from protocol.errors import Overloaded
 from simulations.oracles.delivery.arrival import arrived, check_arrival
-from simulations.oracles.delivery.memory import check_memory
+from simulations.oracles.delivery.memory import check_memory, held_up_bytes
 from simulations.workloads.awaited import AwaitedWorkload
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import log_uniform, stream
@@ -149,7 +149,7 @@ class HotSpot(AwaitedWorkload):
             if refusal is None:
                 self.accepted += 1
                 self._left -= 1
-                self._held_up[life.name] = life.machine.unrouted_bytes
+                self._held_up[life.name] = held_up_bytes(life)
             else:
                 self.refused += 1
                 if isinstance(refusal, Overloaded):

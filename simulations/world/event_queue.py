@@ -39,8 +39,6 @@ class World:
         self.steps_max = steps_max
         self._queue: list[tuple[int, int, int, Callable[..., Any], tuple[Any, ...]]] = []
         self._serial = 0
-        self._soon: list[tuple[Prng, Callable[[], Any]]] = []
-        """Actions that the current event wants done at the same instant."""
 
     def at(self, when: int, random: Prng, action: Callable[..., Any], *arguments: Any) -> None:  # noqa: ANN401 - the action's own
         """Schedule `action(*arguments)`.
@@ -63,10 +61,6 @@ class World:
         now = self.now
         heappush(self._queue, (now + delay if delay > 0 else now, random.tie(), serial, action, arguments))
 
-    def soon(self, random: Prng, action: Callable[[], Any]) -> None:
-        """Schedule `action()` at this instant, after the current event: as `at`, but in most cases without the queue."""
-        self._soon.append((random, action))
-
     def run(self, end: int, until: Callable[[], bool] | None = None) -> bool:
         """Carry out events.
 
@@ -82,7 +76,7 @@ class World:
         """
         queue = self._queue
         pop = heappop
-        steps_max, soon = self.steps_max, self._soon
+        steps_max = self.steps_max
         while queue and queue[0][0] <= end:
             if until is not None and until():
                 return True
@@ -91,21 +85,8 @@ class World:
             if steps > steps_max:
                 raise StepsExhausted(f"{steps} events; at most {steps_max} are run")
             action(*arguments)
-            if soon:
-                self._carry_out_soon()
         self.now = max(self.now, end) if until is None else self.now
         return until is None or until()
-
-    def _carry_out_soon(self) -> None:
-        """Put the actions into the queue if other events have the same instant, so that the order is drawn. Else run them at once."""
-        soon, queue = self._soon, self._queue
-        while soon:
-            random, action = soon.pop(0)
-            if soon or (queue and queue[0][0] <= self.now):
-                self.at(self.now, random, action)
-            else:
-                self.steps += 1
-                action()
 
 
 class Timer:

@@ -314,7 +314,7 @@ def test_a_seed_is_the_world_that_a_sweep_has_for_it(cli, ends_with, tmp_path, a
     for seed in range(20):
         path = tmp_path / f"{seed}.json"
         cli("run", "--seed", seed, *arguments, "--save", path)
-        found, wanted = decode_run(path.read_bytes()), drawn(seed, mutant, runtimes="--runtimes" in arguments)
+        found, wanted = decode_run(path.read_bytes()), drawn(seed, mutant)
         assert (found.options, found.faults) == (wanted.options, wanted.faults)
 
 

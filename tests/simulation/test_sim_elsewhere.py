@@ -61,7 +61,7 @@ def test_a_seed_in_which_agents_go_elsewhere_finds_nothing(seed):
 def test_orders_that_customers_give_again_anywhere_are_charged_once_wherever_their_desks_go():
     seen = Counter()
     for seed in (3_000_014, 3_000_021, 3_000_028, 3_000_030, 3_000_031, 3_000_033):
-        what = draw_run(seed, runtimes=True, recovery=True, workload="orders", elsewhere=True)
+        what = draw_run(seed, recovery=True, workload="orders", elsewhere=True)
         assert what.options.elsewhere
         seen.update(carried_out(what))
     wanted = ("input.in_two_logs", "input.known_here", "input.duplicate", "restore.elsewhere", "restore.renamed")
@@ -117,14 +117,14 @@ def test_a_damaged_newest_epoch_is_passed_over_only_when_an_operator_names_an_ol
 
 
 def test_a_fork_runs_beside_and_reaches_nothing_outside():
-    what = draw_run(9, recovery=True, runtimes=True, workload="orders", elsewhere=False)
+    what = draw_run(9, recovery=True, workload="orders", elsewhere=False)
     what.options.interval_ns, what.options.faults_ns = 400 * MS, 4 * SECOND
     what.faults = [fault("fork", 3.5)]
     assert carried_out(what)["fork.run"] == 1
 
 
 def test_an_operator_settles_what_nothing_else_can():
-    what = draw_run(25, recovery=True, runtimes=True, workload="orders")
+    what = draw_run(25, recovery=True, workload="orders")
     what.options.settled = True
     assert carried_out(what)["turn.parked"]
 

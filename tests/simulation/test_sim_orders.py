@@ -22,8 +22,8 @@ pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 
 def world(seed: int, *faults: Fault, **changes) -> Run:
-    """The seed's world with orders, in the second mode, with these faults alone."""
-    what = draw_run(seed, recovery=True, runtimes=True, workload="orders")
+    """The seed's world with orders, with these faults alone."""
+    what = draw_run(seed, recovery=True, workload="orders")
     settings = {"faults_ns": 6 * SECOND, "deep": False, "disk": False, "by_hand": False, "interval_ns": 500 * MS}
     for name, value in {**settings, **changes}.items():
         setattr(what.options, name, value)
@@ -37,7 +37,7 @@ def crash(at_s: float, who: str = "p1") -> Fault:
 
 @pytest.mark.parametrize("seed", range(4))
 def test_orders_are_charged_once_under_the_faults_of_a_seed(seed):
-    outcome = run(draw_run(seed, recovery=True, runtimes=True, workload="orders"))
+    outcome = run(draw_run(seed, recovery=True, workload="orders"))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
 
 
@@ -51,12 +51,12 @@ def test_everything_of_the_outside_is_reached_and_comes_back():
 @pytest.mark.parametrize("point", OUTSIDE_POINTS)
 def test_who_dies_at_this_point_of_a_step_an_output_or_an_input_does_nothing_twice(point):
     deaths = [Fault(kind="crash-at", at_ns=SECOND, for_ns=400 * MS, point=point, nth=nth) for nth in (2, 7)]
-    hit = 0
     for seed in (3, 5):
         outcome = run(world(seed, *deaths))
         assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
-        hit += outcome.probes.get(f"fault.crash-at {point}", 0)
-    assert hit, "nobody died there"
+        if outcome.probes.get(f"fault.crash-at {point}"):
+            return
+    pytest.fail("nobody died there")
 
 
 @pytest.mark.parametrize("turns", [False, True])

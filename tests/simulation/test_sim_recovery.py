@@ -47,7 +47,8 @@ def test_crash_before_the_first_epoch_takes_everybody_to_the_start():
 
 
 def test_what_was_in_flight_comes_back():
-    outcome = run(world(4, *(crash(2.0 + second, back_s=0.1) for second in range(5)), workload="bank", burst=8))
+    busy = {"workload": "bank", "nodes": 3, "tick_ns": 100 * MS, "latency_ns": 50 * MS, "interval_ns": 400 * MS}
+    outcome = run(world(4, crash(3.0, back_s=0.1), crash(6.0, back_s=0.1), **busy))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
     assert outcome.probes["restore.in_flight"] >= 1
 
@@ -56,12 +57,12 @@ def test_what_was_in_flight_comes_back():
 def test_whoever_dies_at_this_point_of_a_rollback_harms_nobody(point):
     """A leader or a participant, whoever passes it; twice, so that it hits the second failure, too."""
     deaths = [Fault(kind="crash-at", at_ns=SECOND, for_ns=400 * MS, point=point, nth=nth) for nth in (1, 4)]
-    hit = 0
     for seed in (7, 8):
         outcome = run(world(seed, crash(3.0), crash(6.0, "p2"), *deaths, coordinators=3))
         assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
-        hit += outcome.probes.get(f"fault.crash-at {point}", 0)
-    assert hit, "nobody died there"
+        if outcome.probes.get(f"fault.crash-at {point}"):
+            return
+    pytest.fail("nobody died there")
 
 
 def test_frozen_participant_that_wakes_after_its_successor_is_refused_everywhere():

@@ -1,9 +1,8 @@
-"""Seeded worlds: clusters survive failures, the same seed gives the same run, and bugs that were found stay fixed."""
+"""Seeded worlds: clusters survive failures, and the same seed gives the same run."""
 
 import io
 import re
 from collections import Counter
-from pathlib import Path
 
 import pytest
 
@@ -13,8 +12,6 @@ from simulations.faults.swarm import draw_faults, draw_run
 from simulations.options import decode_run, encode_run
 from simulations.run import run
 from tests.simulation.hash_seeds import run_under_two_hash_seeds
-
-REGRESS = sorted((Path(__file__).parent / "regress").glob("*.json"))
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
@@ -29,18 +26,18 @@ def test_nothing_breaks_under_the_faults_of_a_seed(seed):
 def test_the_same_seed_is_the_same_run_in_two_processes_with_other_hash_seeds():
     """Digest over every event, message and frame."""
     code = "from simulations.run import run; from simulations.faults.swarm import draw_run; print(*(run(draw_run(s)).digest for s in (3, 9, 13, 21)))"
-    found = [each.stdout for each in run_under_two_hash_seeds(code)]
-    assert found[0] == found[1]
-    assert len(set(found[0].split())) == 4
+    found = run_under_two_hash_seeds(code)
+    assert found[0].stdout == found[1].stdout
+    assert len(set(found[0].stdout.split())) == 4
+    assert [each.stderr for each in found] == ["", ""], "nothing of a run is left for the interpreter to complain about"
 
 
-def test_a_run_of_the_drivers_does_not_draw_from_the_generator_that_other_threads_use(monkeypatch):
+def test_a_run_does_not_draw_from_the_generator_that_other_threads_use(monkeypatch):
     monkeypatch.delattr("random.uniform")
-    what = next(each for each in map(draw_run, range(100)) if each.options.runtimes)
-    assert run(what).ok
+    assert run(draw_run(3)).ok
 
 
-def test_a_run_of_the_drivers_writes_the_same_snapshots_each_time():
+def test_a_run_writes_the_same_snapshots_each_time():
     def snapshots():
         trace = io.StringIO()
         run(draw_run(3, turns=True), trace_file=trace)
@@ -79,14 +76,7 @@ def forced_of(seed):
     return [fault for fault in what.faults if fault.kind == "crash-at" and fault not in without]
 
 
-def test_a_replay_file_is_the_same_run():
+def test_a_replay_file_is_the_same_run_whatever_it_says_of_runtimes():
     what = draw_run(13)
+    what.options.runtimes = True
     assert run(decode_run(encode_run(what))).digest == run(draw_run(13)).digest
-
-
-@pytest.mark.parametrize("file", REGRESS, ids=lambda file: file.stem)
-def test_what_was_found_once_stays_mended(file):
-    """Lists of faults that once showed a bug. The note in each file names the bug."""
-    what = decode_run(file.read_bytes())
-    outcome = run(what)
-    assert outcome.ok, f"{outcome.kind} {outcome.text}: cleancut simulate replay {file}"

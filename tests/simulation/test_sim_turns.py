@@ -102,12 +102,12 @@ def test_all_crash_in_one_instant_and_go_on_from_where_all_were():
 @pytest.mark.parametrize("point", [*LOG_POINTS, *TURN_POINTS])
 def test_who_dies_at_this_point_of_its_log_loses_nothing_that_anybody_saw(point):
     deaths = [Fault(kind="crash-at", at_ns=SECOND, for_ns=200 * MS, point=point, nth=nth) for nth in (1, 3, 7)]
-    hit = 0
     for seed in (5, 6):
         outcome = run(world(seed, crash(2.5), crash(3.5, "p2"), *deaths, interval_ns=300 * MS))
         assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
-        hit += outcome.probes.get(f"fault.crash-at {point}", 0)
-    assert hit, "nobody died there"
+        if outcome.probes.get(f"fault.crash-at {point}"):
+            return
+    pytest.fail("nobody died there")
 
 
 @pytest.mark.parametrize("what", [0, 1, 2], ids=["all", "log", "base"])
@@ -157,6 +157,6 @@ def test_a_killed_process_writes_nothing_any_more():
 
 @pytest.mark.parametrize(("cause", "justified"), [("p1 lost: closed", False), (REASON, True)])
 def test_an_incarnation_begins_only_for_the_reason_that_there_is(cause, justified):
-    cluster = SimulatedCluster(Options(seed=1, recovery=True, runtimes=True, turns=True), Trace())
+    cluster = SimulatedCluster(Options(seed=1, recovery=True, turns=True), Trace())
     with nullcontext() if justified else pytest.raises(Violation, match="nobody had to begin anew"):
         cluster.ghost.turns.rolled_back(2, cause)

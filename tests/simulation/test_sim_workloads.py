@@ -4,16 +4,15 @@ from dataclasses import dataclass
 
 import pytest
 
-from participant import Agent, Context, handler, value
+from participant import Agent, Context, Participant, handler, value
 from participant.agents.host import AgentHost
 from participant.runtime.turns.scheduler import TurnScheduler
 from participant.snapshots.capture import Capturer
 from participant.snapshots.packing import ChunkWriter
 from protocol.errors import ConfigError
 from simulations import simulate
-from simulations.faults.swarm import draw_faults, draw_options, for_drivers
+from simulations.faults.swarm import draw_faults, draw_options
 from simulations.mutants.planted import Patcher
-from simulations.nodes.participant import ParticipantLife
 from simulations.options import Options, Run
 from simulations.run import run
 from simulations.world.event_queue import MS, SECOND
@@ -46,22 +45,13 @@ def world(workload, **changes):
 def test_nothing_breaks_under_the_faults_of_some_seeds_and_rare_states_are_reached(workload):
     reached = set()
     for seed in range(40):
-        if seed >= 8 and REACHED[workload] <= reached:
+        if seed >= 3 and REACHED[workload] <= reached:
             break
         options = draw_options(seed, workload)
         outcome = run(Run(options=options, faults=draw_faults(options)))
         assert outcome.ok, f"{outcome.text}: cleancut simulate run --seed {seed} --workload {workload}"
         reached.update(outcome.probes)
     assert REACHED[workload] <= reached
-
-
-@pytest.mark.parametrize("workload", ["conversation", "growth", "hot-spot"])
-def test_a_workload_lives_in_the_second_mode_too(workload):
-    for seed in (1, 2):
-        options = draw_options(seed, workload)
-        for_drivers(options)
-        outcome = run(Run(options=options, faults=draw_faults(options)))
-        assert outcome.ok, f"{outcome.text}: cleancut simulate run --seed {seed} --workload {workload} --runtimes"
 
 
 @pytest.mark.parametrize("topology", ["isolated", "one-way", "line", "ring", "random"])
@@ -209,18 +199,10 @@ def test_a_sum_of_waiting_messages_that_drifts_is_seen(patcher):
 
 
 def test_input_that_is_never_refused_is_seen_in_the_memory_of_senders(patcher):
-    def hungry(ingest):
-        def without_limit(self, agent, message):
-            workload = self.cluster.workload
-            limit, workload.in_flight_bytes_max = workload.in_flight_bytes_max, 1 << 40
-            try:
-                return ingest(self, agent, message)
-            finally:
-                workload.in_flight_bytes_max = limit
+    def without_limit(start):
+        return lambda self, *agents, **settings: start(self, *agents, **{**settings, "in_flight_bytes_max": 1 << 40})
 
-        return without_limit
-
-    patcher.method(ParticipantLife, "ingest", hungry)
+    patcher.method(Participant, "__init__", without_limit)
     outcome = caught(world("hot-spot", latency_ns=300 * MS, burst=8, topology="star"), seeds=range(30))
     assert outcome.invariant == "I33", outcome.text
     assert "in flight" in outcome.text

@@ -142,8 +142,7 @@ def run_fork(cluster: SimulatedCluster) -> None:
     cluster.workload.switch.on = False
     demand_quiet(cluster)
     demand_commits(cluster, 1)
-    if cluster.options.runtimes:
-        demand_nothing_left(cluster)
+    demand_nothing_left(cluster)
     touched = cluster.workload.touched()
     if touched:
         raise Violation("I37", f"a fork in dry-run reaches what is outside of it: {touched[0]}, of {len(touched)}")

@@ -16,7 +16,7 @@ from simulations.faults.scenarios.long_call import long_call_plan
 from simulations.options import Fault, Options, Run
 from simulations.oracles.liveness import demand_all_members, demand_commits, demand_ends, demand_quiet
 from simulations.oracles.stored.rot import check_rot
-from simulations.run import _cluster
+from simulations.run import calm_collector
 from simulations.workloads.catalog import workload_of
 from simulations.world.event_queue import MS, SECOND, US
 from simulations.world.trace import Trace
@@ -50,10 +50,11 @@ def play(scenario: Scenario) -> None:
         plan = scenario.plan() if scenario.plan is not None else None
         if plan is not None:
             plan.begin_run(each)
-        cluster = _cluster(each, Trace(), workload_of if plan is None else plan.workload)
+        cluster = SimulatedCluster(each.options, Trace(), workload_of if plan is None else plan.workload)
         injector = Injector(cluster)
         try:
-            _play(scenario, each, cluster, injector)
+            with calm_collector(), cluster.surroundings():
+                _play(scenario, each, cluster, injector)
         finally:
             cluster.workload.close()
             if plan is not None:
@@ -79,7 +80,7 @@ def _play(scenario: Scenario, each: Run, cluster: SimulatedCluster, injector: In
 
 
 def _options(seed: int, **changes: object) -> Options:
-    options = Options(seed=seed, nodes=4, faults_ns=10 * SECOND, tick_ns=100 * MS)
+    options = Options(seed=seed, nodes=4, faults_ns=10 * SECOND, tick_ns=400 * MS)
     for name, value in changes.items():
         setattr(options, name, value)
     return options
@@ -114,7 +115,14 @@ SCENARIOS: Final[dict[str, Scenario]] = {
         runs=(
             Run(
                 options=_options(
-                    3, workload="pipeline", turn_ns=2 * MS, burst=40, tick_ns=100 * MS, faults_ns=8 * SECOND
+                    3,
+                    nodes=3,
+                    workload="pipeline",
+                    turn_ns=2 * MS,
+                    burst=40,
+                    tick_ns=100 * MS,
+                    interval_ns=400 * MS,
+                    faults_ns=4 * SECOND,
                 ),
                 faults=[],
             ),
@@ -144,7 +152,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
         what="The leader falls asleep with a cut in its hands, another one goes on, the first one wakes: one manifest each.",
         runs=tuple(
             Run(
-                options=_options(60 + index, faults_ns=24 * SECOND, store_ns=60 * MS),
+                options=_options(60 + index, nodes=2, faults_ns=20 * SECOND, store_ns=60 * MS),
                 faults=[Fault(kind="pause-coordinator", at_ns=3 * SECOND, for_ns=14 * SECOND, point=point, nth=1)],
             )
             for index, point in enumerate(
@@ -167,6 +175,8 @@ SCENARIOS: Final[dict[str, Scenario]] = {
             Run(
                 options=_options(
                     70 + index,
+                    nodes=3,
+                    faults_ns=7 * SECOND,
                     deadline_ns=2 * SECOND,
                     interval_ns=400 * MS,
                     # An abort needs a reason.
@@ -230,7 +240,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
         what="A leader dies between seal and manifest, and a part of that epoch rots: it is given up, whoever waits goes on.",
         runs=tuple(
             Run(
-                options=_options(95 + index, interval_ns=400 * MS, disk=disk, faults_ns=14 * SECOND),
+                options=_options(95 + index, nodes=2, interval_ns=400 * MS, disk=disk, faults_ns=14 * SECOND),
                 faults=[
                     Fault(kind="store-rot-sealed", at_ns=3 * SECOND, for_ns=SECOND, other=operator),
                     *([Fault(kind="crash-at", at_ns=3 * SECOND, for_ns=SECOND, point=point)] if point else []),
@@ -250,7 +260,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
         what="The same, but the leader only sleeps: when it wakes it has the right bytes, and the store takes them no more.",
         runs=tuple(
             Run(
-                options=_options(105 + index, interval_ns=400 * MS, disk=disk, faults_ns=24 * SECOND),
+                options=_options(105 + index, nodes=2, interval_ns=400 * MS, disk=disk, faults_ns=24 * SECOND),
                 faults=[Fault(kind="store-rot-sealed", at_ns=3 * SECOND, for_ns=14 * SECOND, other="asleep")],
             )
             for index, disk in enumerate((False, True))

@@ -2,7 +2,8 @@
 
 Before the product accepts an input, it compares the limit with sums that it keeps up to date. This judge computes the sums from the queues
 themselves. If all messages come from outside and agents only pass them on, there is at most the limit and one message in flight. A message may
-grow while it is passed on. Messages for an agent that nobody hosts have a limit of their own, and keep no other input out.
+grow while it is passed on. Messages for an agent that nobody hosts, or for a participant without a connection, have a limit of their
+own, and keep no other input out.
 """
 
 from __future__ import annotations
@@ -18,6 +19,12 @@ MESSAGE_MAX: Final = 2_000
 """Bytes of one message, its envelope included."""
 
 
+def held_up_bytes(life: ParticipantLife) -> int:
+    """Bytes that cannot leave now, because their agent is missing or out of reach."""
+    peers = life.machine.router.peers()
+    return life.machine.unrouted_bytes + sum(peer.outgoing_bytes for peer in peers if not peer.connected)
+
+
 def check_memory(life: ParticipantLife, limit: int, *, growth: int, bounded: bool = True, held_up: int = 0) -> None:
     """Judge one participant now.
 
@@ -26,7 +33,7 @@ def check_memory(life: ParticipantLife, limit: int, *, growth: int, bounded: boo
         limit: On what is in flight when an input is accepted.
         growth: A message may grow by this factor while it is passed on.
         bounded: All of its input comes from outside; False: only the sums are looked at.
-        held_up: Bytes that waited for a missing agent when the last input was accepted.
+        held_up: `held_up_bytes` when the last input was accepted.
 
     Raises:
         Violation: I33.

@@ -80,7 +80,7 @@ class GrowthLedger:
             part, what = judge_growth(where, before, snapshot, fields)
         except Violation:
             damaged = before is not None and any(pack_key(pack) in cluster.store.spoiled.meant for pack in before.packs)
-            if not (damaged and cluster.options.runtimes):  # only the real drivers scrub
+            if not damaged:
                 raise
             part, what = judge_growth(where, None, snapshot, fields)
         self._parts[cut.session, agent, epoch] = part

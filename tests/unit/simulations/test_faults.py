@@ -1,11 +1,13 @@
 """Shapes of partitions, operators, and the list of what a sweep must reach."""
 
+from contextlib import contextmanager
+
 import pytest
 
 from protocol.system.failpoints import POINTS as REAL_POINTS
+from simulations.cluster.cluster import SimulatedCluster
 from simulations.faults.checkpoints import CHECKPOINT_POINTS
 from simulations.faults.injection import (
-    DRIVERS_ONLY,
     KINDS,
     LOSSES_ONLY,
     NOT_IN_WORLDS,
@@ -17,19 +19,20 @@ from simulations.faults.injection import (
     TURNS_ONLY,
     Injector,
 )
-from simulations.nodes.cluster import SimulatedCluster
 from simulations.options import Fault, Options
 from simulations.sweeps.coverage import WANTED_PROBES
 from simulations.world.event_queue import SECOND
 from simulations.world.trace import Trace
 
 
-def cluster_with(*faults: Fault, nodes: int = 6, **options: object) -> tuple[SimulatedCluster, Injector]:
-    cluster = SimulatedCluster(Options(seed=3, nodes=nodes, **options), Trace())
+@contextmanager
+def cluster_with(*faults: Fault, nodes: int = 6):
+    cluster = SimulatedCluster(Options(seed=3, nodes=nodes), Trace())
     injector = Injector(cluster)
-    cluster.boot()
-    injector.inject(list(faults))
-    return cluster, injector
+    with cluster.surroundings():
+        cluster.boot()
+        injector.inject(list(faults))
+        yield cluster, injector
 
 
 def reachable(cluster: SimulatedCluster) -> dict[str, set[str]]:
@@ -41,13 +44,13 @@ def reachable(cluster: SimulatedCluster) -> dict[str, set[str]]:
 
 
 def split(kind: str, **more: str) -> dict[str, set[str]]:
-    cluster, injector = cluster_with(Fault(kind=kind, at_ns=SECOND, for_ns=SECOND, **more))
-    cluster.world.run(SECOND + 1)
-    found = reachable(cluster)
-    assert injector.fired == {kind: 1}
-    cluster.world.run(2 * SECOND + 1)
-    assert all(len(others) == 5 for others in reachable(cluster).values()), "it is over"
-    return found
+    with cluster_with(Fault(kind=kind, at_ns=SECOND, for_ns=SECOND, **more)) as (cluster, injector):
+        cluster.world.run(SECOND + 1)
+        found = reachable(cluster)
+        assert injector.fired == {kind: 1}
+        cluster.world.run(2 * SECOND + 1)
+        assert all(len(others) == 5 for others in reachable(cluster).values()), "it is over"
+        return found
 
 
 def test_in_a_ring_each_reaches_two_neighbours():
@@ -73,20 +76,20 @@ def test_a_lopsided_partition_takes_one_direction_only():
 
 
 def test_a_swizzle_clogs_and_unclogs_in_its_own_order_and_leaves_nothing():
-    cluster, injector = cluster_with(Fault(kind="swizzle", at_ns=SECOND, for_ns=2 * SECOND))
-    cluster.world.run(2 * SECOND)
-    assert any(len(others) < 5 for others in reachable(cluster).values())
-    cluster.world.run(4 * SECOND)
-    assert all(len(others) == 5 for others in reachable(cluster).values())
-    assert injector.fired["swizzle"] == 1
+    with cluster_with(Fault(kind="swizzle", at_ns=SECOND, for_ns=2 * SECOND)) as (cluster, injector):
+        cluster.world.run(2 * SECOND)
+        assert any(len(others) < 5 for others in reachable(cluster).values())
+        cluster.world.run(4 * SECOND)
+        assert all(len(others) == 5 for others in reachable(cluster).values())
+        assert injector.fired["swizzle"] == 1
 
 
 def test_an_operators_abort_at_a_point_ends_the_epoch_by_that_name():
-    cluster, injector = cluster_with(Fault(kind="abort", at_ns=SECOND, point="order.sent"), nodes=3)
-    cluster.world.run(5 * SECOND)
-    assert injector.fired["abort"] == 1
-    assert cluster.oracles.history.aborts == 1
-    assert cluster.oracles.history.commits >= 1
+    with cluster_with(Fault(kind="abort", at_ns=SECOND, point="order.sent"), nodes=3) as (cluster, injector):
+        cluster.world.run(5 * SECOND)
+        assert injector.fired["abort"] == 1
+        assert cluster.oracles.history.aborts == 1
+        assert cluster.oracles.history.commits >= 1
 
 
 def test_a_replica_that_was_away_gets_a_snapshot_and_agrees_with_the_others():
@@ -96,13 +99,13 @@ def test_a_replica_that_was_away_gets_a_snapshot_and_agrees_with_the_others():
         for name in ("c1", "c2", "c3")
     ]
     for fault in away:
-        cluster, _ = cluster_with(fault, nodes=2)
-        cluster.world.run(8 * SECOND)
-        known: dict[int, str] = {}
-        for life in cluster.log.lives.values():
-            assert known.setdefault(life.applied, life.ledger.digest()) == life.ledger.digest()
-        if cluster.probes.hits.get("log.snapshot_installed"):
-            return
+        with cluster_with(fault, nodes=2) as (cluster, _):
+            cluster.world.run(8 * SECOND)
+            known: dict[int, str] = {}
+            for life in cluster.log.lives.values():
+                assert known.setdefault(life.applied, life.ledger.digest()) == life.ledger.digest()
+            if cluster.probes.hits.get("log.snapshot_installed"):
+                return
     pytest.fail("no replica was sent a snapshot")
 
 
@@ -114,6 +117,6 @@ def test_points_are_those_of_the_product():
 
 
 def test_a_sweep_wants_every_kind_and_a_crash_at_every_point():
-    seldom = {*DRIVERS_ONLY, *TURNS_ONLY, *LOSSES_ONLY}
+    seldom = {*TURNS_ONLY, *LOSSES_ONLY}
     assert {f"fault.{kind}" for kind in KINDS if kind not in seldom} <= set(WANTED_PROBES)
     assert {f"fault.crash-at {point}" for point in (*POINTS, *SEALED_POINTS)} <= set(WANTED_PROBES)

@@ -4,13 +4,13 @@ import pytest
 
 from protocol.epochs.digests import digest, pack_key
 from protocol.errors import ObjectMissing, StoreError
-from protocol.ids import ClusterName
+from protocol.storage.repair import put_content
+from simulations.cluster.cluster import SimulatedCluster
+from simulations.cluster.stores import ProcessStore
 from simulations.options import Options
-from simulations.storage.object_store import SimulatedStore
 from simulations.storage.store_rot import HOWS, damaged
-from simulations.world.event_queue import SECOND, World
+from simulations.world.event_queue import SECOND
 from simulations.world.prng import stream
-from simulations.world.probes import Probes
 from simulations.world.trace import Trace
 
 DATA = b"what a participant has written, and means" * 20
@@ -20,15 +20,22 @@ class Put:
     """A store in a world of its own, and puts that are waited for."""
 
     def __init__(self, *, disk: bool = False, seed: int = 1) -> None:
-        self.world = World(Trace(), steps_max=100_000)
-        self.store = SimulatedStore(self.world, Options(seed=seed, disk=disk), ClusterName("c"), Probes())
-        self.store.crash = lambda who: None
+        cluster = SimulatedCluster(Options(seed=seed, disk=disk), Trace())
+        self.world, self.store = cluster.world, cluster.store
+        self.store.put_seen = None  # these bytes are no packs, so no oracle may look at them
+        self._of_process = ProcessStore(cluster, "p1", 1)
 
     def put(self, data: bytes, *, name=pack_key) -> tuple[str, list[StoreError | None]]:
         answers: list[StoreError | None] = []
         key = name(digest(data))
-        self.store.put("p1", key, data, answers.append)
-        self.world.run(self.world.now + 20 * SECOND)
+        self.world.run(self.world.now + SECOND)
+        try:
+            put_content(self._of_process, key, data)
+        except StoreError as error:
+            answers.append(error)
+        else:
+            answers.append(None)
+        self.world.run(self.world.now + 19 * SECOND)
         return key, answers
 
 

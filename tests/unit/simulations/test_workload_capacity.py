@@ -2,14 +2,14 @@
 
 import pytest
 
+from participant.snapshots.packing import PIECE_BYTES
 from protocol.limits import CHANNEL_WINDOW_BYTES, MIB
+from simulations.cluster.cluster import SimulatedCluster
 from simulations.faults.swarm import draw_options, draw_run
-from simulations.nodes.cluster import SimulatedCluster
 from simulations.options import Options
 from simulations.workloads.capacity import (
     DRAWN_LOAD_MAX,
     LOAD_MAX,
-    SLICE_NS,
     captured_ns,
     drained_ns,
     frame_trip_ns,
@@ -35,7 +35,6 @@ def played(options, seconds):
         assert cluster.world.run(10 * SECOND, until=cluster.all_members)
         cluster.world.run(cluster.world.now + seconds * SECOND)
         streams = [stream for life in cluster.lives.values() for stream in life.ghost.incoming.values()]
-        cluster.unwind()
     return max((len(stream.sent), stream.delivered) for stream in streams)
 
 
@@ -88,10 +87,6 @@ def test_slower_agents_have_the_load_that_worlds_are_drawn_with():
     assert options.tick_ns == pytest.approx(before, rel=0.01)
 
 
-def test_drivers_keep_the_window_of_production():
-    assert load(options_of(window_bytes=1, runtimes=True)) < 0.01 < load(options_of(window_bytes=1))
-
-
 def test_a_queue_lasts_for_a_round_trip_a_message_and_longer_while_more_is_said():
     narrow = {"nodes": 2, "window_bytes": 1, "tick_ns": 200 * MS}
     quiet, busy = options_of(workload="ring", **narrow), options_of(workload="pipeline", burst=3, **narrow)
@@ -104,9 +99,11 @@ def test_a_queue_lasts_for_a_round_trip_a_message_and_longer_while_more_is_said(
 
 
 def test_a_mailbox_is_captured_piece_by_piece_and_never_in_more_pieces_than_messages():
-    small = options_of(piece_bytes=1, slice_steps=1, turn_ns=0)
-    assert captured_ns(small, 2400) == 2400 * SLICE_NS
-    assert captured_ns(options_of(piece_bytes=1, slice_steps=8, turn_ns=0), 2400) == 300 * SLICE_NS
-    assert captured_ns(options_of(piece_bytes=1, slice_steps=1, turn_ns=MS), 2400) > 10 * SECOND, "turns go on"
-    assert captured_ns(options_of(slice_steps=1), 2400) < 10 * MS
-    assert captured_ns(options_of(piece_bytes=1, slice_steps=1, runtimes=True), 2400) == 0
+    def captured(**changes):
+        return captured_ns(options_of(**{"piece_bytes": 1, "slice_steps": 1, **changes}), 2400)
+
+    assert captured() == captured(piece_bytes=7) == 2400 * 7 * 1000
+    assert captured(slice_steps=6) == 2400 * 2 * 1000
+    assert captured(turn_ns=MS) > 10 * SECOND, "turns go on"
+    assert captured(piece_bytes=PIECE_BYTES) < 10 * MS
+    assert captured(pack_bytes=1) - captured() == 2400 * 2 * options_of().store_ns, "each piece is a put"

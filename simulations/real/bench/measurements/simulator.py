@@ -44,10 +44,7 @@ async def run(settings: Settings) -> list[Row]:
         events, virtual_ns = 0, 0
         began = time.process_time()
         for seed in seeds:
-            what = draw_run(seed)
-            if what.options.runtimes:
-                continue  # this benchmark measures the first mode only
-            outcome = run_one(what)
+            outcome = run_one(draw_run(seed))
             assert outcome.ok, f"seed {seed}: {outcome.text}"
             events += outcome.events
             virtual_ns += outcome.virtual_ns

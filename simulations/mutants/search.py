@@ -1,0 +1,263 @@
+"""Searches for a seed at which a planted bug is caught, and keeps the table of these seeds.
+
+The table is in ``docs/design/simulator.md``. A search begins at the seed that the table has, so it usually takes one run. A change of
+the product may shift the events of that seed. Then the search goes on from seed 0.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from simulations.mutants.planted import MUTANTS
+from simulations.run import run
+from simulations.sweeps.seeds import drawn, run_seed
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+HEAD: Final = "| planted bug | what | caught at seed | by |\n| --- | --- | --- | --- |"
+TABLE: Final = re.compile(r"(?<=<!-- mutants: begin -->).*(?=<!-- mutants: end -->)", re.DOTALL)
+_ROW: Final = re.compile(r"^\| `(.+?)` \| .* \| (\d+) \| (.+) \|$", re.MULTILINE)
+
+
+class Caught(NamedTuple):
+    """Where a planted bug is caught."""
+
+    seed: int
+    by: str
+    """The invariant."""
+
+
+def search(name: str, first: int, seeds: int) -> Caught | None:
+    """Run seed `first`, then those from 0 on, until an oracle that is there for this bug catches it; None: not within so many."""
+    wanted = MEANT_FOR.get(name, "").split()
+    for seed in [first, *(seed for seed in range(seeds) if seed != first)][:seeds]:
+        outcome = run_seed(seed, name)
+        if not outcome.ok and (outcome.invariant in wanted or not wanted) and _passes_without(name, seed):
+            return Caught(seed, outcome.invariant)
+    return None
+
+
+def _passes_without(name: str, seed: int) -> bool:
+    """Whether the bug is what fails the run. No sweep runs a world that was made for one bug, so it might fail by itself."""
+    if MUTANTS[name].faults is None and not MUTANTS[name].world:
+        return True
+    what = drawn(seed, name)
+    what.options.mutant = ""
+    return run(what).ok
+
+
+def row(name: str, caught: Caught | None) -> str:
+    """One line of the table."""
+    seed, by = caught or ("never", "")
+    return f"| `{name}` | {MUTANTS[name].what} | {seed} | {by} |"
+
+
+def read_table(page: str) -> dict[str, Caught]:
+    """The planted bugs that the table of a page has as caught."""
+    rows = _ROW.findall("".join(TABLE.findall(page)))
+    return {name: Caught(int(seed), by) for name, seed, by in rows}
+
+
+def with_table(page: str, found: Mapping[str, Caught | None]) -> str:
+    """The page with these rows in its table. The other rows stay."""
+    known = {**read_table(page), **found}
+    rows = "\n".join(row(name, known[name]) for name in MUTANTS if name in known)
+    return TABLE.sub(lambda _: f"\n\n{HEAD}\n{rows}\n\n", page)
+
+
+MEANT_FOR: Final = {
+    "late-marker": "I1 I2 I3 I4",
+    "late-marker-seen": "P1",
+    "always-idle": "I1 I60",
+    "deferred-never-sent": "I1 I2",
+    "idle-is-empty": "I1",
+    "idle-too-early": "I60",
+    "deferred-overwritten": "I1 I2",
+    "deferred-unlogged": "I31",
+    "no-fifo": "I6",
+    "repeats": "I6",
+    "early-ack": "L2",
+    "no-resend": "I6 L1 L2 L3",
+    "old-session": "I1 I2 I4 I6",
+    "early-report": "I1",
+    "stale-marker": "I1",
+    "newest-only": "I1",
+    "wrong-message": "I1 I5",
+    "live-state": "I26 I5",
+    "mailbox-forgotten": "I26",
+    "unrouted-forgotten": "I1",
+    "channel-dropped": "I1 I12",
+    "snapshot-before-packs": "I12",
+    "no-file-sync": "I12",
+    "no-folder-sync": "I12",
+    "sync-again": "I12",
+    "folder-believed": "I12",
+    "digest-unchecked": "I16",
+    "chunk-unchecked": "I16",
+    "packs-unread": "I16",
+    "listing-believed": "I14",
+    "damage-stays": "P4",
+    "packs-unscrubbed": "L11",
+    "layers-unscrubbed": "L11",
+    "scrub-needs-commits": "L11",
+    "damaged-pack-kept": "L11",
+    "mac-unchecked": "I6",
+    "aborted-forgets": "I26 I5",
+    "aborted-named": "I12 I15 L6",
+    "repeated-wrongly": "I1",
+    "repeated-wrongly-seen": "P1",
+    "never-repeated": "L6",
+    "timers-do-not-age": "I39",
+    "patch-empty": "I26",
+    "table-not-stored": "I12",
+    "busy-overlooked": "I26",
+    "any-report": "I1 I26 I7",
+    "epoch-reused": "I10 I11",
+    "manifest-before-seal": "I9",
+    "commit-before-manifest": "I12",
+    "told-at-seal": "I11",
+    "sealed-aborted": "I11",
+    "forsaken-unasked": "I11 I12",
+    "sealed-for-ever": "L1 L3",
+    "any-term": "I20",
+    "obeys-any-term": "I20",
+    "join-open": "AssertionError I1 I4 I7",
+    "maker-matters": "L1 L3 P4",
+    "no-retry": "L1",
+    "not-handed-over": "I26",
+    "handed-over-twice": "I26",
+    "timers-lost": "I26",
+    "state-kept": "I26 I5",
+    "not-acknowledged-again": "L3",
+    "begun-early": "I28",
+    "not-fenced": "I23",
+    "old-incarnation": "I22 I6",
+    "streams-kept": "L2",
+    "back-to-the-base": "I31",
+    "incarnation-in-memory": "I24",
+    "any-session": "I24",
+    "newer-dropped": "I25",
+    "restored-again": "I27",
+    "timers-twice": "I26",
+    "timers-by-wall-clock": "I39",
+    "no-way-further-back": "L8",
+    "input-of-two-hosts": "I6",
+    "input-had-forgotten": "I26 I6",
+    "input-stays-away": "I19",
+    "renamed-anew": "I29",
+    "input-misnamed": "I19 I29 I6",
+    "two-hosts": "I35",
+    "left-on-the-way": "I26 I5",
+    "names-on-the-way": "I26",
+    "names-of-one-rollback": "I35",
+    "map-unchecked": "I36",
+    "given-is-lost": "L3",
+    "given-up-unasked": "I35",
+    "begun-as-before": "I6",
+    "behind-its-sender": "I6",
+    "policy-ignored": "I31",
+    "owner-unchecked": "I39",
+    "claim-after-call": "I29",
+    "token-of-chance": "I29",
+    "input-by-its-place": "I29",
+    "identity-is-the-name": "I29",
+    "ledger-rolls-back": "I29",
+    "undone-at-own-place": "I29",
+    "undone-of-any-arguments": "I29",
+    "log-without-sync": "I19 I29",
+    "acknowledged-at-once": "I19 I29",
+    "released-at-emit": "I30",
+    "released-by-the-newest": "I30",
+    "outputs-forgotten": "I30",
+    "sinks-unfenced": "I23",
+    "input-not-replayed": "I19",
+    "word-overrides": "I29",
+    "fork-charges": "I37",
+    "fork-delivers": "I37",
+    "acknowledged-unlogged": "I17",
+    "sent-unlogged": "I17 I31 I6",
+    "released-unlogged": "I30",
+    "reported-unlogged": "I17",
+    "beginning-unlogged": "I17",
+    "holes-passed-over": "I17 I31",
+    "logged-timers-by-wall-clock": "I39",
+    "rebased-beside": "P1",
+    "unknown-not-rebased": "P1",
+    "truncated-at-report": "I31",
+    "believed-unsynced": "I31",
+    "failed-sync-forgotten": "I31",
+    "not-claimed": "I17",
+    "twins-input-unread": "I19 I31",
+    "own-agents-only": "I31",
+    "hasty-rollback": "I31",
+    "works-on": "I40",
+    "leaves-in-flight": "I40",
+    "suspended-unlisted": "I40",
+    "suspended-forgotten": "I35",
+    "held-sent-twice": "I35 I40",
+    "arrival-unlogged": "I31",
+    "unheard-report": "I12",
+    "effects-reversed": "I1 I22 I6 L1 L2 L3 P1",
+    "orders-reversed": "L1 L2 L3",
+    "replaced-kept": "L7",
+    "store-awaited": "L1",
+    "timer-kept": "L1 L2 L3",
+    "timer-unheard": "L2",
+    "failure-unheard": "I12",
+    "lost-unsaid": "L7",
+    "busy-unheard": "I43",
+    "busy-needs-connection": "I43",
+    "busy-newcomer-hurried": "I43",
+    "busy-for-ever": "I43",
+    "change-unheard": "L10",
+    "reports-wait-for-ever": "P4",
+    "abort-overtakes-reports": "P4",
+    "seal-drops-reports": "I8",
+    "never-idle": "L10",
+    "impatient": "I41",
+    "pauses-stay-short": "I41",
+    "retry-overtaken": "I41",
+    "letter-not-kept": "I41",
+    "letters-stale": "I41",
+    "letters-not-restored": "I41",
+    "retried-letter-stays": "I41",
+    "decision-durable-at-once": "I42",
+    "decision-unlogged": "I41",
+    "failed-step-stays": "I41",
+    "finished-steps-anew": "I29",
+    "newest-marked-only": "I15",
+    "steps-expire-at-once": "I29",
+    "call-asked-again": "I44",
+    "call-not-restored": "I44",
+    "call-unlogged": "I44",
+    "answer-in-flight-ignored": "I44",
+    "call-failure-untold": "I44",
+    "circle-unseen": "I44",
+    "reply-early": "I45",
+    "replies-not-restored": "I45",
+    "sleeps-unsaved": "I51",
+    "oversleeps": "I50",
+    "wakes-without-timers": "I51",
+    "asleep-with-mail": "I17 I26 I50",
+    "sleeper-stays": "I51 P1",
+    "forget-unlogged": "I17 I31",
+    "forget-drops-mail": "I51",
+    "forget-keeps-own": "I51",
+    "begins-with-old-ids": "I50",
+    "shard-works-on": "I40 I50",
+    "shard-not-drained": "I40 I50",
+    "shard-sent-by-both": "I1 I50 I6",
+    "shard-unlogged": "I17 I31",
+    "shard-never-released": "I50",
+    "begins-without-doubt": "I29",
+    "begins-without-undone": "I29",
+    "checkpoint-without-unacknowledged": "I6",
+    "checkpoint-ahead-of-log": "I52",
+    "checkpoint-of-any-base": "I31",
+    "checkpoint-unread": "I52",
+    "checkpoint-without-steps": "I52",
+    "checkpoint-built-upon": "I12 I52",
+}
+"""Planted bug -> the invariants whose oracles are there for it. A run that fails for another reason says nothing of these oracles."""
