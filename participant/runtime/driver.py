@@ -311,7 +311,7 @@ class Driver:
             observer=self.observer,
         )
         self.scheduler: TurnScheduler = TurnScheduler(
-            (), clock=self.clock, listener=outcomes, tasks=self.tasks, steps=self.steps, hooks=self.program.hooks
+            clock=self.clock, listener=outcomes, tasks=self.tasks, steps=self.steps, hooks=self.program.hooks
         )
         if self.turn_log is not None:
             self.scheduler.log_turns = lambda turns: turn_log.turns(turns, self.machine)

@@ -121,7 +121,6 @@ class TurnScheduler(Part):
 
     def __init__(
         self,
-        hosts: Iterable[AgentHost],
         *,
         clock: Clock,
         listener: TurnListener,
@@ -148,7 +147,7 @@ class TurnScheduler(Part):
         self._dropped_wakes = 0
         self._noted: dict[AgentHost, None] = {}
         """See `troubled`."""
-        self.set_hosts(hosts)
+        self._runners: dict[str, _Runner] = {}
         self._clock = clock
         self._stopwatch = clock.stopwatch
         self._listener = listener
@@ -470,11 +469,6 @@ class TurnScheduler(Part):
                 worker.cancel()
                 host.turn.abandon()
                 self.note(host)
-
-    def set_hosts(self, hosts: Iterable[AgentHost]) -> None:
-        """Set the agents that are here from now on. Call this after `halt`."""
-        assert not self._running, "agents change between two incarnations"
-        self._runners: dict[str, _Runner] = {host.id: self._runner_for(host) for host in hosts if not host.forgotten}
 
     def _runner_for(self, host: AgentHost) -> _Runner:
         host.steps = self._steps
