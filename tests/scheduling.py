@@ -4,20 +4,18 @@ Tests of clusters mostly wait, for a lease or an election; simulations, properti
 computes while the others wait. A worker whose kind has run out takes the other kind.
 """
 
-import re
-
 from xdist.scheduler import LoadFileScheduling
 
 COMPUTING = ("tests/simulation/", "tests/model/", "tests/property/")
 LONG_FILES = ("tests/e2e/", "tests/stores/", "tests/benchmarks/", "tests/typing/", "tests/smoke/")
 """They begin first: a long file that begins last leaves the other workers idle."""
-SPREAD = re.compile(r"tests/(simulation/(planted_bugs|regress)/|model/test_model\.py)")
+SPREAD = ("tests/simulation/test_sim_mutants.py", "tests/simulation/regress/", "tests/model/test_model.py")
 """Long files whose tests share nothing. Any other file stays on one worker, so that its tests can share a cluster."""
 
 
 class ByKindOfWork(LoadFileScheduling):
     def _split_scope(self, nodeid):
-        return nodeid if SPREAD.match(nodeid) else super()._split_scope(nodeid)
+        return nodeid if nodeid.startswith(SPREAD) else super()._split_scope(nodeid)
 
     def _assign_work_unit(self, node):
         computes = node is self.nodes[0]

@@ -2,7 +2,8 @@
 
 from types import SimpleNamespace
 
-from tests.scheduling import ByKindOfWork
+from tests.prerequisites import ROOT
+from tests.scheduling import COMPUTING, LONG_FILES, SPREAD, ByKindOfWork
 
 TESTS = [
     "tests/integration/with_servers/test_short.py::one",
@@ -42,3 +43,7 @@ def test_one_worker_computes_and_the_other_begins_with_the_long_files():
     for number in (2, 3):
         scheduler.mark_test_complete(waiting, number)
     assert waiting.given[2:] == [TESTS[5:6]], "who has run out of its kind takes the other"
+
+
+def test_what_the_schedule_names_is_there():
+    assert [path for path in (*COMPUTING, *LONG_FILES, *SPREAD) if not (ROOT / path).exists()] == []
