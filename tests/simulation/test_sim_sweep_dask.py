@@ -7,13 +7,13 @@ import json
 import os
 import subprocess
 import sys
-import time
 from contextlib import contextmanager
 
 import pytest
 
 from simulations.build import PACKAGES
 from tests.simulation.frozen_tree import copy_of_packages
+from tests.waiting import block_until
 
 WAIT_SECONDS = 60
 SEEDS = "0..3"
@@ -58,7 +58,7 @@ def scheduler(tree, folder):
     file = folder / "scheduler.json"
     arguments = ["--host", "127.0.0.1", "--port", "0", "--no-dashboard", "--scheduler-file", str(file)]
     with started("distributed.cli.dask_scheduler", *arguments, tree=tree) as process:
-        until(lambda: file.exists() and file.read_text().endswith("}"), process)
+        while_it_runs(process, lambda: file.exists() and file.read_text().endswith("}"))
         yield process, json.loads(file.read_text())["address"]
 
 
@@ -68,12 +68,13 @@ def worker(tree, address, folder):
     return started("distributed.cli.dask_worker", address, *arguments, *place, tree=tree)
 
 
-def until(condition, process):
-    deadline = time.monotonic() + WAIT_SECONDS
-    while not condition():
-        assert process.poll() is None, "it has ended"
-        assert time.monotonic() < deadline, "it does not come up"
-        time.sleep(0.05)
+def while_it_runs(process, condition):
+    def is_met():
+        found = condition()
+        assert found or process.poll() is None, "it has ended"
+        return found
+
+    block_until(is_met, "it comes up", WAIT_SECONDS)
 
 
 def command(*arguments):
@@ -129,7 +130,7 @@ def test_seeds_of_a_worker_that_dies_are_run_by_another(tree, tmp_path):
     here = sweep(tree, "--seeds", SEEDS, "--json")
     with scheduler(tree, tmp_path) as (_, address), worker(tree, address, tmp_path / "one"):
         with worker(tree, address, tmp_path / "two") as mortal, asking(tree, address, "--json") as asked:
-            until(lambda: busy(address) == 2, asked)
+            while_it_runs(asked, lambda: busy(address) == 2)
             mortal.kill()
             output, errors = asked.communicate(timeout=200)
         assert asked.returncode == 0, errors
@@ -168,7 +169,7 @@ def test_a_scheduler_that_goes_away_ends_the_sweep_with_what_there_is(tree, tmp_
         worker(tree, address, tmp_path / "one"),
         asking(tree, address) as asked,
     ):
-        until(lambda: busy(address) == 1, asked)
+        while_it_runs(asked, lambda: busy(address) == 1)
         process.kill()
         _, errors = asked.communicate(timeout=200)
     assert asked.returncode == 5, errors

@@ -9,17 +9,12 @@ import pytest
 
 from cleancut import Agent, Participant, handler, keyed, message, value
 from cleancut.testing import Cluster
+from tests.waiting import until
 
 
 @dataclasses.dataclass
 class Go:
     pass
-
-
-async def until(condition):
-    async with asyncio.timeout(30):
-        while not condition():  # noqa: ASYNC110 - nothing signals these conditions
-            await asyncio.sleep(0.01)
 
 
 def chat_with(turn):
