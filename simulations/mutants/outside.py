@@ -29,7 +29,7 @@ def claim_after_call(patcher: Patcher) -> None:
             value: object = None
             while True:
                 try:
-                    value = await self._call(call, call.function, call.arguments, self._keywords(call, token))
+                    value = await self._limited(call, call.function, call.arguments, self._keywords(call, token))
                     break
                 except Exception:  # noqa: BLE001 - the bank's failures: it tries again
                     await self._pause(token, 50_000_000)

@@ -565,6 +565,14 @@ _BUSY: Final = {
 """The same, with messages in flight at most cuts."""
 _OVERLAPPING: Final = {**_BUSY, "max_concurrent": 3, "interval_ns": 20 * MS, "pause_ns": 0, "faults_ns": 2 * SECOND}
 """An epoch begins before the one before has closed its channels."""
+_SELDOM: Final = {
+    **_SMALL,
+    "workload": "hot-spot",
+    "tick_ns": 2 * SECOND,
+    "latency_ns": 40 * MS,
+    "faults_ns": 9 * SECOND,
+}
+"""Jobs are seldom, so one may be on its way to a participant in which nothing has changed."""
 _SLOW: Final = {"interval_ns": 3 * SECOND, "max_concurrent": 1, "tick_ns": SECOND, "burst": 1, "deep": False}
 """For bugs that show only when minutes have passed: little happens in them, so the run is short."""
 
@@ -703,7 +711,10 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="frames are taken whatever their MAC is", patch=at_store.mac_unchecked, faults=("forge",), world=_BUSY
     ),
     "aborted-forgets": Mutant(
-        what="what had changed before an aborted epoch counts as stored", patch=at_store.aborted_forgets
+        what="what had changed before an aborted epoch counts as stored",
+        patch=at_store.aborted_forgets,
+        faults=("abort",),
+        world={**_SMALL, "workload": "growth", "nodes": 2, "tick_ns": 200 * MS},
     ),
     "aborted-named": Mutant(
         what="chunks of an aborted epoch are named by the next",
@@ -712,10 +723,17 @@ MUTANTS: Final[dict[str, Mutant]] = {
         world={**_SMALL, "workload": "growth", "nodes": 2, "tick_ns": 200 * MS, "collects": True},
     ),
     "repeated-wrongly": Mutant(
-        what="a snapshot is reported again although messages are in flight", patch=at_layers.repeated_despite_messages
+        what="a snapshot is reported again although messages are in flight",
+        patch=at_layers.repeated_despite_messages,
+        faults=(),
+        world=_SELDOM,
     ),
     "repeated-wrongly-seen": Mutant(
-        what="the same, and the assembler looks", patch=at_layers.repeated_despite_messages, blind=False
+        what="the same, and the assembler looks",
+        patch=at_layers.repeated_despite_messages,
+        blind=False,
+        faults=(),
+        world=_SELDOM,
     ),
     "never-repeated": Mutant(
         what="an idle participant writes a snapshot in each epoch", patch=at_layers.never_repeated

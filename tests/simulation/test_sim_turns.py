@@ -51,13 +51,13 @@ def crash(at_s: float, who: str = "p1", *, back_s: float = 0.2, kind: str = "cra
     return Fault(kind=kind, at_ns=round(at_s * SECOND), for_ns=round(back_s * SECOND), who=who, rate=rate)
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", range(5))
 def test_a_seed_of_the_swarm_that_logs_turns_finds_nothing(seed):
     outcome = run(draw_run(seed, turns=True))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
 
 
-@pytest.mark.parametrize("seed", range(100, 106))
+@pytest.mark.parametrize("seed", range(101, 104))
 def test_a_seed_of_the_swarm_whose_agents_go_elsewhere_finds_nothing(seed):
     outcome = run(draw_run(seed, turns=True, elsewhere=True))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"

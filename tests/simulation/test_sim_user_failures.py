@@ -86,6 +86,7 @@ class Shell:
         self.environment = {
             **kept,
             "PYTHONPATH": str(packages),
+            "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",  # each command starts pytest, and its plugins take a second
             "PATH": f"{Path(sys.executable).parent}:{kept['PATH']}",
         }
 
@@ -106,7 +107,7 @@ def failed(tmp_path_factory):
     """A shell, and what pytest said of the test that fails in it."""
     folder = tmp_path_factory.mktemp("project")
     (folder / "tests").mkdir()
-    (folder / "pytest.ini").write_text("[pytest]\nasyncio_default_fixture_loop_scope = function\n")
+    (folder / "pytest.ini").write_text("[pytest]\n")
     (folder / "tests" / "test_money.py").write_text(TESTS)
     shell = Shell(folder, copy_of_packages(tmp_path_factory.mktemp("packages")))
     return shell, shell("pytest -p no:cacheprovider tests")

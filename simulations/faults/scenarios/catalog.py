@@ -176,12 +176,14 @@ SCENARIOS: Final[dict[str, Scenario]] = {
                 options=_options(
                     70 + index,
                     nodes=3,
-                    faults_ns=7 * SECOND,
+                    # A journal is rewritten only after some dozen entries.
+                    faults_ns=(12 if "rewrite" in point or "rename" in point else 6) * SECOND,
                     deadline_ns=2 * SECOND,
                     interval_ns=400 * MS,
                     # An abort needs a reason.
                     recording_bytes_max=64 if point.startswith("abort") else 1 << 20,
                     latency_ns=5 * MS if point.startswith("abort") else MS,
+                    tick_ns=(40 if point.startswith("abort") else 400) * MS,
                     disk=index % 2 == 0,
                 ),
                 faults=[
