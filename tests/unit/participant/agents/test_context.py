@@ -210,10 +210,14 @@ def test_remembered_targets_are_bounded(monkeypatch):
 def test_a_message_that_no_channel_would_carry_is_refused_in_the_handler(use):
     """Its body alone is below the limit; with its envelope it is above."""
 
+    def of_size(size):
+        long, short = divmod(size, 9)  # a large number takes nine bytes, and a zero one
+        return Out([2**60] * long + [0] * short)
+
     def act(ctx):
         with pytest.raises(LimitExceeded, match="its envelope included"):
-            use(ctx, Out([0] * (MESSAGE_BYTES_MAX - 20)))
-        use(ctx, Out([0] * (MESSAGE_BYTES_MAX - 200)))
+            use(ctx, of_size(MESSAGE_BYTES_MAX - 20))
+        use(ctx, of_size(MESSAGE_BYTES_MAX - 200))
 
     result = sender(act).handle(Do())
     assert not isinstance(result, DeadLettered), result
