@@ -29,7 +29,7 @@ from coordinator.leader.events import (
 )
 from coordinator.leader.fences import StoreFence
 from coordinator.leader.leader import Leader
-from coordinator.ledger import Ledger, parse_result
+from coordinator.ledger import Ledger
 from coordinator.policy import PolicySettings
 from coordinator.runtime.driver import REQUEST_SECONDS_MAX, Clock, Driver
 from coordinator.runtime.http.errors import ApiError
@@ -279,11 +279,8 @@ class CoordinatorLife(Process):
             self.loop.fail(error)
 
     def _leader_url(self) -> str:
-        log = self.cluster.log
-        leader = log.leader
-        if leader is None or leader is self or log.isolated.get(self.name):
-            return ""
-        return f"http://{leader.name}:1"
+        name = self.cluster.log.hint(self)
+        return f"http://{name}:1" if name else ""
 
     def feed(self, event: Event) -> None:
         """An operator's request, as the API gives it to the driver."""
@@ -308,9 +305,8 @@ class CoordinatorLife(Process):
         while self.alive and self.applied < index and not log.isolated.get(self.name):
             text = log.entries[self.applied]
             answer = self.ledger.apply(text)
-            result = parse_result(answer)
+            command, result = log.commands[self.applied], log.result_of(answer)
             self.applied += 1
-            command = json.loads(text)
             self.cluster.ghost.entry_applied(self, command, result)
             self.driver.pass_applied(text)
             identity = (str(command["id"][0]), int(command["id"][1]))

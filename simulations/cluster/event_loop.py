@@ -218,11 +218,6 @@ class SimulatedLoop(base_events.BaseEventLoop):
         """Whether a timer has neither fired nor been cancelled."""
         return timer in self._timers
 
-    def cancel_tasks(self) -> None:
-        """The process ends in order: cancel its tasks."""
-        for task in list(self._tasks):
-            task.cancel()
-
     def close(self) -> None:
         """Close the tasks that are left, in the order of their start, when the run is over."""
         if self.is_closed():

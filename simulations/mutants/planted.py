@@ -1172,6 +1172,21 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="everybody goes back, and who is lost has its log",
         patch=at_turns.hasty_rollback,
         **_TURNS,
+        # p3 joins after the first epoch, and is lost before the second.
+        faults=(
+            Fault(kind="crash", at_ns=350 * MS, for_ns=5 * SECOND, who="p3"),
+            Fault(kind="crash", at_ns=7 * SECOND, for_ns=3 * SECOND, who="p3"),
+        ),
+        world={
+            **_SMALL,
+            **_SLOW,
+            "workload": "bank",
+            "coordinators": 1,
+            "interval_ns": 4 * SECOND,
+            "faults_ns": 11 * SECOND,
+            "lease_ns": 1500 * MS,
+            "takeover_ns": 0,
+        },
     ),
     "works-on": Mutant(
         what="agents go on after their participant has asked to leave", patch=at_handovers.works_on, deploys=True

@@ -32,6 +32,13 @@ def test_the_drivers_have_the_limits_of_the_options(limit, event):
     assert count(**limit) > 2 * count()
 
 
+def test_a_participant_that_is_pointed_to_a_wrong_leader_finds_the_right_one():
+    faults = [Fault(kind="log-stale", for_ns=3 * SECOND, rate=800)]
+    outcome = run(Run(options=Options(seed=1, nodes=2, tick_ns=SECOND, faults_ns=3 * SECOND), faults=faults))
+    assert outcome.ok, outcome.text
+    assert outcome.probes["log.stale_hint"]
+
+
 def hangs_at(point: str, *, mutant: str = "", **options: object) -> Run:
     """A small world in which the store hangs just when a driver turns to it, twice; a thread may never come back."""
     stuck = [Fault(kind="store-stuck", at_ns=2 * SECOND, for_ns=SECOND, point=point, nth=nth) for nth in (2, 3)]
