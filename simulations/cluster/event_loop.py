@@ -5,7 +5,7 @@ Theory of operation:
       the world. So a marker or a crash can come between any two steps of a task.
     * Callbacks run in the order that asyncio promises. It promises none for steps of different tasks, so the seed draws one of those at
       the head of the queue. Tasks are numbered, because a task group walks through its set of tasks by address.
-      A turn that runs again relies on the order that asyncio really keeps, first in, first out (P11). `in_order` switches to it.
+      A turn that runs again relies on the order that asyncio really keeps, first in, first out. `in_order` switches to it.
     * ``asyncio.to_thread`` runs a function at once, in line. A call from a real thread is refused. A socket, process or signal raises
       `RealWorldError` and ends the run, so that no failure policy can hide it.
     * When a process is killed, none of its callbacks runs any more. Even ``finally`` blocks of its tasks wait for `close`, when the run is

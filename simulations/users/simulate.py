@@ -40,9 +40,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from inspect import iscoroutinefunction
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal, TypeVar
 
+from participant import Question
 from participant.agents.agent import Agent
+from participant.agents.context import SinkName
+from participant.effects.parked import Parked
 from protocol.errors import ConfigError
 from simulations.faults.injection import KINDS, POINTS
 from simulations.options import Run
@@ -54,11 +57,6 @@ from simulations.users.report import Reported
 from simulations.users.runs import draw
 from simulations.users.workload import Cut, UserPlan
 from simulations.world.event_queue import SECOND
-
-if TYPE_CHECKING:
-    from participant import Question
-    from participant.agents.context import SinkName
-    from participant.effects.parked import Parked
 
 STEPS_MAX: Final = 300_000
 PATIENCE: Final = 60.0

@@ -32,7 +32,8 @@ def test_each_setting_is_an_argument_with_its_type_and_default() -> None:
             default = ""  # `folder` may say them
         assert taken[name].default == default, name
         # An argument may take more spellings than the setting keeps, such as "10m".
-        assert set(taken[name].annotation.split(" | ")) >= set(field.type.split(" | ")), name
+        wanted = "Literal['', 'epoch', 'turn']" if name == "durability" else field.type
+        assert set(taken[name].annotation.split(" | ")) >= set(wanted.split(" | ")), name
         assert taken[name].kind is inspect.Parameter.KEYWORD_ONLY
 
 
