@@ -316,6 +316,10 @@ REPLY_WAITING_MAX: Final = 768
 """HTTP requests that wait for replies at one coordinator. Their answers fit into the queue of one control connection."""
 STEPS_PER_TURN_MAX: Final = 10_000
 """Steps and questions of one turn: a loop without end ends with an error."""
+PAUSES_RECORDED_MAX: Final = 64
+"""Timers of one lane that a trail keeps between two ends. A lane that polls for hours must not fill the journal."""
+REPLAY_PATIENCE_SECONDS: Final = 5.0
+"""For so long a turn that runs again may sleep or do I/O of its own, before it counts as having taken another way."""
 EFFECTS_LOG_REWRITE_BYTES_MIN: Final = 4 * MIB
 """A smaller effect log is not rewritten to get rid of old entries."""
 INPUT_LOG_BYTES_MAX: Final = 256 * MIB

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar, overload
+from datetime import datetime, timedelta
+from random import Random  # noqa: TID251 - the turn's own
+from typing import Any, TypeVar, cast, overload
 
 from participant.agents.context import Context
 from participant.agents.steps.rules import DoubtfulStep
@@ -29,6 +31,8 @@ class BlockingContext:
         # These only add to lists of the turn, which nobody reads before its end.
         self.send = context.send
         self.after = context.after
+        self.uuid = context.uuid
+        self.lane = context.lane
         self.forget = context.forget
         self.emit = context.emit
         self.request_epoch = context.request_epoch
@@ -53,6 +57,23 @@ class BlockingContext:
     def ask(self, question: object, **settings: Any) -> Any:  # noqa: ANN401 - of the type that `answer` names
         """As `Context.ask`."""
         return self._wait(lambda: self._context.ask(question, **settings))
+
+    def now(self) -> datetime:
+        """As `Context.now`."""
+
+        async def read() -> datetime:
+            return self._context.now()
+
+        return cast("datetime", self._wait(read))
+
+    def sleep(self, duration: float | str | timedelta) -> None:
+        """As `Context.sleep`."""
+        self._wait(lambda: self._context.sleep(duration))
+
+    @property
+    def random(self) -> Random:
+        """As `Context.random`."""
+        return self._context.random
 
     def in_doubt(self) -> tuple[DoubtfulStep, ...]:
         """As `Context.in_doubt`."""

@@ -5,13 +5,18 @@ Sends, timers and outputs take effect when the turn commits, or not at all. Step
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from random import Random  # noqa: TID251 - seeded by the turn
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol, TypeVar, overload
+from uuid import UUID  # noqa: TID251 - made of the turn
 
 import msgspec
 from blake3 import blake3
 
 from participant.agents.failures.policies import Retry
+from participant.agents.lanes import LANE, Lane
 from participant.agents.messages import is_message_type
 from participant.agents.steps.rules import (
     BY_PLACE,
@@ -19,6 +24,7 @@ from participant.agents.steps.rules import (
     EVERYTHING,
     IN_STEP,
     NOT_GIVEN,
+    REFUSE,
     DoubtfulStep,
     OnDiverged,
     TurnSteps,
@@ -34,6 +40,7 @@ from protocol.errors import ConfigError, LimitExceeded, LocalProtocolError, Over
 from protocol.ids import MESSAGE_ID_BYTES, AgentId, MessageId, agent_id
 from protocol.limits import CALL_SECONDS, MESSAGE_BYTES_MAX
 from protocol.outputs.output import output_id
+from protocol.settings import read_duration_ms
 from protocol.values.arrays import holds_array
 
 if TYPE_CHECKING:
@@ -52,6 +59,8 @@ REQUESTS_MAX: Final = 16
 REASON_LENGTH_MAX: Final = 200
 OUTPUTS_MAX: Final = 100_000
 """Outputs that one turn may emit, for the same reason."""
+
+_1970: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 T = TypeVar("T")
 
@@ -132,8 +141,44 @@ class Caller(Protocol):
         """See `Context.call`."""
         ...
 
+    def now(self, context: Context) -> int:
+        """See `Context.now`; nanoseconds since 1970."""
+        ...
+
+    def sleep(self, context: Context, ns: int) -> Awaitable[None]:
+        """See `Context.sleep`."""
+        ...
+
     def turn_over(self, context: Context, *, done: bool) -> None:
         """End the waits of a turn. `done`: its message is not handled again."""
+        ...
+
+
+class TurnRun(Protocol):
+    """What a host needs of the participant's part that has a turn take the same way again (`participant.agents.trail`)."""
+
+    too_early: bool
+    """The handler has asked for the time before the effect ledger was read. It is to run again, and has not failed."""
+
+    @property
+    def in_ledger(self) -> bool:
+        """Whether the effect ledger has or gets pages of the trail."""
+        ...
+
+    def given_up(self) -> int:
+        """Number of steps and questions whose tasks were cancelled, and have not noticed yet."""
+        ...
+
+    def write(self) -> None:
+        """Bring the trail in the turn's journal up to date."""
+        ...
+
+    def failed(self, error: BaseException, *, for_good: bool) -> None:
+        """The attempt has ended with this error. `for_good`: only a person starts another."""
+        ...
+
+    def close(self) -> None:
+        """The turn is over."""
         ...
 
 
@@ -174,6 +219,7 @@ class Context:
 
     __slots__ = (
         "_host",
+        "_lane",
         "_ordinal",
         "_outputs",
         "_requests",
@@ -183,6 +229,7 @@ class Context:
         "closed",
         "forgets",
         "message_id",
+        "run",
         "sends",
         "source",
         "taken_in",
@@ -205,6 +252,8 @@ class Context:
         self.closed = self.forgets = False
         self.calls: TurnSteps | None = None
         """Steps and questions of the turn; None: it has none."""
+        self.run: TurnRun | None = None
+        self._lane: Lane | None = None
         self._timers: list[tuple[int, Envelope, bytes]] | None = None
         self._requests: list[str] | None = None
         self._outputs: list[tuple[bytes, str, bytes]] | None = None
@@ -397,16 +446,15 @@ class Context:
         repeatable: object = NOT_GIVEN,
         codec: object = NOT_GIVEN,
         intent: object = EVERYTHING,
-        diverged: OnDiverged = "refuse",
+        diverged: OnDiverged = REFUSE,
         timeout: object = DEFAULT_LIMIT,
         **keywords: Any,  # noqa: ANN401 - as the function's
     ) -> Awaitable[Any]:
         """Do something to the world outside once, whatever crashes or is rolled back. Await the result.
 
         A durable claim is written before the call, and the result after it. When the turn runs again, for whatever
-        reason, the step at the same place returns the recorded result. A place is the step's name, and its ordinal
-        among the steps of that name in the turn. Steps may run side by side (``asyncio.gather``): they get their places
-        in the order of these calls.
+        reason, the same step returns the recorded result, or raises the error that the handler had caught. Steps may run
+        side by side, race each other and have time limits: their ends come again in the same order.
 
         Args:
             function: ``async def``, or a plain function, which runs in a thread. If it has an argument ``token``, it
@@ -426,7 +474,7 @@ class Context:
                 the result, `DidNotHappen()` or `InDoubt()`.
             idempotent: The call may be repeated: the other side acts on a token only once, or the function only reads.
             repeatable: True: the call may be repeated because its answer varies anyway, as a model's does. It has the
-                effect of `idempotent`. A result that was recorded is never made again.
+                effect of `idempotent`. A result that was recorded stands, also if the arguments have changed.
             codec: A `Codec` for a result that cannot be saved as it is.
             intent: What must be the same when the turn runs again; default: all arguments.
             diverged: What happens when the intent is not the same. ``refuse`` parks the turn with `StepDiverged`.
@@ -437,7 +485,8 @@ class Context:
                 raised. Default: 15 minutes; None: no limit.
             keywords: More arguments of the function. An argument with the name of a setting above needs
                 `functools.partial`; only ``key``, ``timeout``, ``repeatable`` and a ``codec`` that is no `Codec` are
-                passed on to a function that has such an argument itself, or ``**keywords``.
+                passed on to a function that has such an argument itself, or ``**keywords``. The others are passed on
+                only if the function cannot be called without them.
 
         Returns:
             What the function returned, as it was recorded.
@@ -445,7 +494,8 @@ class Context:
         Raises:
             StepFailed: The function raised it, now or when the step was first done.
             Exception: Any other error that the function raised at its last attempt.
-            Parking: The step is in doubt, or has diverged. The turn is parked, even if the handler catches this.
+            Parking: The step is in doubt, has diverged, or is new while an earlier one is left over. The turn is
+                parked, even if the handler catches this.
             ValueError: The key is empty or None, or another setting makes no sense.
             Unsavable: The intent, the key or the result cannot be saved.
             LocalProtocolError: A step inside a step, after the turn, or in a participant without an effect ledger.
@@ -514,7 +564,7 @@ class Context:
             timeout: Seconds until the question expires; None: never.
             intent: What must be the same when the turn runs again; default: the question.
             diverged: What happens when the intent is not the same, as for `step`. A question that nobody has answered
-                yet is asked in its new form instead.
+                yet is withdrawn instead, and asked in its new form with a new token.
 
         Raises:
             QuestionExpired: Nobody answered in time.
@@ -527,6 +577,89 @@ class Context:
             self._host.id, calls, question, answer=answer, key=key, timeout=timeout, intent=intent, diverged=diverged
         )
         return steps.ask(self, calls, call)
+
+    def now(self) -> datetime:
+        """The time, in UTC. A turn that runs again gets the same time at the same place.
+
+        Raises:
+            LocalProtocolError: Inside a step, or after the turn.
+        """
+        return _1970 + timedelta(microseconds=self._caller_for("now()").now(self) // 1000)
+
+    @property
+    def random(self) -> Random:
+        """A `random.Random` that gives the same numbers whenever the turn runs. It is not for secrets.
+
+        Each lane has its own, so ask ``ctx`` for it in the task that draws.
+        """
+        self._caller_for("random")
+        lane = self.current_lane()
+        if lane.random is None:
+            lane.random = Random(self._seed("random", lane))  # noqa: S311 - as the docstring says
+        return lane.random
+
+    def uuid(self) -> UUID:
+        """A new UUID. A turn that runs again gets the same one at the same place. It is not for secrets."""
+        self._caller_for("uuid()")
+        lane = self.current_lane()
+        return UUID(bytes=self._seed(f"uuid {lane.count('uuid')}", lane), version=4)
+
+    def sleep(self, duration: float | str | timedelta) -> Awaitable[None]:
+        """Wait for a time. Its end stays the same through restarts. The agent handles nothing else meanwhile.
+
+        Args:
+            duration: Seconds, a `timedelta`, or a text such as ``"2h"``.
+
+        Raises:
+            ValueError: It is no duration of 0 seconds to a century.
+            LocalProtocolError: Inside a step, or after the turn.
+        """
+        seconds: object = duration.total_seconds() if isinstance(duration, timedelta) else duration
+        if isinstance(duration, str):
+            try:
+                seconds = read_duration_ms("sleep", duration) / 1000
+            except ConfigError as error:
+                raise ValueError(str(error)) from None
+        if not isinstance(seconds, int | float) or not 0 <= seconds <= DELAY_SECONDS_MAX:
+            raise ValueError(
+                f"sleep({duration!r}): give 0 to {DELAY_SECONDS_MAX} seconds, a timedelta, or a text like '2h'"
+            )
+        return self._caller_for("sleep()").sleep(self, round(seconds * NS_PER_SECOND))
+
+    @contextmanager
+    def lane(self, name: str) -> Iterator[None]:
+        """Name the strand of the turn that runs in this ``with`` block, and in the tasks that it starts.
+
+        A turn that runs again tells equal steps apart by their lanes. Each task is a lane, numbered in the order in which
+        tasks are started. Give names where that order varies, as in frameworks: ``with ctx.lane(tool_call.id):``.
+        """
+        self._caller_for("lane()")
+        before = LANE.set(self.current_lane().named(str(name)))
+        try:
+            yield
+        finally:
+            if not self.closed:  # else the collector may run this, in any context
+                LANE.reset(before)
+
+    def current_lane(self) -> Lane:
+        """For the participant, not for handlers."""
+        lane = LANE.get() or self._lane
+        if lane is None:
+            lane = self._lane = Lane()
+        return lane
+
+    def _seed(self, what: str, lane: Lane) -> bytes:
+        parts = ("cleancut chance", self.message_id, self._host.id_bytes, lane.name, what)
+        return blake3(msgspec.msgpack.encode(parts)).digest(length=16)
+
+    def _caller_for(self, what: str) -> Caller:
+        self.check_open()
+        if step := IN_STEP.get():
+            raise LocalProtocolError(
+                f"agent {self.self_id}: ctx.{what} inside of step {step}, which does not run again; use Python's own there"
+            )
+        assert self._host.caller is not None, "turns have a scheduler"
+        return self._host.caller
 
     async def in_doubt(self) -> tuple[DoubtfulStep, ...]:
         """Steps of this agent that were begun and have no recorded end. `on_restored` can look into them.

@@ -55,11 +55,12 @@ from participant.agents.messages import RESERVED_PREFIX
 from participant.agents.migration_turn import decode_old_state, load_at_once, migration_handler, migration_message
 from participant.agents.restoration import RESTORED_TYPE, Restoration, restored_message
 from participant.agents.steps.rules import Parking
+from participant.agents.trail import Past
 from participant.agents.unmade import NO_STATE
 from participant.effects.parked import Parked
 from participant.effects.reach import added
 from protocol.envelope import MIGRATION_TYPE, Envelope
-from protocol.epochs.journal import OpenQuestion
+from protocol.epochs.journal import TRAIL, FinishedStep, OpenQuestion
 from protocol.errors import LocalProtocolError, UndecodableMessage, describe
 from protocol.ids import MESSAGE_ID_BYTES, AgentId
 
@@ -78,7 +79,7 @@ if TYPE_CHECKING:
     from participant.state.fields import CutClock
     from protocol.calls import Answer
     from protocol.epochs.dead_letters import Letter
-    from protocol.epochs.journal import FinishedStep, Position
+    from protocol.epochs.journal import Position
     from protocol.epochs.manifest import AgentSnapshot, StopCause
     from protocol.ids import ClusterIdentity
     from protocol.outputs.output import Output
@@ -140,6 +141,8 @@ class WaitingQuestion:
     """The type that an answer must have; None: the turn has not asked again since a restore."""
     at: int
     """Instant at which it was asked."""
+    unsure: bool = False
+    """It comes from a cut, and the effect ledger has not said yet whether it was answered since."""
 
 
 class Turn:
@@ -215,15 +218,20 @@ class Turn:
         context = self.context
         calls = context.calls
         if calls is not None:
-            calls.check_over(host.id)
+            run = context.run
+            if run is not None and run.too_early:
+                raise LocalProtocolError(f"agent {host.id}: the handler has gone on after ctx.now() had cancelled it")
+            calls.check_over(host.id, run.given_up() if run is not None and calls.running else 0)
         state = host.state
         state.commit()
         context.closed = True
         steps: Sequence[FinishedStep] = ()
         if calls is not None:
             if state.logged:
-                steps = tuple(host.journals.get(context.message_id, {}).values())
+                steps = self._steps_for_log()
             host.end_calls(context, done=True)
+        if host.may_step and host.steps is not None and not self.envelope.type.startswith(RESERVED_PREFIX):
+            host.past = host.past.after(self.envelope, host.steps.epoch)
         host.turn = None
         host.mailbox.popleft()
         if host.undone is not None:
@@ -238,6 +246,14 @@ class Turn:
         if not state.logged:
             return TurnResult(context.sends, due, context.epoch_requests, outputs)
         return TurnResult(context.sends, due, context.epoch_requests, outputs, context.timers, state.changes, steps)
+
+    def _steps_for_log(self) -> tuple[FinishedStep, ...]:
+        message, run = self.context.message_id, self.context.run
+        steps = tuple(step for step in self._host.journals.get(message, {}).values() if step.kind != TRAIL)
+        if steps or run is None or not run.in_ledger:
+            return steps
+        # By its steps the log knows that a turn has entries in the effect ledger, which a crash has not undone.
+        return (FinishedStep(message, TRAIL, "", 0, "done", b"", "", b"", ""),)
 
     def rollback(self, error: BaseException, now: int) -> FailureOutcome | Parked:
         """Undo the turn. The failure policy decides what becomes of its message.
@@ -281,6 +297,9 @@ class Turn:
             attempt=self.context.attempt,
             now=now,
         )
+        if (run := self.context.run) is not None:
+            run.failed(error, for_good=type(outcome) is not RetryAfter)
+            run.write()
         journal = host.journals.get(self.envelope.id)
         if journal and (type(outcome) is not RetryAfter or host.beginning):
             give_up(journal, error)
@@ -369,9 +388,11 @@ class AgentHost:
         "letters",
         "lineage",
         "mailbox",
+        "may_step",
         "on_demand",
         "outputs",
         "parked",
+        "past",
         "questions",
         "registry",
         "replies",
@@ -461,6 +482,9 @@ class AgentHost:
         """Agent ids to which messages were sent. They were checked and need no second check."""
         self.check_target: Callable[[AgentId, AgentId, object], bool] | None = None
         """See `ContextHost.check_target`; the participant sets it."""
+        self.past = Past()
+        self.may_step = any(each.may_await or each.blocking for each in agent.__cleancut_handlers__.values())
+        """Only then `past` is kept."""
         self._timer_ordinal = 0
         self._dispatch: dict[tuple[str, int], tuple[Callable[[bytes], Any], Handler]] = dict(
             _hooks(type(agent).on_start, type(agent).on_restored)
@@ -729,6 +753,7 @@ class AgentHost:
             self.set_timer(now + left, decode_envelope(data), data)
         self.outputs = dict(enumerate(outputs))
         self.parked = None
+        self.past = Past() if self.steps is None else Past(self.steps.epoch - 1)
         self._load_journal(journal, questions, now)
         self.dead = dead
         self.stop_cause = stop_cause
@@ -770,6 +795,8 @@ class AgentHost:
 
     def frozen_journal(self, now: int) -> tuple[tuple[FinishedStep, ...], tuple[OpenQuestion, ...]]:
         """Finished steps and open questions of messages that are not handled yet, as a cut saves them."""
+        if self.turn is not None and self.turn.context.run is not None:
+            self.turn.context.run.write()
         if not self.journals and not self.questions:
             return (), ()
         steps = tuple(step for journal in self.journals.values() for step in journal.values())
@@ -788,6 +815,10 @@ class AgentHost:
     def end_calls(self, context: Context, *, done: bool) -> None:
         """End the steps and questions of a turn that is over. `done`: its message will never be handled again."""
         calls = context.calls
+        if context.run is not None:
+            context.run.close()
+            if not done:
+                context.run.write()
         if calls is not None and self.steps is not None:
             self.steps.turn_over(context, calls, done=done)
         if calls is not None and self.caller is not None:

@@ -29,6 +29,8 @@ TOKEN_BYTES: Final = 16
 INTENT_BYTES: Final = 16
 PLACES_MAX: Final = 64
 """Of one entry: each is a rollback with an epoch before it."""
+WITHDRAWN: Final = "withdrawn"
+"""The reason of a question that has expired because its turn asks another one."""
 UNKNOWN_ARGUMENTS: Final = b"?"
 """In place of a digest: nothing of what a step was called with can be compared."""
 
@@ -40,6 +42,8 @@ class Kind(StrEnum):
     """A call that an agent makes."""
     QUESTION = "question"
     """A question that somebody outside answers."""
+    TRAIL = "trail"
+    """A page of a turn's trail (`participant.agents.trail`), in `Entry.result`. It is done when it is claimed."""
 
 
 class State(StrEnum):
@@ -122,6 +126,8 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
     """See `Place.after`."""
     places: tuple[Place, ...] = ()
     """That have had it, oldest first, each in its own history (`participant.effects.undone`); empty: its own alone."""
+    traits: bytes = b""
+    """See `participant.agents.trail.Traits`; empty: they were not recorded."""
 
     @property
     def had_by(self) -> tuple[Place, ...]:
@@ -187,6 +193,11 @@ def effect_token(
 def next_token(token: str) -> str:
     """The token of what is done at a place whose own token stands for something that another place has by now."""
     return _token(b"cleancut effect again", token)
+
+
+def reworded_token(token: str) -> str:
+    """The token of the question that is asked in place of this one, with another text."""
+    return _token(b"cleancut question reworded", token)
 
 
 def round_token(token: str, number: int) -> str:

@@ -27,12 +27,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from participant.effects.entries import UNKNOWN_ARGUMENTS, State, next_token
+from participant.effects.entries import UNKNOWN_ARGUMENTS, Kind, State, next_token
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Container, Iterable
+    from collections.abc import Callable, Collection, Container, Iterable
 
-    from participant.effects.entries import Entry, Kind, Place
+    from participant.effects.entries import Entry, Place
     from protocol.restore.ancestry import Ancestry
 
 _TOLD_MAX: Final = 3
@@ -114,6 +114,8 @@ class Wanted(NamedTuple):
     """What was done at its place is taken, whatever it was."""
     anew: bool = False
     """The step had failed, and is to be done anew: a failure at another place is no answer."""
+    is_another: Callable[[Entry], bool] = lambda _: False
+    """Whether an entry of the same name is that of another function."""
 
 
 class Found(NamedTuple):
@@ -159,15 +161,20 @@ class UndoneEffects:
         self._turns: set[bytes] = set()
         """Messages for which `add_turn` was called, until their turns are over."""
 
-    def learn(self, entries: Iterable[Entry], history: History, *, partial: bool = False) -> None:
-        """Take note of what the ledger has of the agent, by time of claim."""
+    def learn(
+        self, entries: Iterable[Entry], history: History, *, partial: bool = False, running: Container[bytes] = ()
+    ) -> None:
+        """Take note of what the ledger has of the agent, by time of claim.
+
+        `running` are messages whose turns have begun. The ledger may know of a commit that a crash has taken from the log.
+        """
         self._history = history
-        self.add(entries, begun=True)
+        self.add(entries, begun=True, running=running)
         self.partial, self.unread = partial, dict.fromkeys(sorted(self._over) if partial else ())
         self._over &= self._undone.keys()
         self._known = True
 
-    def add(self, entries: Iterable[Entry], *, begun: bool = False) -> None:
+    def add(self, entries: Iterable[Entry], *, begun: bool = False, running: Container[bytes] = ()) -> None:
         """Take note of entries, perhaps again. With `begun`, their turns have not come to any step since the rollback."""
         assert self._history is not None, "learned before"
         for entry in entries:
@@ -176,8 +183,10 @@ class UndoneEffects:
             place = self._history.place(entry)
             if place is None and entry.token in self._taken:
                 continue
-            if place is None or (begun and entry.closed_after < 0):
+            if place is None or (begun and (entry.closed_after < 0 or entry.had_by[-1].message_id in running)):
                 self._begun.setdefault(entry.had_by[-1].message_id, {})[entry.token] = entry
+            if entry.kind is Kind.TRAIL:
+                continue
             if place is None:
                 self._left[entry.token] = entry
                 self._undone.update(_messages(entry))
@@ -188,6 +197,10 @@ class UndoneEffects:
             elif place.token != entry.token:
                 self._placed[place.token] = entry.token
                 self._taken.add(entry.token)
+
+    def of_turn(self, message_id: bytes) -> list[Entry]:
+        """What earlier runs of a turn have left, and no run has come to since."""
+        return list(self._begun.get(message_id, {}).values())
 
     def has_turn(self, message_id: bytes) -> bool:
         """Whether `add_turn` was called for it."""
@@ -214,7 +227,7 @@ class UndoneEffects:
         """Whether an entry for the same call is still to be had."""
         assert self._history is not None, "learned before"
         gone = entry.token in self._taken or (wanted.anew and entry.state is State.FAILED)
-        return not gone and self._history.place(entry) is None
+        return not gone and self._history.place(entry) is None and not wanted.is_another(entry)
 
     @property
     def empty(self) -> bool:
@@ -312,7 +325,9 @@ class UndoneEffects:
         like = [
             entry
             for entry in self._by_intent.get((wanted.kind, wanted.name, wanted.intent), {}).values()
-            if (again or self._history.just_lost(entry)) and not (wanted.anew and entry.state is State.FAILED)
+            if (again or self._history.just_lost(entry))
+            and not (wanted.anew and entry.state is State.FAILED)
+            and not wanted.is_another(entry)
         ]
         same = [entry for entry in like if entry.arguments == wanted.arguments != UNKNOWN_ARGUMENTS]
         over = [entry for entry in same if self._over.issuperset(_messages(entry))]

@@ -294,6 +294,8 @@ class Participant:
         await self._driver.start(self._given_up)
         if folder is not None:
             await folder.started(self._driver, wait=not self._serves)
+            if self._driver.steps is not None:
+                await self._driver.steps.wait_questions()
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -483,6 +485,7 @@ class Participant:
             Question.of(host.id, question, now)
             for host in self._program.roster.hosts
             for question in host.questions.values()
+            if not question.unsure
         )
 
     async def answer(self, token: str, value: object) -> AnswerResult:

@@ -24,7 +24,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from heapq import heappop, heappush
-from time import monotonic_ns
+from time import monotonic_ns, time_ns
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar
 
 from participant.agents.agent import Agent
@@ -82,12 +82,17 @@ class ManualClock:
 
     def __init__(self) -> None:
         self._now = _NS_PER_SECOND
+        self._began = time_ns() - self._now
         self._ordinal = 0
         self._waiting: list[tuple[int, int, _Call]] = []
 
     def now(self) -> Instant:
         """Nanoseconds."""
         return Instant(self._now)
+
+    def wall(self) -> int:
+        """The time of day for ``ctx.now()`` and ``ctx.sleep()``. It begins at the real one, and moves with this clock."""
+        return self._began + self._now
 
     stopwatch = staticmethod(monotonic_ns)
 

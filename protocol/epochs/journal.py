@@ -7,7 +7,7 @@ question waits on, with the time that was left.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 import msgspec
 
@@ -16,6 +16,8 @@ from protocol.limits import EFFECT_RESULT_BYTES_MAX
 
 Position: TypeAlias = tuple[str, str, int, bytes]
 """Identifies a step or question within its turn: kind, name, ordinal, key."""
+TRAIL: Final = "trail"
+"""The kind of entries that are no steps: their results are pages of the turn's trail (`participant.agents.trail`)."""
 
 
 class FinishedStep(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -36,7 +36,7 @@ from protocol.epochs.contents import (
 )
 from protocol.epochs.dead_letters import Letter
 from protocol.epochs.digests import snapshot_key
-from protocol.epochs.journal import FinishedStep, OpenQuestion
+from protocol.epochs.journal import TRAIL, FinishedStep, OpenQuestion
 from protocol.epochs.manifest import AgentSnapshot, ChunkRef, FieldRef, LocalSnapshot, Manifest
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.stored import StoredEpoch, read_outline
@@ -208,7 +208,8 @@ class EpochReader:
 
     def journal(self, agent: str) -> list[FinishedStep]:
         """Finished steps of the agent's turn that was running at the cut."""
-        return decode_journal(self._join(self.agent_snapshot(agent).journal), f"finished steps of {agent}")
+        entries = decode_journal(self._join(self.agent_snapshot(agent).journal), f"finished steps of {agent}")
+        return [entry for entry in entries if entry.kind != TRAIL]
 
     def questions(self, agent: str) -> list[OpenQuestion]:
         """Questions of the agent that nobody had answered at the cut."""

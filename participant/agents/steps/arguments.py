@@ -115,6 +115,14 @@ def all_arguments(
     return intent_digest(_encode([piece for _, piece in pieces]))
 
 
+def defaults_of(function: Callable[..., Any]) -> bytes:
+    """A digest of the defaults of a local function, which hold its values as a closure does: ``lambda city=city: ...``."""
+    if type(function) is not FunctionType or "<locals>" not in function.__qualname__:
+        return b""
+    values = (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).items())
+    return intent_digest(_encode([_piece(each)[1] for each in values])) if values else b""
+
+
 def _piece(value: object) -> tuple[bool, bytes]:
     try:
         return True, _encode(value)

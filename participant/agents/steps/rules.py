@@ -8,8 +8,8 @@
     async def find_charge(token: str) -> str | InDoubt | DidNotHappen: ...
 
 Rules:
-    * A step's place is its name and its ordinal among the steps of that name in the turn. The ordinal is taken when the
-      call is made, so steps that run side by side (``asyncio.gather``) keep theirs when the turn runs again.
+    * A step's place is its name and its ordinal among the steps of that name in the turn. A first run numbers its calls
+      as it makes them. A later run finds their numbers again (`participant.agents.steps.matching`).
     * A step with a *key* is known by the key instead, whichever turn makes it. With a key the author says what the step
       is about.
     * A step returns its first result whenever it is made again at the same place. Calls are compared by *intent*: all
@@ -31,21 +31,24 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
-import sys
 import typing
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
 from inspect import Parameter
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, NamedTuple, Protocol, cast
 
 import msgspec
 
 from participant.agents.failures.policies import Retry
 from participant.agents.messages import is_message_type
-from participant.agents.steps.arguments import all_arguments, encoded_intent, encoded_key, tells
+from participant.agents.steps.arguments import all_arguments, defaults_of, encoded_intent, encoded_key, tells
 from participant.agents.steps.codec import Codec
+from participant.agents.steps.errors import decode_error
+from participant.agents.steps.options import OPTIONS, Taken, goes_to_function, taken_by
+from participant.agents.steps.owners import owner_of
+from participant.agents.trail import Traits
 from participant.effects.entries import Kind, State, intent_digest, shown_arguments
 from participant.state.encoding.lenient import encode_equal, encode_plain
 from participant.state.encoding.schema import Schema, type_name
@@ -60,7 +63,7 @@ from protocol.limits import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Collection, Container, Mapping
+    from collections.abc import Awaitable, Collection
 
     from participant.agents.context import Context
     from participant.effects.entries import Entry
@@ -111,6 +114,16 @@ class _NotGiven:
 
 
 NOT_GIVEN: Final = _NotGiven()
+
+
+class _Unsaid(str):
+    """A default that can be told from the same word, given."""
+
+    __slots__ = ()
+
+
+REFUSE: Final = cast("OnDiverged", _Unsaid("refuse"))
+"""Default of ``diverged``. A repeatable step then takes its recorded result."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -276,11 +289,11 @@ class TurnSteps:
             self.tokens.pop(place, None)
         self.tokens[token] = None
 
-    def check_over(self, agent: str) -> None:
-        """Raise if the turn cannot commit, because it is to be parked or one of its calls still runs."""
+    def check_over(self, agent: str, given_up: int = 0) -> None:
+        """Raise if the turn cannot commit, because it is to be parked or calls that it has not `given_up` still run."""
         if self.parking is not None:
             raise self.parking
-        if self.running:
+        if self.running > given_up:
             raise LocalProtocolError(
                 f"agent {agent}: the turn ended while {self.running} of its steps were running; await them: what a turn "
                 "started must not outlive it"
@@ -304,6 +317,13 @@ class Call(msgspec.Struct, kw_only=True):
     diverged: OnDiverged
     place: str = ""
     """Its token, once the call has begun."""
+    holds: bytes = b""
+    """This and the next three: see `Traits`."""
+    owner: str = ""
+    lane: str = ""
+    repeatable: bool = False
+    traits: Traits | None = None
+    """Set when it has its place."""
 
     @property
     def position(self) -> Position:
@@ -356,6 +376,14 @@ class DoubtfulStep(msgspec.Struct, frozen=True, kw_only=True):
 
 class Steps(Protocol):
     """What a context needs of its participant to make steps and questions."""
+
+    epoch: int
+    """The newest epoch that was cut here, or that the agents have gone back to."""
+
+    @property
+    def trails(self) -> object:
+        """Keeps trails in the effect ledger (`participant.runtime.replay.run.TrailLedger`)."""
+        ...
 
     async def in_doubt(self, agents: Collection[str]) -> tuple[DoubtfulStep, ...]:
         """Steps of these agents that have no recorded end and do not run here now; oldest first."""
@@ -411,21 +439,41 @@ def step_call(
         )
     if not callable(function):
         raise TypeError(f"step({function!r}): give a function and its arguments, not what it returned")
+    signature = _signature(function)
+    default_seconds: float | None = STEP_SECONDS if timeout is DEFAULT_LIMIT else None
+    if signature.takes:
+        given = dict(
+            zip(
+                OPTIONS,
+                (key, timeout, repeatable, codec, name, retry, resolve, idempotent, intent, diverged),
+                strict=True,
+            )
+        )
+        theirs = {
+            option: given[option]
+            for option, taken in signature.takes.items()
+            if given[option] is not _DEFAULTS[option]
+            and len(arguments) <= taken.after
+            and not isinstance(given[option], Codec)
+            and goes_to_function(_name_of(function), option, taken)
+        }
+        if "timeout" in theirs and isinstance(timeout, int | float) and 0 < timeout < _TIMEOUT_SECONDS_MAX:
+            # The function's own limit comes first. The default ends a call that does not keep it.
+            default_seconds = STEP_SECONDS + timeout
+        keywords = {**keywords, **theirs}
+        mine: list[Any] = [_DEFAULTS[option] if option in theirs else given[option] for option in OPTIONS]
+        key, timeout, repeatable, codec, name, retry, resolve, idempotent, intent, diverged = mine
     shown_name = name if name is not None else _name_of(function)
     if not shown_name or len(shown_name) > STEP_NAME_CHARS_MAX or not shown_name.isprintable():
         raise ValueError(f"step: {ascii(shown_name)[:80]} is no name for a step; give one with name=...")
     if diverged not in {"refuse", "replay", "ask"}:
         raise ValueError(f"step {shown_name}: diverged is {diverged!r}; it must be refuse, replay or ask")
-    signature = _signature(function)
-    if repeatable is not NOT_GIVEN:
-        if len(arguments) <= signature.repeatable_after:
-            keywords = {**keywords, "repeatable": repeatable}
-        elif repeatable:
-            idempotent = True
+    repeats = repeatable is not NOT_GIVEN and bool(repeatable)
+    idempotent = idempotent or repeats
+    if repeats and diverged is REFUSE and intent is EVERYTHING:
+        diverged = "replay"  # a model's answer stands, since what followed rests on it
     if not isinstance(codec, Codec):
-        if codec is not NOT_GIVEN and len(arguments) <= signature.codec_after:
-            keywords = {**keywords, "codec": codec}
-        elif codec is not NOT_GIVEN and codec is not None:
+        if codec is not NOT_GIVEN and codec is not None:
             raise TypeError(f"step {shown_name}: its codec is a {type_name(codec)}; write codec=Codec(encode, decode)")
         codec = None
     result = signature.result if codec is None else _signature(codec.encode).result
@@ -438,19 +486,11 @@ def step_call(
             f"step {shown_name}: a call that raised may have been done. To have it tried again, say idempotent=True (the other "
             "side does a token's thing only once), repeatable=True (a second call does no harm), or give resolve=... to ask whether it was"
         )
-    if key is not BY_PLACE and len(arguments) <= signature.key_after:
-        keywords, key = {**keywords, "key": key}, BY_PLACE
-    default_seconds: float | None = STEP_SECONDS if timeout is DEFAULT_LIMIT else None
-    if timeout is not DEFAULT_LIMIT and len(arguments) <= signature.timeout_after:
-        # The function's own limit comes first. The default ends a call that does not keep it.
-        default_seconds = (
-            STEP_SECONDS + timeout if isinstance(timeout, int | float) and 0 < timeout < _TIMEOUT_SECONDS_MAX else None
-        )
-        keywords, timeout = {**keywords, "timeout": timeout}, DEFAULT_LIMIT
     limit = None if timeout is DEFAULT_LIMIT or timeout is None else nanoseconds(timeout, f"step {shown_name}")
     known_by = b"" if key is BY_PLACE else encoded_key(agent, f"step {shown_name}", key)
     counts: Any = (arguments, keywords) if intent is EVERYTHING else intent
     declared = encoded_intent(agent, shown_name, counts)
+    compared = all_arguments(function, arguments, keywords, declared=intent is not EVERYTHING)
     return StepCall(
         name=shown_name,
         ordinal=calls.place(Kind.STEP, shown_name, known_by),
@@ -468,7 +508,10 @@ def step_call(
         timeout_ns=limit,
         default_seconds=default_seconds,
         intent=intent_digest(declared),
-        compared=all_arguments(function, arguments, keywords, declared=intent is not EVERYTHING),
+        compared=compared,
+        holds=compared + defaults_of(function),
+        owner=signature.owner if name is None else "",
+        repeatable=repeats,
         tells=bool(arguments or keywords) if intent is EVERYTHING else tells(declared),
         shown=shown_arguments((*arguments, *keywords.values()) if intent is EVERYTHING else intent),
         diverged=diverged,
@@ -517,6 +560,7 @@ def ask_call(
         timeout_ns=limit,
         intent=intent_digest(declared),
         compared=b"" if intent is EVERYTHING else intent_digest(data),
+        holds=b"" if intent is EVERYTHING else intent_digest(data),
         tells=True,
         diverged=diverged,
     )
@@ -600,7 +644,7 @@ def outcome_of(finished: FinishedStep, schema: Schema, agent: str) -> Any:  # no
         Unsavable: The recorded result does not fit the type that the code declares now.
     """
     if finished.state == State.FAILED:
-        raise StepFailed(finished.reason)
+        raise decode_error(finished.result) if finished.result else StepFailed(finished.reason)
     if finished.state == State.EXPIRED:
         raise QuestionExpired(f"agent {agent}: nobody answered in time: {finished.shown}")
     what = f"result of {finished.name}" if finished.kind == Kind.STEP else "answer"
@@ -611,6 +655,13 @@ def outcome_of(finished: FinishedStep, schema: Schema, agent: str) -> Any:  # no
 
 
 PLAIN: Final = Schema(Any)
+_DEFAULTS: Final[dict[str, object]] = dict(
+    zip(
+        OPTIONS,
+        (BY_PLACE, DEFAULT_LIMIT, NOT_GIVEN, NOT_GIVEN, None, None, None, False, EVERYTHING, REFUSE),
+        strict=True,
+    )
+)
 _ONCE: Final = Retry(attempts=1)
 _TIMEOUT_SECONDS_MAX: Final = 100 * 366 * 24 * 3600
 
@@ -638,12 +689,9 @@ class _Signature(NamedTuple):
     is_async: bool
     result: Schema | str
     """Text: why the declared result cannot be recorded."""
-    key_after: int
-    """``key=...`` belongs to the function if at most so many arguments come without a name. -1: it never does."""
-    timeout_after: int
-    """The same for ``timeout=...``, and so on."""
-    repeatable_after: int
-    codec_after: int
+    owner: str
+    takes: dict[str, Taken]
+    """Options of a step that it could take itself."""
 
 
 def _signature(function: Callable[..., Any]) -> _Signature:
@@ -678,8 +726,7 @@ def _signature_cached(function: Callable[..., Any]) -> _Signature:
         result: Schema | str = Schema(declared)
     except TypeError as error:
         result = str(error)
-    shared = ("key", "timeout", "repeatable", "codec")
-    return _Signature(wants_token, is_async(function), result, *(_after(name, parameters, bound) for name in shared))
+    return _Signature(wants_token, is_async(function), result, owner_of(function), taken_by(parameters, bound))
 
 
 def nanoseconds(timeout: object, what: str) -> int:
@@ -689,18 +736,3 @@ def nanoseconds(timeout: object, what: str) -> int:
             f"{what}: the timeout is {timeout!r} seconds; it must be above 0 and at most {_TIMEOUT_SECONDS_MAX}"
         )
     return round(timeout * 1_000_000_000)
-
-
-def _after(name: str, parameters: Mapping[str, Parameter], bound: Container[str]) -> int:
-    """See `_Signature`. A function with ``**keywords`` gets this one, too: released programs rely on it."""
-    if name in bound:
-        return -1
-    for index, parameter in enumerate(parameters.values()):
-        if parameter.name == name and parameter.kind is Parameter.POSITIONAL_OR_KEYWORD:
-            return index
-        if (parameter.name, parameter.kind) == (
-            name,
-            Parameter.KEYWORD_ONLY,
-        ) or parameter.kind is Parameter.VAR_KEYWORD:
-            return sys.maxsize
-    return -1

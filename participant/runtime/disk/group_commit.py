@@ -106,6 +106,7 @@ class GroupCommit:
 
     async def wait_idle(self) -> None:
         """Wait until no record waits and nothing is being written."""
+        self.start()
         while self._task is not None:
             await asyncio.wait({self._task})
 

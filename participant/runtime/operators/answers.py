@@ -17,6 +17,7 @@ from participant.agents.steps.rules import DidNotHappen, encode_given
 from participant.effects.entries import Kind, State
 from participant.effects.shown import cursor, shown_effect, shown_question, standing
 from participant.runtime.operators.failure_answers import answer_failures
+from participant.runtime.steps.left_over import LEFT_OVER
 from participant.runtime.steps.settlement import Happened, TakeRecorded, settle
 from participant.state.encoding.schema import type_name
 from protocol.control.messages import Consulted, WaitingAgent
@@ -270,7 +271,9 @@ class OperatorAnswers:
         if before is None:
             raise Refused("no-effect", f"{self._participant} knows no effect {token[:64]!a}")
         entry = await settle(steps, tuple(self._hosts), token, settlement)
-        if parked is not None and (what.how == TAKE_RECORDED or parked.cause == "in-doubt"):
+        if parked is not None and (
+            what.how == TAKE_RECORDED or parked.cause == "in-doubt" or entry.accepted == LEFT_OVER
+        ):
             # This is also right if the decision came too late: there is one, so the turn can go on.
             for host in tuple(self._hosts):
                 if host.parked is parked:
@@ -279,7 +282,9 @@ class OperatorAnswers:
         _check_same(entry, settlement, result)
         return {
             "participant": self._participant,
-            "duplicate": what.how != TAKE_RECORDED and before.state is not State.CLAIMED,
+            "duplicate": what.how != TAKE_RECORDED
+            and before.state is not State.CLAIMED
+            and before.accepted == entry.accepted,
             "effect": shown_effect(entry, standing(entry, self._participant, steps.running, self._parked())),
         }
 
@@ -316,7 +321,7 @@ def _check_same(entry: Entry, settlement: Settlement, result: Schema | None) -> 
             if entry.state is State.DONE and entry.result == encode_given(result, value, "result"):
                 return
         case DidNotHappen():
-            if entry.state is State.RELEASED:
+            if entry.state is State.RELEASED or entry.accepted == LEFT_OVER:
                 return
         case TakeRecorded():
             return

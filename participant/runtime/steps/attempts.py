@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from participant.agents.failures.failed_steps import DONE_BUT
 from participant.agents.running import watched
+from participant.agents.steps.errors import encode_error
+from participant.agents.steps.owners import is_another, with_class
 from participant.agents.steps.rules import (
     IN_STEP,
     AskCall,
@@ -25,6 +27,7 @@ from participant.agents.steps.rules import (
     finished_of,
     is_async,
 )
+from participant.agents.trail import owner_in
 from participant.effects.entries import State
 from participant.effects.ledger import Claimed
 from participant.effects.reach import shown
@@ -56,6 +59,10 @@ one may be about to make the same call. The value is less than the time after wh
 _LONG_AGO: Final = -(1 << 62)
 _CONFIRMS_MAX: Final = 3
 """A claim is confirmed at most so often, even if the ledger is so slow that it is old again each time."""
+
+
+class NameTaken(Exception):
+    """A method of another class has a step with this name and key, such as ``charges.create`` beside ``refunds.create``."""
 
 
 class StepCaller:
@@ -92,6 +99,7 @@ class StepCaller:
         *,
         unheard: Collection[str] = (),
         unclear: str = "",
+        longer: str = "",
     ) -> FinishedStep:
         """Return the step's recorded end, or do the step.
 
@@ -102,8 +110,10 @@ class StepCaller:
             token: The step's token.
             unheard: Other effect ledgers that may know of this step, and that cannot be asked here.
             unclear: Why a person has to decide whether the step was done at another place; "": it is clear.
+            longer: The token that a method with a key has if another class has taken its name.
 
         Raises:
+            NameTaken: Another class has.
             Parking: Somebody outside has to decide.
             Exception: The error that the function raised at its last attempt.
         """
@@ -123,13 +133,15 @@ class StepCaller:
         claim_id = entry.claim_id
         if not isinstance(answer, Claimed):
             known = answer.entry
+            self.check_owner(agent, call, known)
             if known.ended:
                 self.counts["steps_replayed"] += 1
                 return finished_of(known)
             if known.reason:
                 raise self._unclear(agent, call, token, known.reason)
             resolvable = call.diverged == "replay" and call.resolve is not None and not call.idempotent
-            if call.intent not in {known.intent, known.accepted} and not resolvable:
+            stands = call.repeatable and call.diverged == "replay"
+            if call.intent not in {known.intent, known.accepted} and not resolvable and not stands:
                 # The step may have happened with the other arguments. So it must not be tried with these.
                 raise self.diverged(agent, call, token, known.shown)
             found = await self._reconcile(
@@ -138,6 +150,10 @@ class StepCaller:
             if not isinstance(found, bytes):
                 return found
             claim_id, asked_at = found, _LONG_AGO
+        elif longer and not await self._is_new(longer):
+            # The other class's step has given the plain name back since.
+            await self._end_anyhow(token, claim_id, State.RELEASED)
+            raise NameTaken
         elif unclear:
             raise self._unclear(agent, call, token, unclear)
         elif doubtful:
@@ -147,6 +163,21 @@ class StepCaller:
                 return found
             claim_id, asked_at = found, _LONG_AGO
         return await self._attempts(agent, context, call, token, claim_id, asked_at)
+
+    def check_owner(self, agent: str, call: StepCall, known: Entry) -> None:
+        """Raise if what is known under a step's key was done by another function of the same name.
+
+        Raises:
+            NameTaken: Both are methods, so this one can have its class in its name.
+            StepDiverged: They are not, and nobody has said that they are one step.
+        """
+        owner = owner_in(known.traits) if call.key else ""
+        if not is_another(owner, call.owner) or known.accepted == call.intent:
+            return
+        if with_class(call.name, call.owner):
+            raise NameTaken
+        why = f"{known.shown} by another function of that name ({owner}; name=... tells them apart)"
+        raise self.diverged(agent, call, known.token, why)
 
     async def make_again(self, agent: str, context: Context, call: StepCall, token: str) -> FinishedStep:
         """Make an idempotent call once more, while the first one may hang. Both have the same claim, and the first end counts.
@@ -181,7 +212,7 @@ class StepCaller:
                     value = await self._limited(call, call.function, call.arguments, self._keywords(call, token))
                 fp("effect.called")
             except StepFailed as error:
-                return await self._end(token, claim_id, State.FAILED, reason=str(error))
+                return await self._end(token, claim_id, State.FAILED, result=encode_error(error), reason=str(error))
             except NotDone as error:
                 doubtful = False
                 failure: Exception = error

@@ -9,7 +9,8 @@ from time import time_ns
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from participant.agents.failures.policies import Backoff
-from participant.effects.entries import Entry, Place, State
+from participant.agents.trail import encode
+from participant.effects.entries import Entry, Kind, Place, State
 from participant.runtime.steps.backend_extras import BackendExtras
 from participant.runtime.steps.view import LedgerView
 from protocol.errors import ConfigError, FencedError, Refused, SnapshotError, StoreError, Unreachable
@@ -173,4 +174,29 @@ class LedgerClient:
             arguments=call.compared,
             after=self._epoch(),
             places=() if token == call.place else (self.place(agent, context, call),),
+            traits=encode(call.traits),
+        )
+
+    def new_page(self, context: Context, token: str, number: int, page: bytes) -> Entry:
+        """The entry of a page of a turn's trail."""
+        fence, now = self.fence(), time_ns()
+        return Entry(
+            token=token,
+            kind=Kind.TRAIL,
+            agent=context.self_id,
+            message_id=context.message_id,
+            name="",
+            ordinal=number,
+            intent=b"",
+            shown="",
+            payload=b"",
+            participant=fence.participant,
+            incarnation=fence.incarnation,
+            session=fence.session,
+            claim_id=secrets.token_bytes(_CLAIM_ID_BYTES),
+            claimed_at=now,
+            state=State.DONE,
+            result=page,
+            ended_at=now,
+            after=self._epoch(),
         )

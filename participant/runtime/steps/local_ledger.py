@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from participant.effects.backend import by_time
-from participant.effects.entries import State
+from participant.effects.entries import Kind, State
 from participant.effects.ledger import EffectLedger, Pruned, decode_changes, encode_change
 from participant.effects.reach import Reach
 from participant.logs.recovery import LogIdentity
@@ -229,7 +229,12 @@ class LocalEffects:
         """See `EffectBackend.claim`."""
         self._open_archiver().work_if_due()
         changes, answer = self._with(entry.token).claim(entry, fence)
-        await self._keep(changes)
+        if entry.kind is Kind.TRAIL:
+            # This starts no write: the claim that follows takes the page along, in the same sync.
+            for change in changes:
+                self._open_group().log.append(encode_change(change))
+        else:
+            await self._keep(changes)
         return answer
 
     async def take(self, token: str, fence: FencingToken, claim_id: bytes, *, before: bytes) -> Claimed | Known:

@@ -7,10 +7,13 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from participant.agents.failures.failed_steps import round_of
+from participant.agents.steps.owners import is_another
 from participant.agents.steps.rules import AskCall
+from participant.agents.trail import owner_in
 from participant.effects.entries import State
 from participant.effects.undone import UndoneEffects, Wanted
 from participant.runtime.steps.undone_reader import UndoneReader
+from protocol.errors import SnapshotError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -112,7 +115,7 @@ class Places:
         if partial and undone in self._expected:
             self._partial = history
         for host, each in undone.hosts.items():
-            each.learn(found.pop(host.id, ()), history, partial=partial)
+            each.learn(found.pop(host.id, ()), history, partial=partial, running=host.journals)
             if each.over and host.undone is each:
                 host.undone = None
         if undone in self._expected:
@@ -157,6 +160,32 @@ class Places:
 
         await self._ledger.ask(read)
 
+    def earlier(self, host: AgentHost, message: bytes) -> list[Entry] | None:
+        """See `participant.runtime.replay.run.TrailLedger`."""
+        if host.undone is None:
+            return []
+        if self.learning is not None and not self.learning.done():
+            return None
+        try:
+            self._read_turn(host, message)
+        except SnapshotError:
+            return None  # `wait_earlier` tries again, or ends the participant
+        return host.undone.of_turn(message)
+
+    async def wait_earlier(self, host: AgentHost, message: bytes) -> None:
+        """Wait until `earlier` can tell."""
+
+        async def read() -> None:
+            self._read_turn(host, message)
+
+        await self._learned(host)
+        await self._ledger.ask(read)
+
+    def _read_turn(self, host: AgentHost, message: bytes) -> None:
+        view = self._ledger.extras.archived_view() if host.undone is not None and host.undone.partial else None
+        if host.undone is not None and view is not None and self._partial is not None:
+            UndoneReader(view, self._partial, host.id, self._unsaid).read_turn(host.undone, message)
+
     async def token(self, host: AgentHost, context: Context, call: Call) -> tuple[str, str]:
         """The token of a call, and why it is unclear whether the call was made before; "": it is clear."""
         undone = None if host.undone is None else await self._learned(host)
@@ -175,6 +204,7 @@ class Places:
             again=context.taken_in < self._ledger.fence().incarnation,
             replays=call.diverged == "replay",
             anew=round_of(host.journals.get(context.message_id, {}), call.position) > 0,
+            is_another=lambda entry: is_another(owner_in(entry.traits), call.owner),
         )
         if undone.partial:
             await self._read(host.id, undone, wanted)

@@ -125,6 +125,10 @@ if op == 'claim' or op == 'put-back' then
   redis.call('HSET', key, 'state', 'claimed', 'claim_id', claim_id, unpack(ARGV, 10))
   if elsewhere == '1' then redis.call('SADD', moved, token) end
   redis.call('ZADD', all, at, token)
+  if redis.call('HGET', key, 'kind') == 'trail' then
+    redis.call('HSET', key, 'state', 'done')
+    return answer('claimed')
+  end
   redis.call('ZADD', open, at, token)
   if doubtful and redis.call('HGET', key, 'kind') == 'step' then
     redis.call('HSET', key, 'claim_id', 'gap')
@@ -176,7 +180,9 @@ return {{connected, run, count, all_gaps, operate(ARGV, all_gaps, gaps)}}
 _INTEGERS: Final = frozenset(
     {"ordinal", "incarnation", "session", "claimed_at", "ended_at", "closed_after", "closed_in", "after"}
 )
-_BYTES: Final = frozenset({"message_id", "intent", "payload", "claim_id", "result", "accepted", "key", "arguments"})
+_BYTES: Final = frozenset(
+    {"message_id", "intent", "payload", "claim_id", "result", "accepted", "key", "arguments", "traits"}
+)
 
 _decode_places: Final = msgspec.msgpack.Decoder(tuple[Place, ...]).decode
 

@@ -20,24 +20,28 @@ import msgspec
 
 from participant.agents.failures.failed_steps import in_the_way, next_round, round_of
 from participant.agents.host import WaitingQuestion
+from participant.agents.steps.owners import with_class
 from participant.agents.steps.rules import (
     PLAIN,
     AskCall,
     DoubtfulStep,
-    Parking,
     TurnSteps,
     ask_call,
     encode_given,
     finished_of,
     outcome_of,
 )
-from participant.effects.entries import Kind, State, effect_token, round_token
+from participant.agents.trail import Past
+from participant.effects.entries import WITHDRAWN, Kind, State, effect_token, intent_digest, reworded_token, round_token
 from participant.effects.ledger import Claimed
 from participant.effects.undone import History
 from participant.runtime.base.part import Part
-from participant.runtime.steps.attempts import StepCaller, name_of
+from participant.runtime.replay.run import Begun, Run, is_busy, run_of
+from participant.runtime.steps.attempts import NameTaken, StepCaller, name_of
 from participant.runtime.steps.ledger_client import LedgerClient, LedgerListener
+from participant.runtime.steps.left_over import LEFT_OVER, LeftOver
 from participant.runtime.steps.places import Places
+from participant.runtime.steps.trails import Trails
 from protocol.errors import ConfigError, FencedError, LimitExceeded, Refused, StoreError
 from protocol.limits import TURN_RESULTS_BYTES_MAX
 from protocol.shards import NO_SHARDS, Shards
@@ -55,7 +59,7 @@ if TYPE_CHECKING:
     from participant.runtime.steps.places import Expected
     from participant.runtime.turns.hooks import Hooks
     from participant.state.encoding.schema import Schema
-    from protocol.epochs.journal import FinishedStep
+    from protocol.epochs.journal import FinishedStep, Position
     from protocol.ids import ClusterIdentity
     from protocol.outputs.output import FencingToken
     from protocol.restore.ancestry import Ancestry
@@ -63,6 +67,10 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant.steps")
 
 _CLOSE_SECONDS: Final = 1.0
+_CHECK_SECONDS: Final = 5.0
+_CHECKED_AT_ONCE: Final = 16
+_REWORDED_MAX: Final = 16
+_KINDS: Final = {kind.value: kind for kind in Kind}
 _LOOK_NS: Final = 2_000_000_000
 """Pause between two looks into a shared ledger, for decisions that turns here wait for."""
 
@@ -119,6 +127,10 @@ class StepRunner(Part):
         self.search = self._ledger.search
         self._places = Places(self._ledger, hosts)
         self._caller = StepCaller(self._ledger, self._pause, hooks)
+        self._left_over = LeftOver(self._ledger, self._token_at)
+        self.trails = Trails(self._ledger, self._places, cluster, self._spawn)
+        self.epoch = 0
+        """See `Steps.epoch`."""
         self._running: dict[str, asyncio.Task[FinishedStep]] = {}
         """Tasks of steps that run, by token."""
         self._late: set[str] = set()
@@ -146,17 +158,21 @@ class StepRunner(Part):
         """Turns in the replayed log that may have made steps: session, and id of the message. None: no log was
         replayed."""
         self._questions_asked = 0
+        self._checking: asyncio.Task[None] | None = None
         self._expiring: asyncio.Task[None] | None = None
 
     # --- from contexts ------------------------------------------------------------------------------------------------
 
     def step(self, context: Context, calls: TurnSteps, call: StepCall) -> Awaitable[Any]:
         """See `Steps.step`."""
-        return self._step(context, calls, call)
+        run = run_of(context)
+        begun = run.begin(call)
+        return run.through(begun, functools.partial(self._step, context, calls, call, begun))
 
     def ask(self, context: Context, calls: TurnSteps, call: AskCall) -> Awaitable[Any]:
         """See `Steps.ask`."""
-        return self._ask(context, calls, call)
+        run = run_of(context)
+        return run.through(run.begin(call), functools.partial(self._ask, context, calls, call))
 
     def turn_over(self, context: Context, calls: TurnSteps, *, done: bool) -> None:
         """See `Steps.turn_over`."""
@@ -165,22 +181,24 @@ class StepRunner(Part):
             future.cancel()
         if calls.timed_out:
             self._late.update(calls.tokens.keys() & self._running.keys())
-        if done and calls.tokens and not self._closed:
+        self.trails.turn_over(context)
+        run = cast("Run | None", context.run)
+        if done and run is not None and not calls.failed:
+            run.say_what_is_left()
+        if done and not self._closed and (calls.tokens or (run is not None and run.in_ledger)):
             # If the newest epoch has not cut here yet, the entry is kept for one epoch longer than needed.
-            self._spawn(
-                self._close_turn(tuple(calls.tokens), self._epoch(), self._fence().incarnation, spare=calls.failed)
-            )
+            self._spawn(self._close_turn(context, calls, self._epoch(), self._fence().incarnation))
 
     # --- from the participant -----------------------------------------------------------------------------------------
 
     @property
     def turns_waiting(self) -> int:
         """Number of running turns that only wait, for an answer or for time to pass."""
-        return len(self._waiting)
+        return sum(not is_busy(context) for context in self._waiting)
 
     def agents_waiting(self) -> set[str]:
         """The agents of these turns."""
-        return {context.self_id for context in self._waiting}
+        return {context.self_id for context in self._waiting if not is_busy(context)}
 
     def agents_in_steps(self) -> set[str]:
         """Agents with a step that runs, even if its turn has ended."""
@@ -193,8 +211,14 @@ class StepRunner(Part):
     def added(self, hosts: Sequence[AgentHost]) -> None:
         """See `Part`."""
         for host in hosts:
+            if host.past == Past():
+                host.past = Past(self.epoch - 1)
             if host.on_demand and host.undone is None:  # else `resumed` has seen to it, or `rolled_back` will
                 self._places.add_host(host)
+
+    def cut(self, epoch: int) -> None:
+        """See `Part`."""
+        self.epoch = epoch
 
     def removed(self, hosts: Sequence[AgentHost]) -> None:
         """See `Part`."""
@@ -214,6 +238,10 @@ class StepRunner(Part):
             line: See `History.line`.
             shards: The shards that are here.
         """
+        self.epoch = self.trails.base = base
+        for host in self._hosts:
+            if not host.past.last:
+                host.past = Past(base - 1)
         if self._unheard is not None:
             base = min(base, self._unheard[0])
         self._unheard = base, self._fence().incarnation
@@ -225,6 +253,7 @@ class StepRunner(Part):
         if self.logged is not None:
             history = History(ancestry, fence.participant, fence.session, base, self.logged, line)
         self._places.learning = self._begun(self._learn(history, self._places.rolled_back(shards)))
+        self._check_questions(self._hosts)
 
     def resumed(
         self, hosts: Iterable[AgentHost], ancestry: Ancestry, *, logged: bool, shards: Shards = NO_SHARDS
@@ -241,6 +270,30 @@ class StepRunner(Part):
             await self._learn(history, undone)
 
         self._places.learning = self._begun(learn())
+
+    def _check_questions(self, hosts: Iterable[AgentHost]) -> None:
+        """Questions of a cut may have been answered since. They are not listed until the ledger has told."""
+        asked = [(host, question) for host in hosts for question in host.questions.values()]
+
+        async def check(host: AgentHost, question: WaitingQuestion) -> None:
+            entry = await self.entry(question.token)
+            if entry is not None and entry.ended:
+                _unlist(host, question.token)
+            question.unsure = False
+
+        async def check_all() -> None:
+            for first in range(0, len(asked), _CHECKED_AT_ONCE):
+                await asyncio.gather(*(check(*each) for each in asked[first : first + _CHECKED_AT_ONCE]))
+
+        for _, question in asked:
+            question.unsure = True
+        if asked:
+            self._checking = self._begun(self._guarded(check_all()))
+
+    async def wait_questions(self) -> None:
+        """Wait a while until it is known which of the restored questions are still open."""
+        if self._checking is not None:
+            await asyncio.wait({self._checking}, timeout=_CHECK_SECONDS)
 
     def stay(self, agents: Container[str]) -> None:
         """Only these agents stay here in the next incarnation. Others may soon run at another participant.
@@ -292,7 +345,8 @@ class StepRunner(Part):
 
     async def entries(self, states: Sequence[State] = (State.CLAIMED,)) -> list[Entry]:
         """Entries of the ledger in these states."""
-        return await self._ledger.ask(lambda: self.backend.entries(states))
+        found = await self._ledger.ask(lambda: self.backend.entries(states))
+        return [entry for entry in found if entry.kind is not Kind.TRAIL]
 
     async def open_entries(self) -> list[Entry]:
         """Open questions, and steps in doubt or under way.
@@ -342,7 +396,13 @@ class StepRunner(Part):
         found = await self._ledger.ask(
             lambda: self.backend.end(token, self._ledger.fence(), b"", State.DONE, result=data)
         )
+        if found.entry.reason == WITHDRAWN:
+            raise Refused(
+                "no-question", f"question {token} was withdrawn: its turn asks another one, with another token"
+            )
         self._answered(found.entry)
+        for host in self._hosts:
+            _unlist(host, token)
         return None if isinstance(found, Claimed) else found.entry
 
     async def settle(
@@ -414,21 +474,32 @@ class StepRunner(Part):
 
     # --- steps --------------------------------------------------------------------------------------------------------
 
-    async def _step(self, context: Context, calls: TurnSteps, call: StepCall) -> Any:  # noqa: ANN401 - the step's own type
+    async def _step(self, context: Context, calls: TurnSteps, call: StepCall, begun: Begun) -> Any:  # noqa: ANN401 - the step's own type
         host = self._begin(context, calls, call)
         token = call.place
         try:
             if host.beginning:
                 token = await self._past_failures(host, context, calls, call)
+            run = run_of(context)
             finished = host.journals.get(context.message_id, {}).get(call.position)
+            if finished is not None and run.looks_further(begun):
+                finished = None
             if finished is not None:
                 self._caller.counts["steps_replayed"] += 1
             while finished is None:
                 token, unclear = await self._places.token(host, context, call)
                 calls.come_to(call.place, token)
+                run.raise_recorded(begun)
                 if calls.recorded:
                     finished = await self._keyed_otherwise(host, context, calls, call, token)
-                finished = finished or await self._finished(host, context, calls, call, token, unclear)
+                if finished is None and run.is_new(call):
+                    await self._left_over.check(host, context, begun, call, token)
+                await run.keep(durable=False)
+                try:
+                    finished = finished or await self._finished(host, context, calls, call, token, unclear)
+                except NameTaken:
+                    self._take_longer_name(host, context, calls, call, token)
+                    continue
                 if await self._begun_anew(host, context, calls, call, finished):
                     finished = None
             if finished.intent != call.intent:
@@ -442,11 +513,18 @@ class StepRunner(Part):
             self._keep(host, context, call, finished)
             result = outcome_of(finished, call.result, host.id)
             return result if call.codec is None else call.codec.decode(result)
-        except Parking as error:
-            calls.parking = calls.parking or error
-            raise
         finally:
             self._leave(context, calls)
+
+    def _take_longer_name(
+        self, host: AgentHost, context: Context, calls: TurnSteps, call: StepCall, taken: str
+    ) -> None:
+        calls.tokens.pop(taken, None)
+        call.name = with_class(call.name, call.owner)
+        call.place = self._place(host, context, call)
+        calls.tokens[call.place] = None
+        calls.asked.add(call.position)
+        run_of(context).note(call)
 
     async def _keyed_otherwise(
         self, host: AgentHost, context: Context, calls: TurnSteps, call: Call, token: str
@@ -473,8 +551,13 @@ class StepRunner(Part):
     ) -> FinishedStep:
         """Return the step's recorded end, or do the step."""
         task = self._running.get(token)
+        joins = task is not None
         if task is None:
-            work = self._caller.perform(host.id, context, call, token, unheard=host.unheard, unclear=unclear)
+            name = with_class(call.name, call.owner) if call.key else ""
+            longer = name and self._token_at(host, context, (call.kind, name, 0, call.key), 0)
+            work = self._caller.perform(
+                host.id, context, call, token, unheard=host.unheard, unclear=unclear, longer=longer
+            )
             task = self._begin_step(token, call, work)
         elif token in self._late and call.idempotent:
             # An earlier attempt of the turn has given this call up, so it may hang.
@@ -492,11 +575,14 @@ class StepRunner(Part):
             self._note(context, calls)
         try:
             # The turn may be cancelled, but the step must go on.
-            return await asyncio.shield(task)
+            finished = await asyncio.shield(task)
         finally:
             waiters.remove(waiter)
             if token in self._pausing:
                 calls.waiting -= 1
+        if joins and call.key and (known := await self.entry(token)) is not None:
+            self._caller.check_owner(host.id, call, known)
+        return finished
 
     def _begin_step(
         self, token: str, call: StepCall, work: Coroutine[Any, Any, FinishedStep]
@@ -603,6 +689,9 @@ class StepRunner(Part):
             # This question has a name, so that the agent's own questions keep their places.
             name=f"diverged {token} {call.intent.hex()}",
         )
+        run = run_of(context)
+        run.note(question)
+        run.order.insists = True  # what came after this step waits for the person, too
         calls.running -= 1
         try:
             return await self._ask(context, calls, question)
@@ -620,7 +709,14 @@ class StepRunner(Part):
                 token, _ = await self._places.token(host, context, call)
                 calls.come_to(call.place, token)
                 finished = await self._keyed_otherwise(host, context, calls, call, token)
-                finished = finished or await self._answer_of(host, context, calls, call, token)
+                token = _last_wording(host, token)
+                while finished is None or finished.reason == WITHDRAWN:
+                    if finished is not None:
+                        _unlist(host, token)
+                        token = reworded_token(token)
+                    calls.tokens[token] = None
+                    await run_of(context).keep(durable=False)
+                    finished = await self._answer_of(host, context, calls, call, token)
                 if await self._begun_anew(host, context, calls, call, finished):
                     finished = None
             if finished.intent != call.intent:
@@ -628,9 +724,6 @@ class StepRunner(Part):
             self._keep(host, context, call, finished)
             host.questions.pop(token, None)
             return outcome_of(finished, call.answer, host.id)
-        except Parking as error:
-            calls.parking = calls.parking or error
-            raise
         finally:
             self._leave(context, calls)
 
@@ -639,6 +732,9 @@ class StepRunner(Part):
     ) -> FinishedStep:
         entry = self._ledger.new_entry(host.id, context, call, token)
         entry.payload = call.question
+        if (shown := host.questions.get(token)) is not None and shown.question != call.question:
+            # People have seen this token with another text, perhaps at a participant with another ledger.
+            entry.payload, entry.intent = shown.question, intent_digest(shown.question)
         future: asyncio.Future[FinishedStep] = asyncio.get_running_loop().create_future()
         # Do this before the claim, since the answer may come as soon as people can see the question.
         self._answers.setdefault(token, []).append(future)
@@ -647,12 +743,13 @@ class StepRunner(Part):
         try:
             answer = await self._ledger.ask(lambda: self.backend.claim(entry, self._ledger.fence()))
             known = answer.entry
-            if not isinstance(answer, Claimed) and not known.ended and known.payload != call.question:
-                # The question has changed, and nobody has answered it yet. So it is asked in its new form, with the
-                # same token.
-                await self._ledger.ask(lambda: self.backend.end(token, self._ledger.fence(), b"", State.RELEASED))
-                answer = await self._ledger.ask(lambda: self.backend.claim(entry, self._ledger.fence()))
-                known = answer.entry
+            alone = all(each is future or each.done() for each in self._answers[token])
+            if not known.ended and known.payload != call.question and alone:
+                # With another text it is another question. An answer counts only for what the person saw.
+                ended = await self._ledger.ask(
+                    lambda: self.backend.end(token, self._ledger.fence(), b"", State.EXPIRED, reason=WITHDRAWN)
+                )
+                known = ended.entry
             if known.ended:
                 self._caller.counts["steps_replayed"] += 1
                 return finished_of(known)
@@ -679,8 +776,8 @@ class StepRunner(Part):
         """The open question. If it was asked before, it keeps its deadline."""
         now = self._clock.now()
         known = host.questions.get(token)
-        if known is not None and known.question == call.question:
-            known.answer = call.answer
+        if known is not None:
+            known.answer, known.unsure = call.answer, False
             known.message_id, known.ordinal = context.message_id, call.ordinal
             return known
         question = host.questions[token] = WaitingQuestion(
@@ -727,7 +824,9 @@ class StepRunner(Part):
                     self._answered(entry)
                     turn = parked.get(token)
                     if turn is not None and (
-                        entry.accepted == turn.intent if turn.cause == "diverged" else entry.state is not State.CLAIMED
+                        entry.accepted in {turn.intent, LEFT_OVER}
+                        if turn.cause == "diverged"
+                        else entry.state is not State.CLAIMED
                     ):
                         self._listener.step_settled(token)
         except (StoreError, ConfigError, FencedError) as error:
@@ -749,19 +848,23 @@ class StepRunner(Part):
         await self._caller.wait_claimed()
         await self._places.learn(history, undone)
 
-    async def _close_turn(self, tokens: tuple[str, ...], after: int, incarnation: int, *, spare: bool = False) -> None:
+    async def _close_turn(self, context: Context, calls: TurnSteps, after: int, incarnation: int) -> None:
         """Tell the ledger that a turn has ended, unless the cluster was rolled back meanwhile.
 
         After a rollback the turn may run again. If its entries were closed in the later incarnation, they would be
         deleted with the old epochs, and the turn would do its steps once more.
         """
+        tokens = tuple(calls.tokens)
+        if context.run is not None and context.run.in_ledger:
+            trail = run_of(context).trail
+            tokens += tuple(await self.trails.close(context, trail, lambda: self._fence().incarnation == incarnation))
 
         async def close() -> None:
             fence = self._ledger.fence()
             if fence.incarnation == incarnation:
                 await self.backend.close_turn(tokens, after, fence)
 
-        if spare and (keep := self.extras.spare) is not None:
+        if calls.failed and (keep := self.extras.spare) is not None:
             await self._ledger.ask(lambda: keep(tokens, self._ledger.fence()))
         await self._ledger.ask(close)
 
@@ -782,10 +885,14 @@ class StepRunner(Part):
 
     def _place(self, host: AgentHost, context: Context, call: Call, ahead: int = 0) -> str:
         """The token of a call's place, in its current round or a later one."""
-        first = effect_token(
-            self._cluster(), host.lineage, context.message_id, call.kind, call.name, call.ordinal, call.key
+        number = round_of(host.journals.get(context.message_id, {}), call.position) + ahead
+        return self._token_at(host, context, call.position, number)
+
+    def _token_at(self, host: AgentHost, context: Context, position: Position, number: int) -> str:
+        kind, name, ordinal, key = position
+        return round_token(
+            effect_token(self._cluster(), host.lineage, context.message_id, _KINDS[kind], name, ordinal, key), number
         )
-        return round_token(first, round_of(host.journals.get(context.message_id, {}), call.position) + ahead)
 
     async def _begun_anew(
         self, host: AgentHost, context: Context, calls: TurnSteps, call: Call, end: FinishedStep
@@ -863,3 +970,18 @@ class StepRunner(Part):
         except (StoreError, ConfigError, FencedError, Refused) as error:
             # The listener has learnt of errors that matter.
             log.info("effect ledger: %s", error)
+
+
+def _unlist(host: AgentHost, token: str) -> None:
+    if host.questions.pop(token, None) is not None:
+        host.touch()
+
+
+def _last_wording(host: AgentHost, token: str) -> str:
+    """The token under which a question is listed, if earlier wordings of it were withdrawn."""
+    later = token
+    for _ in range(_REWORDED_MAX if host.questions else 0):
+        if later in host.questions:
+            return later
+        later = reworded_token(later)
+    return token

@@ -11,6 +11,7 @@ from participant.agents.host import WaitingQuestion
 from participant.agents.steps.rules import PLAIN, DidNotHappen
 from participant.effects.entries import State
 from participant.effects.ledger import Claimed, EffectLedger
+from participant.runtime.steps.left_over import LEFT_OVER
 from protocol.errors import Refused, SnapshotError
 from protocol.plain import Plain
 
@@ -213,6 +214,10 @@ async def settle(steps: StepRunner, hosts: Iterable[AgentHost], token: str, sett
     match settlement:
         case Happened(result=result):
             found = await steps.settle(token, State.DONE, result, None if parked is None else parked.result)
+        case DidNotHappen() if (
+            parked is not None and parked.cause == "diverged" and parked.intent.startswith(LEFT_OVER)
+        ):
+            return (await steps.accept(token, LEFT_OVER)).entry
         case DidNotHappen():
             found = await steps.settle(token, State.RELEASED)
         case TakeRecorded():

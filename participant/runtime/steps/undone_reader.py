@@ -39,10 +39,14 @@ class UndoneReader:
         for message in list(undone.unread):
             undone.add_left_by(message, list(self._ours(self._archive.loose_at(message))))
 
+    def read_turn(self, undone: UndoneEffects, message: bytes) -> None:
+        """Add what earlier runs of a turn have left."""
+        if not undone.has_turn(message):
+            undone.add_turn(message, list(self._ours(self._archive.loose_at(message))))
+
     def read_for(self, undone: UndoneEffects, wanted: Wanted) -> None:
         """Add all that `UndoneEffects.find` may choose for this call."""
-        if not undone.has_turn(wanted.message_id):
-            undone.add_turn(wanted.message_id, list(self._ours(self._archive.loose_at(wanted.message_id))))
+        self.read_turn(undone, wanted.message_id)
         undone.add(self._ours(self._archive.loose_at(wanted.place)))
         token = wanted.place
         while (entry := self._view.get(token)) is not None:

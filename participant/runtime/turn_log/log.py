@@ -48,7 +48,7 @@ from participant.snapshots.sleepers import with_ledgers
 from protocol.calls import CALL
 from protocol.channels.items import encode_message_item
 from protocol.control.alerts import one_line
-from protocol.epochs.journal import for_history
+from protocol.epochs.journal import TRAIL, for_history
 from protocol.errors import FencedError, ObjectCorrupt, ObjectMissing, RecoveryError, StoreError
 from protocol.ids import AgentId, ClusterIdentity
 from protocol.limits import LOG_SEGMENT_BYTES, MIB, REASON_CHARS_MAX
@@ -894,7 +894,9 @@ def _base_at(cut: _Cut, base: TurnBase, epoch: int) -> TurnBase:
 def _journaled(hosts: Iterable[AgentHost]) -> tuple[bytes, ...]:
     """Messages whose turns will not ask the effect ledger for some steps, because they have their results."""
     journals = (each for host in hosts for each in host.journals.items())
-    return tuple(message for message, journal in journals if any(step.kind != CALL for step in journal.values()))
+    return tuple(
+        message for message, journal in journals if any(step.kind not in {CALL, TRAIL} for step in journal.values())
+    )
 
 
 def _named(hosts: Iterable[AgentHost]) -> tuple[str, ...]:

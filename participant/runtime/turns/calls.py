@@ -24,12 +24,14 @@ from participant.agents.calls.errors import CallDeadlock, CallFailed, CallTimeou
 from participant.agents.calls.journal import Places, Request
 from participant.agents.context import too_long
 from participant.effects.entries import intent_digest
+from participant.runtime.replay.run import Begun, is_busy, run_of
 from protocol.calls import ANSWER_TYPE, CALL, PROBE_TYPE, Answer, CallNote, decode_note, encode, noted
 from protocol.control.alerts import DEADLOCK, Alert, one_line
 from protocol.envelope import OUTSIDE, Envelope
-from protocol.epochs.journal import FinishedStep
+from protocol.epochs.journal import TRAIL, FinishedStep
 from protocol.errors import LimitExceeded, LocalProtocolError
 from protocol.limits import (
+    CALL_SECONDS,
     CALLS_PER_TURN_MAX,
     DEADLOCK_ALERT_NS,
     MESSAGE_BYTES_MAX,
@@ -51,6 +53,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant.turns")
 
 _ERRORS: Final[dict[str, type[Exception]]] = {cls.__name__: cls for cls in (CallFailed, CallDeadlock, CallTimeout)}
+_CALL_NS: Final = CALL_SECONDS * 1_000_000_000
 _CAUSES_MAX: Final = 16
 
 
@@ -102,7 +105,7 @@ class _Caller:
 
     @property
     def entries(self) -> int:
-        return len(self.host.journals[self.context.message_id])
+        return sum(position[0] != TRAIL for position in self.host.journals[self.context.message_id])
 
     def entry(self, name: str, request: bytes) -> FinishedStep:
         return self.host.journals[self.context.message_id][CALL, name, 0, request]
@@ -128,6 +131,7 @@ class CallRunner:
         self._send = send
         self._in_handler = in_handler
         self._callers: dict[str, _Caller] = {}
+        self._sleeps: dict[Context, dict[asyncio.Future[None], None]] = {}
         self._circles: dict[str, tuple[int, str]] = {}
         """Agent whose call has closed a circle -> when, and the circle."""
         self.closed = False
@@ -153,7 +157,41 @@ class CallRunner:
             identity = caller.places.new(request, placed=placed)
             envelope = Envelope(identity, host.id, target, name, -version, body, context.taken_in)
             first = partial(self._ask, caller, envelope, request.intent, placed=placed)
-        return self._answer(caller, name, identity, first, type(message), settings)
+        run = run_of(context)
+        begun = run.begin_other((CALL, "", 0, identity))
+        begun.limited = settings.timeout_ns is not None and settings.timeout_ns < _CALL_NS
+        return run.through(begun, partial(self._answer, caller, begun, name, first, type(message), settings))
+
+    def now(self, context: Context) -> int:
+        """See `Caller`."""
+        lane = context.current_lane()
+        return run_of(context).time(("now", lane.name, lane.count("now"), b""), self._time_of_day())
+
+    def sleep(self, context: Context, ns: int) -> Awaitable[None]:
+        """See `Caller`."""
+        run, lane = run_of(context), context.current_lane()
+        begun = run.begin_other(("sleep", lane.name, lane.count("sleep"), b""))
+
+        async def until_its_end() -> None:
+            end = run.time(begun.of, self._time_of_day() + ns)
+            await run.keep(durable=True)
+            future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            timer = self._later(
+                max(0, end - self._time_of_day()), lambda: None if future.done() else future.set_result(None)
+            )
+            sleeps = self._sleeps.setdefault(context, {})
+            sleeps[future] = None
+            try:
+                await future
+            finally:
+                del sleeps[future]
+                timer.cancel()
+
+        return run.through(begun, until_its_end)
+
+    def _time_of_day(self) -> int:
+        # A clock that a test moves has a time of day of its own.
+        return cast("int", getattr(self._clock, "wall", self.around.wall)())
 
     @staticmethod
     def _made_before(caller: _Caller, request: Request, diverged: str, *, placed: bool) -> bytes | None:
@@ -183,27 +221,34 @@ class CallRunner:
     async def _answer(
         self,
         caller: _Caller,
+        begun: Begun,
         name: str,
-        identity: bytes,
         first: Callable[[], None] | None,
         request: type,
         settings: CallSettings,
     ) -> Any:  # noqa: ANN401 - the other handler's own type
         if caller.context.closed or self.closed:
             raise asyncio.CancelledError
+        run, identity = run_of(caller.context), begun.of[3]
         if first is not None:
+            await run.keep(durable=True)
             first()
+        run.raise_recorded(begun)
         note = decode_note(caller.entry(name, identity).result)
         if not note.error and note.answer is None:
             if not note.since:
                 note = self._note(caller, name, identity, since=self.around.wall())
             insists = caller.host.beginning and caller.context.attempt > 1
             wait = Wait(note.since, identity, caller.host.id, note.target, name, insists)
-            await self._wait(caller, wait, settings.timeout_ns)
+            limit = settings.timeout_ns
+            if limit is not None and run.was_answered(begun):
+                limit = max(limit, _CALL_NS)  # after a rollback the other agent may take longer
+            await self._wait(caller, wait, limit)
             note = decode_note(caller.entry(name, identity).result)
         if not note.error:
             assert note.answer is not None, "a wait ends with an answer or an error"
             if note.answer.value:
+                run.heard(note.answer.value)
                 module = type(caller.host.agent).__module__
                 return value_of(note.answer, note.target, wanted=settings.answer, request=request, module=module)
             sentence = failure_sentence(note.target, identity, note.answer.reason)
@@ -255,6 +300,8 @@ class CallRunner:
 
     def turn_over(self, context: Context, *, done: bool) -> None:
         """End the waits of a turn. `done`: its message is not handled again."""
+        for sleep in self._sleeps.pop(context, ()):
+            sleep.cancel()
         caller = self._callers.get(context.self_id)
         if caller is None or caller.context is not context:
             return
@@ -278,14 +325,14 @@ class CallRunner:
 
     def agents_waiting(self) -> set[str]:
         """The agents of these turns."""
-        callers = self._callers.items()
-        return {
-            agent for agent, each in callers if each.waits and each.context.calls and not each.context.calls.running
-        }
+        waiting = [each.context for each in self._callers.values() if each.waits]
+        waiting += (context for context, sleeps in self._sleeps.items() if sleeps)
+        return {each.self_id for each in waiting if each.calls and not each.calls.running and not is_busy(each)}
 
     def will_time_out(self, agent: str) -> bool:
-        """Whether an agent's turn waits for a call with a timeout."""
-        return agent in self._callers and self._callers[agent].timed > 0
+        """Whether an agent's turn sleeps, or waits for a call with a timeout."""
+        sleeps = any(each and context.self_id == agent for context, each in self._sleeps.items())
+        return sleeps or (agent in self._callers and self._callers[agent].timed > 0)
 
     # --- from other agents --------------------------------------------------------------------------------------------
 

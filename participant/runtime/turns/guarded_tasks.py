@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from participant.runtime.replay.loop_hooks import in_own_lane, watch_timers
 from participant.runtime.turns.exits import contained
 from participant.runtime.turns.watch import WATCH
 from participant.state.fields import TURN_CONTEXT
@@ -24,6 +26,7 @@ if TYPE_CHECKING:
 def guard_tasks() -> None:
     """Guard the tasks that turns start on the running loop from now on. A second call costs next to nothing."""
     loop = asyncio.get_running_loop()
+    watch_timers(loop)
     factory = loop.get_task_factory()
     if type(factory) is not _Factory:
         loop.set_task_factory(_Factory(factory))
@@ -39,8 +42,10 @@ class _Factory:
         if turn is not None and asyncio.iscoroutine(coroutine):
             coroutine = _Guarded(coroutine, WATCH.get() if context is None else context.get(WATCH))
         if self._before is None:
-            return asyncio.Task(coroutine, loop=loop, **options)
-        return self._before(loop, coroutine, **options)
+            make = partial(asyncio.Task, coroutine, loop=loop, **options)
+        else:
+            make = partial(self._before, loop, coroutine, **options)
+        return make() if turn is None else in_own_lane(make, context)
 
 
 class _Guarded(Coroutine[Any, Any, Any]):

@@ -21,6 +21,7 @@ time goes into encoding and into its transaction.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
 import inspect
 import logging
@@ -41,7 +42,7 @@ from participant.runtime.turns.exits import contained
 from participant.runtime.turns.guarded_tasks import guard_tasks
 from participant.runtime.turns.watch import WATCH
 from participant.state.fields import TURN_CONTEXT
-from protocol.errors import NoHost
+from protocol.errors import NoHost, SnapshotError
 from protocol.limits import TURN_SLICE_NS
 from protocol.shards import NO_SHARDS, Shards
 
@@ -553,7 +554,7 @@ class TurnScheduler(Part):
         return ended
 
     def _turn(self, runner: _Runner, now: int, watched: tuple[Watch, Callable[[], None]] | None = None) -> bool:
-        """Run one turn. Returns False if it goes on in a worker. `watched`: its watch, and what to call at its end."""
+        """Run one turn. Returns False if it goes on in a worker, or later. `watched`: its watch, and what to call at its end."""
         host = runner.host
         size = len(host.mailbox[0][1])
         turn = host.begin_turn(now)
@@ -578,6 +579,10 @@ class TurnScheduler(Part):
                 raise contained(error) from error
         except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - the user's code: its failure policy decides
             self._failed(runner, turn, error)
+            if turn.context.run is not None and turn.context.run.too_early:
+                if watched is not None:
+                    watched[1]()
+                return False
         except BaseException as error:
             self._ends_participant(host, turn, error)
             raise
@@ -619,6 +624,8 @@ class TurnScheduler(Part):
             self.forget_agent(runner.host)
 
     def _failed(self, runner: _Runner, turn: Turn, error: BaseException) -> None:
+        if turn.context.run is not None and turn.context.run.too_early and self._postpone(runner, turn):
+            return
         self.turns_failed += 1
         size = len(turn.data)
         now = self._clock.now()
@@ -655,6 +662,26 @@ class TurnScheduler(Part):
         if isinstance(outcome, DeadLettered):
             self.mailbox_bytes -= len(outcome.data)
         self._given_up(runner.host, outcome)
+
+    def _postpone(self, runner: _Runner, turn: Turn) -> bool:
+        """Run a turn again when the effect ledger has been read. Returns False if its state cannot be put back."""
+        host, steps = runner.host, self._steps
+        assert steps is not None, "only a ledger takes time"
+        try:
+            host.state.rollback()
+        except Exception:  # noqa: BLE001 - a user's restore(): `Turn.rollback` stops the agent
+            return False
+        turn.abandon()
+        runner.queued = True
+
+        async def go_on() -> None:
+            with contextlib.suppress(SnapshotError):  # the participant ends with it
+                await steps.trails.wait_earlier(host, turn.envelope.id)
+                if self._runners.get(host.id) is runner and host.id not in self.held:
+                    self._go_on(runner)
+
+        self._tasks.spawn(go_on(), name=f"postponed turn of {host.id}", context=self._context.copy())
+        return True
 
     def _given_up(self, host: AgentHost, outcome: DeadLettered | Stopped) -> None:
         # Turns that committed before must come first in the log.

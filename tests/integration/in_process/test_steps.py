@@ -316,10 +316,8 @@ async def test_a_handler_cannot_swallow_a_doubt():
             for _ in range(2):
                 try:
                     await ctx.step(self.bank.charge, order.id, order.cents, name="pay")
-                except (StepUndecided, ConnectionError):
+                except StepUndecided:
                     self.receipts["swallowed"] = Receipt(0, "x")
-            if ctx.attempt < 2:
-                raise ValueError("again")
 
     buyer = Careless("main", bank)
     async with Cluster(buyer) as cluster:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
+from participant.agents.context import Context
 from participant.agents.steps.rules import TurnSteps
 from participant.effects.backend import MemoryEffects
 from participant.effects.entries import Entry, Kind, State
@@ -17,8 +18,6 @@ from tests.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
-
-    from participant.agents.context import Context
 
 TOKEN = "t" * 32
 
@@ -101,7 +100,7 @@ class World:
     def end_turn(self) -> None:
         calls = TurnSteps()
         calls.tokens[TOKEN] = None
-        self.steps.turn_over(cast("Context", object()), calls, done=True)
+        self.steps.turn_over(Context(cast("Any", None), b"m" * 16, "a/b", 1), calls, done=True)
 
     async def told(self) -> None:
         await until(lambda: not self.steps.busy)

@@ -1,0 +1,121 @@
+"""Finds the place that a step or question had when its turn ran before, and what is left over (P11). Pure.
+
+A call is first matched by what it is, and by its number second:
+
+1. An equal call of the same lane is the same call.
+2. If there is none, the call waits until the other lanes have had their chance. Then it takes an equal call of any lane.
+3. Else it takes the next call of its name in its lane, whose arguments differ: it has diverged, unless it is repeatable.
+4. Else it is new, and gets an ordinal that no run has used.
+
+Turns that a version without trails has begun are matched by the order of their calls alone, as their tokens were made.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING
+
+from participant.agents.steps.owners import is_another, with_class
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Hashable, Iterable, Iterator
+
+    from participant.agents.steps.rules import Call
+    from participant.agents.trail import Made
+    from protocol.epochs.journal import Position
+
+
+class Matcher:
+    """Matches the calls of one run.
+
+    Args:
+        earlier: Calls of earlier runs. Of two at one position, the later one counts.
+        by_order: Some calls of earlier runs are not among them, since their traits were not recorded.
+    """
+
+    def __init__(self, earlier: Iterable[Made], *, by_order: bool) -> None:
+        self.earlier = {made.position: made for made in earlier}
+        self.left = dict(self.earlier)
+        """Those to which this run has not come."""
+        self._by_order = by_order or not self.earlier
+        self._alike: dict[Hashable, deque[Made]] = {}
+        self._next: dict[tuple[str, str], int] = {}
+        self._keyed: dict[Position, str] = {}
+        """Owners of the calls with a key."""
+        for (kind, name, _, key), made in sorted(self.earlier.items()):
+            traits = made.traits
+            equal = kind, name, made.intent, traits.holds, traits.owner
+            self._add(made, (kind, name, made.intent, bool(key)))
+            if key:
+                self._keyed[made.position] = traits.owner
+            else:
+                self._add(made, equal, (*equal, traits.lane), (kind, name, traits.lane))
+
+    def at_once(self, call: Call) -> bool:
+        """Give a call its place if no other lane could have a better right to it. Returns whether it has one."""
+        kind = str(call.kind)
+        if call.key:
+            self._by_key(call)
+            return True
+        if self._by_order:
+            self.left.pop(call.position, None)
+            return True
+        return self._take(call, self._first((kind, call.name, call.intent, call.holds, call.owner, call.lane)))
+
+    def at_last(self, call: Call) -> None:
+        """Give a call its place, after the other lanes have had their chance."""
+        kind, name = str(call.kind), call.name
+        if self._take(call, self._first((kind, name, call.intent, call.holds, call.owner))):
+            return
+        free = self._next.get((kind, name), 0)
+        while (kind, name, free, b"") in self.earlier:
+            free += 1
+        mine = (made for made in self._all((kind, name, call.lane)) if not is_another(made.traits.owner, call.owner))
+        made = next(mine, None)
+        # An ordinal that is missing before it was that of a call of which nothing is known here, and comes first.
+        if made is not None and made.position[2] < free:
+            self._take(call, made)
+            return
+        call.ordinal, self._next[kind, name] = free, free + 1
+        self._keyed_otherwise(call)
+
+    def left_over(self, counts: Callable[[Made], bool]) -> Iterator[Made]:
+        """Steps to which this run must come before it does a new one."""
+        steps = (made for made in self.left.values() if made.position[0] == "step" and not made.traits.repeatable)
+        return filter(counts, steps)
+
+    def clashes(self, call: Call) -> bool:
+        """Whether the turn has come to a call's key with another function of the same name."""
+        return bool(call.key) and is_another(self._keyed.get(call.position, ""), call.owner)
+
+    def _by_key(self, call: Call) -> None:
+        first = self._keyed.setdefault(call.position, call.owner)
+        longer = with_class(call.name, call.owner)
+        if longer and ((str(call.kind), longer, 0, call.key) in self.earlier or is_another(first, call.owner)):
+            call.name = longer
+        if self.left.pop(call.position, None) is None and call.position not in self.earlier:
+            self._keyed_otherwise(call)
+
+    def _keyed_otherwise(self, call: Call) -> None:
+        """New code may have given the call a key, or taken it away."""
+        if self.left and (made := self._first((str(call.kind), call.name, call.intent, not call.key))) is not None:
+            del self.left[made.position]
+
+    def _take(self, call: Call, made: Made | None) -> bool:
+        if made is not None:
+            call.ordinal = made.position[2]
+            del self.left[made.position]
+        return made is not None
+
+    def _add(self, made: Made, *groups: Hashable) -> None:
+        for group in groups:
+            self._alike.setdefault(group, deque()).append(made)
+
+    def _first(self, group: Hashable) -> Made | None:
+        return next(self._all(group), None)
+
+    def _all(self, group: Hashable) -> Iterator[Made]:
+        alike = self._alike.get(group)
+        while alike and alike[0].position not in self.left:
+            alike.popleft()
+        return (made for made in alike or () if made.position in self.left)

@@ -1,0 +1,304 @@
+"""The trail of a turn: the calls that it made, and what it saw in which order (P11). Pure.
+
+A handler is plain asyncio. Which way it takes depends on the ends of its steps, questions and calls, on its own timers,
+and on their order. A run that follows the trail of an earlier one therefore takes the same way.
+
+Rules:
+    * Results are not in the trail. The journal and the effect ledger have them. Errors that they do not keep are here.
+    * The trail is written in *pages*, each with what is new. The journal gets a page at each cut and when a run ends.
+    * The effect ledger gets a page before anything more happens outside, but only if the turn has seen something that
+      could have come otherwise. So a handler that goes straight writes none.
+    * A run that cannot come to a sight passes over it. The trail then is what this run saw.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Final, NamedTuple
+from zlib import crc32
+
+import msgspec
+
+from protocol.epochs.journal import TRAIL, FinishedStep, Position
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from protocol.envelope import Envelope
+
+PAUSE: Final = "pause"
+"""The kind of a handler's ``asyncio.sleep``."""
+LIMIT: Final = "limit"
+"""The kind of a handler's time limit: ``asyncio.timeout``, ``wait_for``, ``wait`` or ``as_completed``."""
+_CUTS_MAX: Final = 4
+"""A rollback seldom goes further back. If it does, steps that are left over are only warned of."""
+
+
+class Past(NamedTuple):
+    """Tells whether an agent has the same state as when a turn ran before, by the messages that it has handled.
+
+    After a rollback, messages may come in another order. A turn then has every right to take another way.
+    """
+
+    floor: int = -1
+    """Of the cuts after this epoch's it is known which messages the agent has handled since."""
+    since: tuple[tuple[int, int], ...] = ()
+    """For the newest cuts that a message has followed: the epoch, and a digest of all messages since."""
+    total: int = 0
+    """The digest of all messages since the agent was loaded; 0: there are none."""
+    last: bytes = b""
+    """Id of the message that it handled last, if that is known."""
+
+    def after(self, message: Envelope, epoch: int) -> Past:
+        """The past once this message is handled. `epoch` is the newest that was cut here."""
+        floor, since = self.floor, self.since
+        if not since or since[-1][0] != epoch:
+            since = (*since, (epoch, 0))
+        if len(since) > _CUTS_MAX:
+            floor, since = since[0][0], since[1:]
+        own = crc32(message.body, crc32(message.id)).to_bytes(4)
+        since = tuple([(cut, crc32(own, digest)) for cut, digest in since])
+        return Past(floor, since, crc32(own, self.total), message.id)
+
+    def is_that_of(self, earlier: Past, base: int) -> bool:
+        """Whether an earlier run had the same past. The agent has come back from the epoch `base` since."""
+        if self.last and not self.total:
+            return self.last == earlier.last  # it has gone on from its log of turns
+        then = next((digest for cut, digest in earlier.since if cut >= base), 0)
+        return earlier.floor < base and then == self.total and (bool(then) or earlier.floor <= self.floor)
+
+
+class Traits(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """What tells a step or question from others of its name and intent, and in which run it was made."""
+
+    holds: bytes
+    """Digest of what its function holds, as a closure or a `functools.partial` does."""
+    owner: str
+    """See `participant.agents.steps.owners`."""
+    lane: str
+    repeatable: bool
+    failures: int
+    """Attempts of the turn that had failed before."""
+    past: Past
+    heard: int
+    """Digest of the turn's message, and of the answers to calls that it had got by then."""
+
+
+class Made(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A step or question that a run has come to."""
+
+    position: Position
+    intent: bytes
+    traits: Traits
+
+
+class Sight(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):
+    """An end that the handler got, or one of its timers that fired."""
+
+    of: Position
+    """Of a timer: its kind, its lane, and its number there."""
+    begun: int
+    """Calls that the turn had made by then."""
+    raced: bool = False
+    """It could have come otherwise."""
+    joins: bool = False
+    """It came together with the one before: the handler did not run in between."""
+    error: bytes = b""
+    """See `participant.agents.steps.errors`."""
+    seconds: float = 0.0
+    """For which a timer was set."""
+
+
+class Page(msgspec.Struct, array_like=True, frozen=True):
+    """What is new in a trail. Append-only: old readers skip the rest."""
+
+    number: int
+    """Pages that the effect ledger has got before."""
+    failures: int
+    past: Past
+    """Of the run that wrote it."""
+    first: int
+    """So many sights stay, and this page's follow."""
+    sights: list[Sight]
+    calls: list[Made]
+    times: list[tuple[Position, int]]
+
+
+class _Written:
+    """How much of a trail one place has."""
+
+    __slots__ = ("calls", "sights", "stale", "times")
+
+    def __init__(self) -> None:
+        self.sights = self.calls = self.times = 0
+        self.stale = False
+
+
+encode: Final = msgspec.msgpack.Encoder().encode
+decode_page: Final = msgspec.msgpack.Decoder(Page).decode
+decode_traits: Final = msgspec.msgpack.Decoder(Traits).decode
+
+
+def owner_in(traits: bytes) -> str:
+    """The owner in the traits of an entry of the effect ledger; "": it has none."""
+    return decode_traits(traits).owner if traits else ""
+
+
+class Trail:
+    """The trail of one message, as one run follows and extends it.
+
+    Args:
+        in_journal: Pages in the turn's journal, in order.
+        in_ledger: Pages in the effect ledger.
+        failures: Attempts that have failed, as far as the message tells.
+        past: The agent's, now.
+    """
+
+    def __init__(self, in_journal: list[Page], in_ledger: list[Page], failures: int, past: Past) -> None:
+        self._past = past
+        self.sights: list[Sight] = []
+        self.at = 0
+        """So many of the sights has this run seen."""
+        self.ahead: dict[Position, int] = {}
+        """What the others are of, and how many of each."""
+        self.calls: list[Made] = []
+        """Of two at one position, the later one counts."""
+        self.errors: dict[Position, bytes] = {}
+        """That earlier runs have seen."""
+        self.failures = failures
+        self.pages = 0
+        self.due = False
+        """The effect ledger must get a page before anything more happens outside."""
+        self._times: dict[Position, int] = {}
+        self._timed: list[tuple[Position, int]] = []
+        self._journal, self._ledger = _Written(), _Written()
+        self._journal_pages = 0
+        self._whole: list[Sight] | None = None
+        """The sights before any was passed over."""
+        if in_journal or in_ledger:
+            self._read(in_journal, sorted(in_ledger, key=lambda page: page.number))
+
+    def _read(self, in_journal: list[Page], in_ledger: list[Page]) -> None:
+        known = in_journal[-1].number if in_journal else 0
+        newer = bool(in_ledger) and in_ledger[-1].number >= known
+        calls: dict[Position, Made] = {}
+        for page in (*in_journal, *in_ledger) if newer else (*in_ledger, *in_journal):
+            self.sights[page.first :] = page.sights
+            calls.update((made.position, made) for made in page.calls)
+            self._times.update(page.times)
+            self.failures = max(self.failures, page.failures)
+        self.pages = in_ledger[-1].number + 1 if newer else known
+        self.calls, self._timed = list(calls.values()), list(self._times.items())
+        self.ahead = dict(Counter(sight.of for sight in self.sights))
+        self.errors = {sight.of: sight.error for sight in self.sights if sight.error}
+        # The journal may know more than the ledger, or the agent may have come to another ledger.
+        self.due = not newer and bool(self.pages or self._times or any(sight.raced for sight in self.sights))
+
+    # --- following it -------------------------------------------------------------------------------------------------
+
+    def batch(self) -> list[Sight]:
+        """The sights that come next, together; none: this run has come to the end of the trail."""
+        end = self.at + 1
+        while end < len(self.sights) and self.sights[end].joins:
+            end += 1
+        return self.sights[self.at : end]
+
+    def follow(self, sight: Sight) -> None:
+        """The run has seen the next sight again."""
+        self._leave(sight)
+        self.at += 1
+
+    def pass_over(self, missing: Iterable[Sight]) -> None:
+        """The run does not come to these sights of the next batch."""
+        self._whole = self._whole or list(self.sights)
+        gone, batch = {id(sight) for sight in missing}, self.batch()
+        for sight in batch:
+            if id(sight) in gone:
+                self._leave(sight)
+        self.sights[self.at : self.at + len(batch)] = _without(batch, lambda sight: id(sight) in gone)
+        self._changed(self.at)
+
+    def add(self, sight: Sight) -> None:
+        """The run has seen something new."""
+        if self.at < len(self.sights):
+            self._changed(self.at)
+        self.sights.insert(self.at, sight)
+        self.at += 1
+        self.due = self.due or sight.raced
+
+    def time(self, of: Position, first: int) -> int:
+        """The time that was noted here before. If there is none, `first` is noted."""
+        if of not in self._times:
+            self._times[of] = first
+            self._timed.append((of, first))
+            self.due = True
+        return self._times[of]
+
+    def failed(self, forget: Callable[[Sight], bool]) -> None:
+        """The attempt has failed. The next one does not see again what has made it fail."""
+        self.sights[: self.at] = _without(self.sights[: self.at], forget)
+        self.at, self.failures = 0, self.failures + 1
+        self._changed(0)
+
+    def parked(self) -> None:
+        """The turn waits for a decision. That may be to go back to the code that comes to all sights."""
+        if self._whole is not None:
+            self.sights, self.at = self._whole, 0
+            self._changed(0)
+
+    def _leave(self, sight: Sight) -> None:
+        self.ahead[sight.of] -= 1
+        if not self.ahead[sight.of]:
+            del self.ahead[sight.of]
+
+    def _changed(self, index: int) -> None:
+        for written in (self._journal, self._ledger):
+            written.sights, written.stale = min(written.sights, index), True
+        self.due = self.due or self.pages > 0
+
+    # --- writing it ---------------------------------------------------------------------------------------------------
+
+    def write(self, journal: dict[Position, FinishedStep], message: bytes) -> None:
+        """Add what is new to the turn's journal. A run's first page is whole, and replaces those of earlier runs."""
+        written = self._journal
+        if not written.stale and (written.sights, written.calls, written.times) == self._lengths():
+            return
+        if not self._journal_pages:
+            for position in [position for position in journal if position[0] == TRAIL]:
+                del journal[position]
+        page = FinishedStep(message, TRAIL, "", self._journal_pages, "done", self._page(written), "", b"", "")
+        journal[page.position] = page
+        self._journal_pages += 1
+
+    def for_ledger(self) -> tuple[int, bytes]:
+        """The next page for the effect ledger, with its number. If it may not get there, call `lost`."""
+        page = self._page(self._ledger)
+        self.pages += 1
+        self.due, self._journal.stale = False, True
+        return self.pages - 1, page
+
+    def lost(self) -> None:
+        """The effect ledger may not have got the last page."""
+        self._ledger, self.due = _Written(), True
+
+    def _lengths(self) -> tuple[int, int, int]:
+        return len(self.sights), len(self.calls), len(self._timed)
+
+    def _page(self, written: _Written) -> bytes:
+        first = written.sights
+        new = self.sights[first:], self.calls[written.calls :], self._timed[written.times :]
+        written.sights, written.calls, written.times = self._lengths()
+        written.stale = False
+        return encode(Page(self.pages, self.failures, self._past, first, *new))
+
+
+def _without(sights: list[Sight], gone: Callable[[Sight], bool]) -> list[Sight]:
+    """If the first of a batch goes, the next one begins the batch."""
+    kept: list[Sight] = []
+    begins = False
+    for sight in sights:
+        begins = begins or not sight.joins
+        if not gone(sight):
+            kept.append(msgspec.structs.replace(sight, joins=False) if begins and sight.joins else sight)
+            begins = False
+    return kept

@@ -1,0 +1,129 @@
+"""Sees the tasks that a handler starts, and the timers that it sets through asyncio's own functions.
+
+asyncio has a hook for tasks, and none for timers. So the loop's ``call_at`` is wrapped, on the loop itself. All other
+timers pass through it unchanged: those of libraries, of the participant, and of the program outside of its turns.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+from typing import TYPE_CHECKING, Any, Final
+
+from participant.agents.context import Context
+from participant.agents.lanes import LANE, NO_LANE
+from participant.agents.trail import LIMIT, PAUSE
+from participant.runtime.replay.order import Wait
+from participant.runtime.replay.run import run_of
+from participant.state.fields import TURN_CONTEXT
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from participant.runtime.replay.order import Order
+
+_KINDS: Final = {"asyncio.futures": PAUSE, "asyncio.tasks": LIMIT, "asyncio.timeouts": LIMIT}
+"""By the module of a timer's callback."""
+
+
+def _turn() -> Context | None:
+    """The open turn whose handler's code runs."""
+    context = TURN_CONTEXT.get()
+    return context if type(context) is Context and not context.closed and LANE.get() is not NO_LANE else None
+
+
+def in_own_lane(make: Callable[[], asyncio.Task[Any]], variables: contextvars.Context | None) -> asyncio.Task[Any]:
+    """Make a task. If a handler's code starts it, it is a lane of that turn. `variables`: those that it was given."""
+    context = _turn()
+    if context is None:
+        return make()
+    order, lane = run_of(context).order, context.current_lane().task()
+    if variables is not None:
+        with contextlib.suppress(RuntimeError):  # they are in use, so the task shares its starter's lane
+            variables.run(LANE.set, lane)
+    before = LANE.set(lane)
+    try:
+        task = make()
+    finally:
+        LANE.reset(before)
+    for each in filter(None, (asyncio.current_task(), task)):
+        order.add_task(each)
+    return task
+
+
+def watch_timers(loop: asyncio.AbstractEventLoop) -> None:
+    """See the timers of handlers on this loop from now on. A second call costs next to nothing."""
+    if isinstance(loop.call_at, _Setter):
+        return
+    with contextlib.suppress(AttributeError):  # a loop that takes no attributes: its timers are not seen
+        loop.call_at = _Setter(loop.call_at, loop.time)  # type: ignore[method-assign,assignment]
+        if not isinstance(loop, asyncio.BaseEventLoop):
+            # uvloop's does not go through `call_at`.
+            loop.call_later = _Setter(loop.call_later, float)  # type: ignore[method-assign,assignment]
+
+
+class _Setter:
+    """Stands for ``call_at`` or ``call_later``. `now` gives what their first argument would be for no delay."""
+
+    __slots__ = ("_now", "_set")
+
+    def __init__(self, real: Callable[..., asyncio.TimerHandle], now: Callable[[], float]) -> None:
+        self._set = real
+        self._now = now
+
+    def __call__(
+        self,
+        when: float,
+        callback: Callable[..., object],
+        *arguments: object,
+        context: contextvars.Context | None = None,
+    ) -> object:
+        turn = _turn()
+        kind = None if turn is None else _KINDS.get(getattr(callback, "__module__", ""))
+        if turn is None or kind is None:
+            return self._set(when, callback, *arguments, context=context)
+        lane, order = turn.current_lane(), run_of(turn).order
+        timer = _Timer(order, Wait((kind, lane.name, lane.count(kind), b""), when - self._now()), callback, arguments)
+        timer.handle = self._set(when, timer.run_out, context=context)
+        if (task := asyncio.current_task()) is not None:
+            order.add_task(task)
+        order.changed()
+        return timer
+
+
+class _Timer:
+    """A handler's timer. asyncio's functions only ever cancel theirs."""
+
+    __slots__ = ("_arguments", "_callback", "_order", "_wait", "handle")
+    _source_traceback = None
+    """``call_later`` looks at this."""
+
+    def __init__(
+        self, order: Order, wait: Wait, callback: Callable[..., object], arguments: tuple[object, ...]
+    ) -> None:
+        self._order = order
+        self._wait: Wait | None = wait
+        self._callback = callback
+        self._arguments = arguments
+        self.handle: asyncio.TimerHandle
+        wait.give = self._fire
+        order.timers[wait.of] = wait
+
+    def run_out(self) -> None:
+        # Before the turn's first call, a timer decides nothing that is recorded.
+        if self._wait is not None and self._order.begun and not self._order.closed:
+            self._order.ready(self._wait)
+        else:
+            self._fire()
+
+    def cancel(self) -> None:
+        if self._wait is not None:
+            self._order.drop(self._wait)
+            self._wait = None
+            self.handle.cancel()
+
+    def _fire(self) -> None:
+        if self._wait is not None:
+            self.cancel()
+            self._callback(*self._arguments)

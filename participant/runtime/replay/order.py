@@ -1,0 +1,328 @@
+"""Hands a turn the ends of its calls and its own timers, in the order of its trail (`participant.agents.trail`).
+
+Rules:
+    * What has come is handed out in *batches*. The next batch waits until the turn's tasks have come to rest. A first
+      run does that, too, so a later one can repeat not only the order, but also what the handler did in between.
+    * While the trail has sights ahead, only the next ones are handed out. A timer among them fires at once, since it has
+      run out before. All else is held back, so no time limit runs out that did not before.
+    * If the turn does not come to the next sight, and has nothing else to do, that sight is passed over.
+    * A handler that goes straight gets its ends at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from collections import Counter
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final
+
+from participant.agents.trail import LIMIT, PAUSE, Sight
+from protocol.limits import PAUSES_RECORDED_MAX, REPLAY_PATIENCE_SECONDS
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from participant.agents.trail import Trail
+    from protocol.epochs.journal import Position
+
+_CALM_LOOKS: Final = 2
+"""Callbacks carry an end from one task to the next, and meanwhile no task can run. So one look is not enough."""
+_SPINS_MAX: Final = 200
+"""A task that never rests must not hold up the others."""
+_TASKS_LOOKED_AT: Final = 256
+_RANKED_MAX: Final = 64
+"""More recorded ends than this, whose order is not in the trail, are no race. They are handed out together."""
+_LOOK_SECONDS: Final = 0.02
+_OF_ASYNCIO: Final = frozenset({"asyncio.tasks", "asyncio.taskgroups", "asyncio.locks", "asyncio.queues"})
+
+
+class Wait:
+    """A call that the handler has made, or a timer that it has set."""
+
+    __slots__ = ("error", "give", "limited", "of", "parks", "racy", "rank", "seconds")
+
+    def __init__(self, of: Position, seconds: float = 0.0) -> None:
+        self.of = of
+        self.seconds = seconds
+        """For which a timer is set."""
+        self.give: Callable[[], None] | None = None
+        """Lets the handler go on; None: the call has not ended yet."""
+        self.error = b""
+        """Its error, if the trail is to keep one."""
+        self.parks = False
+        """It waits for a step that is left over, or has ended by parking the turn. That is no end for the trail."""
+        self.rank: int | None = None
+        """If its end is recorded, when that came among the others."""
+        self.racy = False
+        """No ledger keeps its end, so it may take longer the next time."""
+        self.limited = False
+        """It has a short time limit of its own, with which it races."""
+
+
+class Order:
+    """The order of one run of a turn.
+
+    Args:
+        seen: Learns of each new sight.
+    """
+
+    def __init__(self, seen: Callable[[Sight], None]) -> None:
+        self._seen = seen
+        self.loop = asyncio.get_running_loop()
+        self.trail: Trail | None = None
+        """None: it has not been read yet."""
+        self.begun = 0
+        self.insists = False
+        """An end that is on its way is waited for however long it takes, since all that led to it has been the same."""
+        self.busy = False
+        """Something will be handed out without any news from outside."""
+        self.closed = False
+        self.tasks: dict[asyncio.Task[Any], None] = {}
+        """The turn's tasks, but for those that are in a call."""
+        self.calls: dict[Position, Wait] = {}
+        self.timers: dict[Position, Wait] = {}
+        self.unplaced: list[Callable[[], None]] = []
+        """Each gives a call its place, when the other lanes have had their chance."""
+        self.stalled: dict[asyncio.Future[None], Callable[[], bool]] = {}
+        """Each future ends when its condition holds, or when the turn has nothing else to do."""
+        self._ready: dict[Position, Wait] = {}
+        self._ranked: dict[Position, Wait] = {}
+        self._pauses: Counter[str] = Counter()
+        self._calm = self._spins = 0
+        self._strayed = self._looks = False
+        self._stuck_since: float | None = None
+        self._alarm: asyncio.TimerHandle | None = None
+        self._prune_at = _TASKS_LOOKED_AT
+
+    # --- from the turn ------------------------------------------------------------------------------------------------
+
+    def add_task(self, task: asyncio.Task[Any]) -> None:
+        """Count a task among those that must rest before the next batch."""
+        self.tasks[task] = None
+        if len(self.tasks) > self._prune_at:
+            self.tasks = {each: None for each in self.tasks if not each.done()}
+            self._prune_at = 2 * len(self.tasks) + _TASKS_LOOKED_AT
+
+    def open(self, wait: Wait) -> None:
+        """A call is awaited from now on."""
+        self.calls[wait.of] = wait
+        if wait.rank is not None:
+            self._ranked[wait.of] = wait
+        self.changed()
+
+    def passes(self, wait: Wait) -> bool:
+        """Whether a call that has ended may return at once, as nothing else goes on in the turn. If so, it was seen."""
+        trail = self.trail
+        if trail is None or len(self.calls) > 1 or self._ready or self.unplaced or self.stalled:
+            return False
+        if self.tasks and not all(task.done() for task in self.tasks):
+            return False
+        if not trail.ahead:
+            self._add([wait])
+        elif len(batch := trail.batch()) == 1 and batch[0].of == wait.of:
+            self._follow(batch[0], wait)
+        else:
+            return False
+        self.drop(wait)
+        self.tasks.clear()
+        return True
+
+    def ready(self, wait: Wait) -> None:
+        """A call has ended, or a timer has run out."""
+        self._ready[wait.of] = wait
+        self.wake()
+
+    def drop(self, wait: Wait) -> None:
+        """Nobody waits for it any more."""
+        for among in (self.calls, self.timers, self._ready, self._ranked):
+            if among.get(wait.of) is wait:
+                del among[wait.of]
+
+    def changed(self) -> None:
+        """The turn has made or given up a call or a timer. That matters only if something is held back."""
+        if self._ready or self.unplaced or self.stalled or (self.trail is not None and self.trail.ahead):
+            self._calm = 0
+            self.wake()
+
+    def wake(self) -> None:
+        """Look soon whether something can be handed out."""
+        if not self._looks and not self.closed:
+            self._looks = self.busy = True
+            self.loop.call_soon(self._look, context=contextvars.Context())
+
+    def close(self) -> None:
+        """Hold nothing back from now on. Tasks that outlive the turn, such as a library's, need their timers."""
+        self.closed, self.busy = True, False
+        if self._alarm is not None:
+            self._alarm.cancel()
+        ready, self._ready = self._ready, {}
+        for wait in ready.values():
+            assert wait.give is not None, "it is ready"
+            self.loop.call_soon(wait.give)
+
+    # --- handing out --------------------------------------------------------------------------------------------------
+
+    def _look(self) -> None:
+        self._looks = False
+        if self.closed:
+            return
+        if self._spins < _SPINS_MAX and not self._rests():
+            self._calm, self._spins = 0, self._spins + 1
+        elif self._calm < _CALM_LOOKS and self._spins < _SPINS_MAX:
+            self._calm += 1
+        else:
+            self.busy, self._spins = False, 0
+            if self.trail is None or not self._hand_out(self.trail):
+                return
+            self._calm = 0
+        self.wake()
+
+    def _rests(self) -> bool:
+        looked = list(islice(self.tasks, _TASKS_LOOKED_AT))
+        done = [task for task in looked if task.done()]
+        for task in done:
+            del self.tasks[task]
+        # Nothing public tells whether a task waits. anyio reads this attribute, too.
+        waiters = (getattr(task, "_fut_waiter", None) for task in looked)
+        return not done and all(waiter is not None and not waiter.done() for waiter in waiters)
+
+    def _hand_out(self, trail: Trail) -> bool:
+        """Let some of the turn go on. Returns False if none of it can yet."""
+        if self._unstall(condition=True):
+            return True
+        if trail.ahead:
+            return self._next_of(trail)
+        if self._ranked:
+            # The turn may have seen these, and died before it wrote that down. They come before all that is new.
+            if not all(of in self._ready for of in self._ranked):
+                return False
+            ranked = sorted(self._ranked.values(), key=lambda wait: wait.rank or 0)
+            return self._give_new(ranked if len(ranked) > _RANKED_MAX else ranked[:1])
+        if self.unplaced:
+            return self._when_stuck(trail, self._place)
+        if self._ready:
+            return self._give_new(list(self._ready.values()))
+        return bool(self.stalled) and self._when_stuck(trail, partial(self._unstall, condition=False))
+
+    def _next_of(self, trail: Trail) -> bool:
+        batch = trail.batch()
+        waits = [self._ready.get(sight.of) or self._same_timer(sight) for sight in batch]
+        missing = [sight for sight, wait in zip(batch, waits, strict=True) if wait is None]
+        if not missing and (self._strayed or self.begun >= batch[0].begun):
+            for sight, wait in zip(batch, waits, strict=True):
+                assert wait is not None, "none is missing"
+                self._follow(sight, wait)
+                self._give(wait)
+            return True
+        coming = [self.calls[sight.of] for sight in missing if sight.of in self.calls]
+        coming = [wait for wait in coming if not wait.parks]
+        if any(self.insists or wait.rank is not None for wait in coming):
+            return False
+        if self.unplaced:
+            return self._when_stuck(trail, self._place)
+        expects = bool(coming) or any(sight.of in self.timers for sight in missing)
+        return self._when_stuck(trail, partial(self._stray, trail, missing), expects=expects)
+
+    def _stray(self, trail: Trail, missing: list[Sight]) -> bool:
+        # A pause that the handler has left out this time is no other way.
+        self._strayed = self._strayed or not missing or any(sight.of[0] != PAUSE for sight in missing)
+        trail.pass_over(missing)
+        return True
+
+    def _same_timer(self, sight: Sight) -> Wait | None:
+        """The timer of a sight, if it may fire before its time. A limit of another length may be another limit."""
+        wait = self.timers.get(sight.of)
+        if wait is None or (sight.of[0] == LIMIT and abs(wait.seconds - sight.seconds) > 0.005 + sight.seconds / 10):
+            return None
+        return wait
+
+    def _when_stuck(self, trail: Trail, go_on: Callable[[], bool], *, expects: bool = False) -> bool:
+        """Go on if the turn has nothing else to do. Tasks that sleep or do I/O of their own are waited for, for a while."""
+        # A call without a place may have won against a pause, which must not end before it.
+        timers = () if self.unplaced else self.timers.items()
+        pauses = [wait for of, wait in timers if of[0] == PAUSE and of not in trail.ahead]
+        now = self.loop.time()
+        self._stuck_since = now if self._stuck_since is None else self._stuck_since
+        if now - self._stuck_since >= REPLAY_PATIENCE_SECONDS:
+            return go_on()
+        if over := [wait for wait in pauses if wait.of in self._ready]:
+            return self._give_new(over)
+        if not (expects or pauses or any(map(_waits_outside, self.tasks))):
+            return go_on()
+        self.busy = True
+        if self._alarm is not None:
+            self._alarm.cancel()
+        self._alarm = self.loop.call_later(_LOOK_SECONDS, self.wake, context=contextvars.Context())
+        return False
+
+    def _place(self) -> bool:
+        unplaced, self.unplaced = self.unplaced, []
+        for place in unplaced:
+            place()
+        return True
+
+    def _unstall(self, *, condition: bool) -> bool:
+        over = [future for future, holds in self.stalled.items() if not condition or holds()]
+        for future in over:
+            del self.stalled[future]
+            if not future.done():
+                future.set_result(None)
+        return bool(over)
+
+    def _follow(self, sight: Sight, wait: Wait) -> None:
+        assert self.trail is not None, "it has the sight"
+        if wait.parks or bool(sight.error) == bool(wait.error):
+            self.trail.follow(sight)
+        else:
+            # The call has ended otherwise this time, as one does whose record is in another effect ledger.
+            self.trail.pass_over([sight])
+            self._add([wait])
+        if not self._strayed:
+            self._stuck_since = None
+
+    def _give_new(self, waits: list[Wait]) -> bool:
+        self._add(waits)
+        for wait in waits:
+            self._give(wait)
+        return True
+
+    def _give(self, wait: Wait) -> None:
+        assert wait.give is not None, "it is ready, or a timer"
+        self.drop(wait)
+        wait.give()
+
+    def _add(self, waits: Iterable[Wait]) -> None:
+        assert self.trail is not None, "nothing is handed out before it is read"
+        joins = False
+        for wait in waits:
+            kind, lane = wait.of[:2]
+            if wait.parks:
+                continue
+            if kind in {PAUSE, LIMIT}:
+                # A lane that polls for hours would fill the trail.
+                self._pauses[lane] += 1
+                if self._pauses[lane] > PAUSES_RECORDED_MAX:
+                    continue
+                raced = kind == LIMIT or bool(self.calls) or len(self.timers) > 1
+            else:
+                self._pauses.clear()
+                raced = bool(wait.error) or len(self.calls) > 1 or (wait.racy and (wait.limited or bool(self.timers)))
+            sight = Sight(wait.of, self.begun, raced, joins, wait.error, wait.seconds)
+            self.trail.add(sight)
+            joins = True
+            if raced:
+                self._seen(sight)
+
+
+def _waits_outside(task: asyncio.Task[Any]) -> bool:
+    """Whether a task waits for a thread or a socket, and not for other tasks or a timer."""
+    waiter = getattr(task, "_fut_waiter", None)
+    if task.done() or isinstance(waiter, asyncio.Task) or type(waiter).__module__ in _OF_ASYNCIO:
+        return False
+    inner: Any = task.get_coro()
+    frame = None
+    while getattr(inner, "cr_frame", None) is not None:
+        frame, inner = inner.cr_frame, inner.cr_await
+    return frame is None or frame.f_globals.get("__name__") not in _OF_ASYNCIO

@@ -1,0 +1,534 @@
+"""One run of a turn: reads what earlier runs have left, and leads each step, question and call to its end."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Protocol, cast
+from zlib import crc32
+
+import msgspec
+from msgspec.structs import replace
+
+from participant.agents.calls.errors import CallFailed
+from participant.agents.lanes import LANE, NO_LANE
+from participant.agents.steps.errors import decode_error, encode_error
+from participant.agents.steps.matching import Matcher
+from participant.agents.steps.owners import is_gone
+from participant.agents.steps.rules import Parking, QuestionExpired, StepFailed, TurnSteps
+from participant.agents.trail import LIMIT, PAUSE, Made, Page, Trail, Traits, decode_page, decode_traits
+from participant.effects.entries import Kind, State
+from participant.runtime.replay.order import Order, Wait
+from protocol.calls import CALL
+from protocol.epochs.journal import TRAIL
+from protocol.errors import SnapshotError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Iterator
+
+    from participant.agents.context import Context
+    from participant.agents.host import AgentHost
+    from participant.agents.steps.rules import Call
+    from participant.agents.trail import Sight
+    from participant.effects.entries import Entry
+    from protocol.epochs.journal import FinishedStep, Position
+
+log = logging.getLogger("cleancut.participant.turns")
+
+_CAUSES_MAX: Final = 16
+_SWALLOWED_MAX: Final = 100
+"""A handler that catches its parking so often is cancelled, or a loop of its own would never end."""
+_NO_MATCHES: Final = Matcher((), by_order=True)
+"""Until the trail is read."""
+_NOWHERE: Final[Position] = ("", "", 0, b"")
+_OWN_RECORDS: Final = frozenset({Kind.STEP.value, Kind.QUESTION.value})
+
+
+class TrailLedger(Protocol):
+    """What a run needs of the effect ledger."""
+
+    base: int
+    """The epoch to which the agents last went back."""
+    remote: bool
+    """It is asked over a network."""
+
+    def earlier(self, host: AgentHost, message: bytes) -> list[Entry] | None:
+        """Entries that runs of this turn have left before a crash or rollback; None: they are still being read."""
+        ...
+
+    async def wait_earlier(self, host: AgentHost, message: bytes) -> None:
+        """Wait until `earlier` can tell."""
+        ...
+
+    async def keep(self, context: Context, trail: Trail, *, durable: bool) -> None:
+        """Write a page, if one is due. Without `durable` it is safe once a later claim is."""
+        ...
+
+    def keep_soon(self, context: Context, trail: Trail, *, durable: bool) -> None:
+        """The same in a while, unless a claim has taken the page along by then."""
+        ...
+
+
+class Begun(Wait):
+    """A call, from when the handler makes it."""
+
+    __slots__ = ("call", "placed", "task")
+
+    def __init__(self, of: Position, call: Call | None) -> None:
+        super().__init__(of)
+        self.call = call
+        """None: it is no step or question."""
+        self.placed: asyncio.Future[None] | None = None
+        """Set while it has no place yet."""
+        self.task: asyncio.Task[Any] | None = None
+        """That awaits it, while it is at work."""
+
+
+class Run:
+    """See `participant.agents.context.TurnRun`. It is made when the handler first starts a task, sets a timer or calls."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._host = host = cast("AgentHost", context.host)
+        self._ledger = cast("TrailLedger | None", None if host.steps is None else host.steps.trails)
+        self.order = Order(self._seen)
+        self.matcher = _NO_MATCHES
+        self.too_early = False
+        """The handler has asked for something that the effect ledger may have, before that was read."""
+        self.tokens: dict[Position, str] = {}
+        """Of the calls of earlier runs that the effect ledger has."""
+        self._ranks: dict[Position, tuple[int, bytes]] = {}
+        """Calls that have ended before: in which order, and their intents."""
+        self._same_past: set[Position] = set()
+        """Calls that earlier runs have made from the state that the agent has now."""
+        self._ending: set[asyncio.Task[Any]] = set()
+        """Tasks of steps and questions that were given up."""
+        self._unread: list[Begun] = []
+        self._keyed: Counter[Position] = Counter()
+        self._raised: list[tuple[Exception, Position]] = []
+        self._heard: dict[int, None] = {}
+        """Each value that `Traits.heard` has had in this run."""
+        self._followed = self._swallowed = 0
+        self._past = host.past
+
+    # --- reading ------------------------------------------------------------------------------------------------------
+
+    def read(self) -> Trail | None:
+        """The turn's trail; None: the effect ledger is still being read."""
+        if self.order.trail is None:
+            context = self._context
+            context.calls = context.calls or TurnSteps()
+            entries = [] if self._ledger is None else self._ledger.earlier(self._host, context.message_id)
+            if entries is not None:
+                self._read(self._host.journals.get(context.message_id, {}), entries)
+        return self.order.trail
+
+    @property
+    def trail(self) -> Trail:
+        """The same, once it is read."""
+        assert self.order.trail is not None, "a call waits until it is read"
+        return self.order.trail
+
+    def _read(self, journal: dict[Position, FinishedStep], entries: list[Entry]) -> None:
+        failures, turn = self._context.attempt - 1, self._host.turn
+        self._heard[0 if turn is None else crc32(turn.envelope.body)] = None
+        if journal or entries:
+            trail, self.matcher = self._earlier(journal, entries, failures)
+        else:
+            trail, self.matcher = Trail([], [], failures, self._past), Matcher((), by_order=True)
+        self.order.trail = trail
+        unread, self._unread = self._unread, []
+        for begun in unread:
+            self._place(begun)
+        self.order.changed()
+
+    def _earlier(
+        self, journal: dict[Position, FinishedStep], entries: list[Entry], failures: int
+    ) -> tuple[Trail, Matcher]:
+        pages = _pages(step.result for step in journal.values() if step.kind == TRAIL)
+        trail = Trail(
+            pages, _pages(entry.result for entry in entries if entry.kind is Kind.TRAIL), failures, self._past
+        )
+        known = {made.position: made for made in trail.calls}
+        ends = {step.position: step.intent for step in journal.values() if step.kind in _OWN_RECORDS}
+        by_order = False
+        # An entry that this turn has taken over from another has that turn's position.
+        own = (each for each in entries if each.kind is not Kind.TRAIL and each.message_id == self._context.message_id)
+        for entry in sorted(own, key=lambda each: each.ended_at):
+            position = entry.kind.value, entry.name, entry.ordinal, entry.key
+            self.tokens[position] = entry.token
+            if entry.state is State.DONE:
+                ends.setdefault(position, entry.intent)
+            if not entry.traits:
+                by_order = by_order or position not in known
+                continue
+            made = Made(position, entry.intent, decode_traits(entry.traits))
+            trail.failures = max(trail.failures, made.traits.failures)
+            if position not in known:
+                known[position] = made
+                trail.calls.append(made)
+        self._ranks = {position: (rank, intent) for rank, (position, intent) in enumerate(ends.items())}
+        self._followed = len(trail.sights)
+        self._compare_pasts(trail, pages)
+        return trail, Matcher(known.values(), by_order=by_order or not ends.keys() <= known.keys())
+
+    def _compare_pasts(self, trail: Trail, in_journal: list[Page]) -> None:
+        base = 0 if self._ledger is None else self._ledger.base
+        # A cut holds a journal together with the state from which its run began.
+        of_journal = {made.position for page in in_journal for made in page.calls if made.traits.past == page.past}
+        for index, made in enumerate(trail.calls):
+            if made.position in of_journal or self._past.is_that_of(made.traits.past, base):
+                self._same_past.add(made.position)
+                trail.calls[index] = replace(made, traits=replace(made.traits, past=self._past))
+                self.order.insists = self.order.insists or made.traits.failures == trail.failures
+
+    def left_over(self) -> Iterator[Made]:
+        """Steps of an earlier run to which this one has not come, although it has had the same to go by."""
+        trail = self.trail
+
+        def counts(made: Made) -> bool:
+            traits = made.traits
+            done = made.position in self._ranks or made.position in self.tokens
+            if not done or traits.failures != trail.failures:
+                return False
+            same = made.position in self._same_past and traits.heard in self._heard
+            # No order of messages explains a function that was renamed.
+            return same or is_gone(traits.owner, made.position[1])
+
+        return self.matcher.left_over(counts)
+
+    # --- calls --------------------------------------------------------------------------------------------------------
+
+    def begin(self, call: Call) -> Begun:
+        """The handler makes a step or a question."""
+        call.lane = self._context.current_lane().name
+        begun = Begun(_NOWHERE, call)
+        if call.key:
+            # A turn may come to one key several times.
+            begun.of = str(call.kind), call.name, self._keyed[call.position], call.key
+            self._keyed[call.position] += 1
+        self.order.begun += 1
+        if self.read() is None:
+            begun.placed = self.order.loop.create_future()
+            self._unread.append(begun)
+        else:
+            self._place(begun)
+        return begun
+
+    def begin_other(self, of: Position) -> Begun:
+        """The handler makes a call, or sleeps."""
+        begun = Begun(of, None)
+        begun.racy = True
+        self.order.begun += 1
+        self.read()
+        return begun
+
+    def _place(self, begun: Begun) -> None:
+        assert begun.call is not None, "only steps and questions are matched"
+        if self.matcher.at_once(begun.call):
+            self._placed(begun)
+            return
+        begun.placed = begun.placed or self.order.loop.create_future()
+        self.order.unplaced.append(partial(self._place_at_last, begun))
+        self.order.changed()
+
+    def _place_at_last(self, begun: Begun) -> None:
+        assert begun.call is not None, "only steps and questions are matched"
+        self.matcher.at_last(begun.call)
+        self._placed(begun)
+
+    def _placed(self, begun: Begun) -> None:
+        call = begun.call
+        assert call is not None, "only steps and questions are matched"
+        if not call.key:
+            begun.of = call.position
+        ended = self._ranks.get(call.position) if self._ranks else None
+        if ended is not None and (ended[1] == call.intent or call.diverged == "replay"):
+            begun.rank = ended[0]
+        self.note(call)
+        if begun.placed is not None and not begun.placed.done():
+            begun.placed.set_result(None)
+
+    def note(self, call: Call) -> None:
+        """Write into the trail that the run has come to a step or question."""
+        trail = self.trail
+        call.traits = Traits(
+            call.holds, call.owner, call.lane, call.repeatable, trail.failures, self._past, next(reversed(self._heard))
+        )
+        trail.calls.append(Made(call.position, call.intent, call.traits))
+
+    def heard(self, answer: bytes) -> None:
+        """The handler has got the answer to a call. After a rollback it may be another one."""
+        self._heard[crc32(answer, next(reversed(self._heard)))] = None
+
+    def was_answered(self, begun: Begun) -> bool:
+        """Whether an earlier run has got an answer to this call, and what it did then rests on that."""
+        return self.order.insists and begun.of in self.trail.ahead and begun.of not in self.trail.errors
+
+    def is_new(self, call: Call) -> bool:
+        """Whether the turn has run before, and no run has finished this call."""
+        return bool(self.matcher.left) and call.position not in self._ranks
+
+    def looks_further(self, begun: Begun) -> bool:
+        """Whether the journal's end at a step's position may be that of another call with the same key."""
+        return begun.of in self.trail.errors or (begun.call is not None and self.matcher.clashes(begun.call))
+
+    def raise_recorded(self, begun: Begun) -> None:
+        """Raise the error that an earlier run has seen of this call, if it has seen one."""
+        trail, call = self.trail, begun.call
+        error = trail.errors.get(begun.of) if trail.errors else None
+        if error is None:
+            return
+        made = None if call is None else self.matcher.earlier.get(call.position)
+        if call is None or made is None or made.intent == call.intent or call.diverged == "replay":
+            begun.error = error
+            raise decode_error(error)
+
+    async def through(self, begun: Begun, work: Callable[[], Coroutine[Any, Any, Any]]) -> Any:  # noqa: ANN401 - the call's own
+        """Do a call, and end as it has ended when its time has come."""
+        order, task = self.order, asyncio.current_task()
+        self._refuse_if_parked()
+        order.tasks.pop(task, None)  # type: ignore[arg-type]  # None is never there
+        lane = LANE.set(NO_LANE)
+        value, error = None, None
+        try:
+            if order.trail is None or begun.placed is not None:
+                await self._wait_for_place(begun)
+            order.open(begun)
+            begun.task = task
+            try:
+                apart = (order.tasks or order.timers) and self._ledger is not None and self._ledger.remote
+                value = await (self._apart(begun, work) if apart else work())
+            except Exception as raised:  # noqa: BLE001 - it is raised again below
+                error = raised
+                if not begun.error and _is_an_end(raised):
+                    begun.error = encode_error(raised)
+            begun.task = None
+            begun.parks = isinstance(error, Parking)
+            if begun.parks or not order.passes(begun):
+                await self._wait_for_turn(begun, error)
+        except GeneratorExit:
+            task = None  # the collector runs this, in any context
+            raise
+        except BaseException:
+            order.drop(begun)
+            order.changed()
+            raise
+        finally:
+            if task is not None:
+                LANE.reset(lane)
+                order.add_task(task)
+        if error is None:
+            return value
+        self._raised.append((error, begun.of))
+        raise error
+
+    async def _apart(self, begun: Begun, work: Callable[[], Coroutine[Any, Any, Any]]) -> Any:  # noqa: ANN401 - the call's own
+        """Do a call in a task of its own. A network client may swallow a cancellation, and a lost race would go on."""
+        task = self.order.loop.create_task(work())
+        try:
+            return await asyncio.shield(task)
+        finally:
+            if task.cancel() and begun.call is not None:
+                self._ending.add(task)
+                task.add_done_callback(self._ending.discard)
+
+    async def _wait_for_place(self, begun: Begun) -> None:
+        while self.read() is None:
+            assert self._ledger is not None, "only a ledger takes time"
+            await self._ledger.wait_earlier(self._host, self._context.message_id)
+            self._cancel_if_over()
+        if begun.placed is not None:
+            self.calls.futures.append(begun.placed)
+            await begun.placed
+            self._cancel_if_over()
+
+    async def _wait_for_turn(self, begun: Begun, error: Exception | None) -> None:
+        future: asyncio.Future[None] = self.order.loop.create_future()
+
+        def give() -> None:
+            if isinstance(error, Parking) and not self._context.closed:
+                self._park(error)
+            if not future.done():
+                future.set_result(None)
+
+        if self.order.closed:
+            give()
+        else:
+            begun.give = give
+            self.order.ready(begun)
+        await future
+        if error is not self.calls.parking:
+            self._refuse_if_parked()
+        if self._context.closed:
+            raise asyncio.CancelledError
+
+    def _park(self, parking: Parking) -> None:
+        """From here on the handler sees nothing, so the trail stays as it is for the run after the decision."""
+        calls = self.calls
+        if calls.parking is None:
+            calls.parking = parking
+            self.trail.parked()
+            self.order.close()
+
+    def _refuse_if_parked(self) -> None:
+        if (parking := self.calls.parking) is not None:
+            self._swallowed += 1
+            raise asyncio.CancelledError if self._swallowed > _SWALLOWED_MAX else parking
+        if self.too_early:
+            raise asyncio.CancelledError
+
+    def _cancel_if_over(self) -> None:
+        self._refuse_if_parked()
+        if self._context.closed:
+            raise asyncio.CancelledError
+
+    async def stall(self, begun: Begun, until: Callable[[], bool]) -> None:
+        """Have a call wait until a condition holds, or the turn has nothing else to do."""
+        future: asyncio.Future[None] = self.order.loop.create_future()
+        self.calls.futures.append(future)
+        self.order.stalled[future], begun.parks = until, True
+        self.order.changed()
+        try:
+            await future
+        finally:
+            self.order.stalled.pop(future, None)
+            begun.parks = False
+
+    async def keep(self, *, durable: bool) -> None:
+        """Something is about to happen outside. All that has led to it must be found again after a crash."""
+        self._cancel_if_over()
+        trail = self.order.trail
+        if self._ledger is not None and trail is not None and (trail.due or trail.pages):
+            await self._ledger.keep(self._context, trail, durable=durable)
+            self._cancel_if_over()
+
+    def time(self, of: Position, first: int) -> int:
+        """See `Trail.time`."""
+        trail = self.read()
+        if trail is None:
+            self.too_early = True
+            self.order.close()
+            for task in list(self.order.tasks):
+                task.cancel()
+            raise asyncio.CancelledError
+        noted = trail.time(of, first)
+        if self._ledger is not None and trail.due:
+            self._ledger.keep_soon(self._context, trail, durable=True)
+        return noted
+
+    def _seen(self, sight: Sight) -> None:
+        if self._ledger is not None and self.order.trail is not None:
+            # The effect ledger has the order of results by their times, so these need no sync of their own.
+            durable = bool(sight.error) or sight.of[0] in {LIMIT, CALL}
+            self._ledger.keep_soon(self._context, self.order.trail, durable=durable)
+
+    @property
+    def calls(self) -> TurnSteps:
+        """The turn's steps."""
+        assert self._context.calls is not None, "a call was made"
+        return self._context.calls
+
+    # --- the end ------------------------------------------------------------------------------------------------------
+
+    @property
+    def in_ledger(self) -> bool:
+        """See `TurnRun`."""
+        trail = self.order.trail
+        return self._ledger is not None and trail is not None and (trail.due or trail.pages > 0)
+
+    def say_what_is_left(self) -> None:
+        """The turn has committed. Warn of steps that an earlier run has done, if no other turn can still come to them."""
+        if not self._ranks:
+            return
+        journal, asked = self._host.journals.get(self._context.message_id, {}), self.calls.asked
+        left = {
+            each: step.name for each, step in journal.items() if step.kind == Kind.STEP and step.state == State.DONE
+        }
+        left |= {made.position: made.position[1] for made in self.left_over() if made.position in self._ranks}
+        if names := [name for position, name in left.items() if position not in asked]:
+            log.warning(
+                "agent %s: an earlier run of this turn has done %d steps to which the last one has not come, such as %s",
+                self._host.id, len(names), names[0],
+            )  # fmt: skip
+
+    def given_up(self) -> int:
+        """See `TurnRun`."""
+        waits = (cast("Begun", wait) for wait in self.order.calls.values())
+        cancelled = (each.call is not None and each.task is not None and each.task.cancelling() > 0 for each in waits)
+        return sum(cancelled) + len(self._ending)
+
+    def write(self) -> None:
+        """See `TurnRun`."""
+        trail, message = self.order.trail, self._context.message_id
+        if trail is not None and (trail.calls or trail.sights or trail.due):
+            trail.write(self._host.journals.setdefault(message, {}), message)
+
+    def failed(self, error: BaseException, *, for_good: bool) -> None:
+        """See `TurnRun`."""
+        trail = self.order.trail
+        if trail is None:
+            return
+        raised = {id(each): of for each, of in self._raised}
+        causes = list(_causes(error, raised, _CAUSES_MAX))
+        ending = {raised[id(each)] for each in causes if id(each) in raised}
+        seen = trail.sights[: trail.at]
+        if any(isinstance(each, TimeoutError) and id(each) not in raised for each in causes):
+            ending.update([sight.of for sight in seen if sight.of[0] == LIMIT][-1:])
+        # The handler may have made an error of its own of one that it had caught. That shows when it fails again.
+        again = for_good or trail.at <= self._followed
+
+        def forget(sight: Sight) -> bool:
+            last, ended = sight.begun >= self.order.begun, sight.of in ending
+            if sight.of[0] == CALL:
+                # A handler that has made up for a call's error, with a refund for instance, must not succeed later.
+                return bool(sight.error) and last and (ended or again)
+            if sight.of[0] == PAUSE and not sight.raced:
+                return last
+            return ended or (last and again and (bool(sight.error) or sight.of[0] in {PAUSE, LIMIT}))
+
+        trail.failed(forget)
+
+    def close(self) -> None:
+        """See `TurnRun`."""
+        self.order.close()
+
+
+def run_of(context: Context) -> Run:
+    """The run of a turn."""
+    if context.run is None:
+        context.run = Run(context)
+    return cast("Run", context.run)
+
+
+def is_busy(context: Context) -> bool:
+    """Whether a turn goes on by itself, although its calls only wait."""
+    return context.run is not None and cast("Run", context.run).order.busy
+
+
+def _pages(encoded: Iterator[bytes]) -> list[Page]:
+    try:
+        return [decode_page(each) for each in encoded]
+    except msgspec.DecodeError as error:
+        log.warning("the trail of a turn cannot be read, so the turn may take another way: %s", error)
+        return []
+
+
+def _is_an_end(error: Exception) -> bool:
+    """Whether the trail keeps an error. A failed step has its own record, and the participant's troubles are no ends."""
+    if isinstance(error, StepFailed | QuestionExpired):
+        return False
+    return isinstance(error, CallFailed) or not isinstance(error, SnapshotError)
+
+
+def _causes(error: BaseException | None, of_calls: dict[int, Position], depth: int) -> Iterator[BaseException]:
+    """An error and what has led to it. What was being handled when a call failed has not: the call was the fallback."""
+    if error is None or not depth:
+        return
+    yield error
+    if id(error) not in of_calls:
+        members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+        for each in (error.__cause__ or error.__context__, *members):
+            yield from _causes(each, of_calls, depth - 1)

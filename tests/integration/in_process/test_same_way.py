@@ -1,0 +1,661 @@
+"""P11, point by point: a turn that runs again sees the same, or stops and says so."""
+
+import asyncio
+import contextlib
+import logging
+from dataclasses import dataclass
+from datetime import timedelta
+
+import pytest
+
+from cleancut import (
+    Agent,
+    Backoff,
+    BlockingContext,
+    Context,
+    DidNotHappen,
+    LocalProtocolError,
+    NotDone,
+    Participant,
+    Refused,
+    Retry,
+    State,
+    TakeRecorded,
+    handler,
+    value,
+)
+from cleancut.testing import Cluster
+from participant.agents.steps.owners import is_gone
+from participant.agents.trail import Past
+from tests import drawn_handlers
+from tests.waiting import until
+
+
+@dataclass
+class Go:
+    text: str = ""
+
+
+class World:
+    """What is outside, and the code that is deployed."""
+
+    done: list[str]
+    seen: list[object]
+    body = None
+
+
+@pytest.fixture(autouse=True)
+def _fresh_world():
+    World.done, World.seen = [], []
+
+
+class Clerk(Agent, kind="clerk"):
+    failure = Retry(attempts=4, backoff=Backoff(first=0, maximum=0))
+    results = value(list[str], default=[])
+
+    @handler
+    async def on_go(self, ctx: Context, go: Go) -> None:
+        self.results.append(str(await World.body(self, ctx, go)))
+
+
+class Other(Agent, kind="other"):
+    pass
+
+
+async def pay(what: str) -> str:
+    World.done.append(what)
+    return f"receipt for {what}"
+
+
+async def pay_by_card(what: str) -> str:
+    return await pay(f"{what} by card")
+
+
+async def never(what: str) -> None:
+    World.done.append(what)
+    await asyncio.Event().wait()
+
+
+HOW = ["from before the turn", "from a cut in the turn", "from the log", "moved"]
+
+
+@contextlib.asynccontextmanager
+async def waiting_turn(tmp_path, body, how):
+    """A cluster whose turn waits for a person, and a function that has that turn run again."""
+    World.body = body
+    durability = "turn" if how == "from the log" else "epoch"
+    async with Cluster(Clerk("main"), Other("main"), local=str(tmp_path), durability=durability) as cluster:
+        before = await cluster.epoch()
+        await cluster.send("clerk/main", Go(), token="go")
+        await until(cluster.questions)
+        await cluster.idle()
+
+        async def again():
+            epoch = before if how == "from before the turn" else None
+            if how in {"from a cut in the turn", "moved"}:
+                epoch = await cluster.epoch()
+            if how == "moved":
+                await cluster.restore(epoch, placement={"p1": ["other/main"], "p2": ["clerk/main"]})
+            else:
+                await cluster.crash("p1")
+                await (cluster.resume() if epoch is None else cluster.restore(epoch))
+            await cluster.idle()
+
+        yield cluster, again
+
+
+async def answer_all(cluster, answer=True):
+    await until(cluster.questions)
+    for question in cluster.questions():
+        await cluster.answer(question.token, answer)
+    await cluster.idle()
+
+
+def parked(cluster):
+    return cluster.participant_of("clerk/main").parked
+
+
+# --- 1 to 3: the same ends, for the same calls, in the same order -----------------------------------------------------
+
+
+@pytest.mark.parametrize("how", HOW)
+@pytest.mark.parametrize("seed", [3, 7, 11])
+async def test_a_drawn_handler_sees_the_same_again(tmp_path, monkeypatch, how, seed):
+    monkeypatch.setattr(drawn_handlers, "LEAVES", ("step", "closure", "default", "fails", "method", "time", "pause"))
+
+    async def body(_agent, ctx, _go):
+        way = drawn_handlers.Way(ctx)
+        await ctx.step(pay, "first")
+        await way.walk(drawn_handlers.draw(drawn_handlers.random.Random(seed), 3), "tree")
+        World.seen.append(way.seen)
+        return await ctx.ask("Go on?")
+
+    async with waiting_turn(tmp_path, body, how) as (cluster, again):
+        await again()
+        await answer_all(cluster)
+        assert cluster["clerk/main"].results == ["True"]
+    assert World.seen[1] == World.seen[0]
+
+
+class Declined(NotDone):
+    def __init__(self, *, code: int) -> None:
+        super().__init__(f"declined with {code}")
+        self.code = code
+
+
+@pytest.mark.parametrize("how", HOW)
+async def test_an_error_that_was_caught_comes_again_and_its_step_is_not_made_again(tmp_path, how):
+    async def first_provider():
+        World.done.append("tried")
+        raise Declined(code=51)
+
+    async def body(_agent, ctx, _go):
+        try:
+            await ctx.step(first_provider, key="o1")
+        except Declined as error:
+            World.seen.append((error.code, str(error)))
+            await ctx.step(pay, "o1")
+        return await ctx.ask("Ship?")
+
+    async with waiting_turn(tmp_path, body, how) as (cluster, again):
+        await again()
+        await answer_all(cluster)
+    assert World.done == ["tried", "o1"]
+    assert World.seen == [(51, "declined with 51")] * 2
+
+
+@pytest.mark.parametrize("how", HOW[:3])
+async def test_a_step_that_was_given_up_is_given_up_again_and_nobody_has_to_settle_it(tmp_path, how):
+    async def body(_agent, ctx, _go):
+        try:
+            return await asyncio.wait_for(ctx.step(never, "slow"), 0.2)
+        except TimeoutError:
+            return await ctx.step(pay, "fallback"), await ctx.ask("Ship?")
+
+    async with waiting_turn(tmp_path, body, how) as (cluster, again):
+        await again()
+        await answer_all(cluster)
+        assert not parked(cluster)
+        assert cluster["clerk/main"].results == ["('receipt for fallback', True)"]
+    assert World.done == ["slow", "fallback"]
+
+
+async def test_a_pause_that_is_over_is_not_made_again(tmp_path):
+    pauses = [0.01, 3600]
+
+    async def body(_agent, ctx, _go):
+        await ctx.step(pay, "a")
+        await asyncio.sleep(pauses.pop(0))
+        await ctx.step(pay, "b")
+        return await ctx.ask("Ship?")
+
+    async with waiting_turn(tmp_path, body, HOW[1]) as (cluster, again):
+        await again()
+        await answer_all(cluster)
+        assert cluster["clerk/main"].results == ["True"]
+
+
+@pytest.mark.parametrize("how", HOW)
+async def test_named_lanes_keep_their_results_when_their_tasks_begin_in_another_order(tmp_path, how):
+    order = ["left", "right"]
+
+    async def roll():
+        World.done.append("roll")
+        return len(World.done)
+
+    async def body(_agent, ctx, _go):
+        async def tool(name):
+            with ctx.lane(name):
+                return name, await ctx.step(roll), ctx.random.random()
+
+        World.seen.append(sorted(await asyncio.gather(*map(tool, order))))
+        return await ctx.ask("Ship?")
+
+    async with waiting_turn(tmp_path, body, how) as (_, again):
+        order.reverse()
+        await again()
+    assert World.seen[1] == World.seen[0]
+    assert World.done == ["roll", "roll"]
+
+
+async def test_a_handler_that_goes_straight_finds_its_steps_in_any_order_and_writes_no_page(tmp_path):
+    order = ["a", "b", "c"]
+
+    async def body(_agent, ctx, _go):
+        World.seen.append({each: await ctx.step(pay, each) for each in order})
+        return await ctx.ask("Ship?")
+
+    async with waiting_turn(tmp_path, body, HOW[0]) as (cluster, again):
+        assert len(cluster.effects.ledger.entries) == 4
+        order.reverse()
+        await again()
+        assert not parked(cluster)
+    assert World.seen[1] == World.seen[0]
+    assert World.done == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize("ends", ["itself", "as a cause", "while it is handled", "in another error", "as a time limit"])
+async def test_what_has_ended_an_attempt_is_tried_again(tmp_path, ends):
+    async def flaky():
+        World.done.append("tried")
+        if len(World.done) > 1:
+            return "at last"
+        if ends == "as a time limit":
+            await asyncio.Event().wait()
+        raise NotDone("down")
+
+    async def body(_agent, ctx, _go):
+        try:
+            async with asyncio.timeout(0.1 if ends == "as a time limit" and ctx.attempt == 1 else 30):
+                return await ctx.step(flaky, idempotent=True)
+        except NotDone as error:
+            if ends == "itself":
+                raise
+            if ends != "in another error":
+                await ctx.step(len, "a report")
+                if ends == "as a cause":
+                    raise RuntimeError from error
+                raise RuntimeError  # noqa: B904 - as people write it
+        raise RuntimeError("it has not worked")
+
+    World.body = body
+    async with Cluster(Clerk("main"), local=str(tmp_path)) as cluster:
+        await cluster.send("clerk/main", Go())
+        await cluster.advance(1)
+        assert cluster["clerk/main"].results == ["at last"]
+
+
+async def test_an_error_stays_dealt_with_when_its_fallback_fails(tmp_path):
+    async def provider(name):
+        World.done.append(name)
+        if len(World.done) < 3:
+            raise NotDone(name)
+        return name
+
+    async def body(_agent, ctx, _go):
+        try:
+            return await ctx.step(provider, "first")
+        except NotDone:
+            return await ctx.step(provider, "second")
+
+    World.body = body
+    async with Cluster(Clerk("main"), local=str(tmp_path)) as cluster:
+        await cluster.send("clerk/main", Go())
+        await cluster.advance(1)
+    assert World.done == ["first", "second", "second"]
+
+
+async def test_the_loser_of_a_race_need_not_be_awaited(tmp_path):
+    async def body(_agent, ctx, _go):
+        tasks = [asyncio.ensure_future(ctx.step(never, "slow")), asyncio.ensure_future(ctx.step(pay, "fast"))]
+        done, pending = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        pending.pop().cancel()
+        return done.pop().result()
+
+    World.body = body
+    async with Cluster(Clerk("main"), local=str(tmp_path)) as cluster:
+        await cluster.send("clerk/main", Go())
+        await cluster.idle()
+        assert cluster["clerk/main"].results == ["receipt for fast"]
+        assert cluster.statistics()["turns_failed"] == 0
+
+
+class Charges:
+    async def create(self, order):
+        return await pay(f"charge {order}")
+
+
+class Refunds:
+    async def create(self, order):
+        return await pay(f"refund {order}")
+
+
+async def test_methods_of_two_classes_with_one_name_and_key_are_each_done_once(tmp_path):
+    async def body(_agent, ctx, go):
+        return await ctx.step({"buy": Charges, "back": Refunds}[go.text]().create, "o1", key="o1")
+
+    World.body = body
+    async with Cluster(Clerk("main"), local=str(tmp_path)) as cluster:
+        for text in ("buy", "back", "back", "buy"):
+            await cluster.send("clerk/main", Go(text))
+        await cluster.idle()
+        kinds = [each.split()[2] for each in cluster["clerk/main"].results]
+    assert kinds == ["charge", "refund", "refund", "charge"]
+    assert World.done == ["charge o1", "refund o1"]
+
+
+async def two_lambdas(_agent, ctx, _go):
+    await ctx.step(lambda: pay("o1"), key="o1")
+    return await ctx.step(lambda: pay_by_card("o1"), key="o1")
+
+
+async def test_two_lambdas_with_one_key_do_not_share_a_result_in_silence(tmp_path):
+    World.body = two_lambdas
+    async with Cluster(Clerk("main"), local=str(tmp_path)) as cluster:
+        await cluster.send("clerk/main", Go())
+        await cluster.idle()
+        assert "name=... tells them apart" in parked(cluster)[0].reason
+
+
+# --- 4: nothing new while something old is left over ------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("how", HOW)
+@pytest.mark.parametrize(
+    ("decision", "done", "receipt"),
+    [(TakeRecorded(), ["o1"], "receipt for o1"), (DidNotHappen(), ["o1", "o1 by card"], "receipt for o1 by card")],
+)
+async def test_a_step_that_is_left_over_stops_a_new_one_until_a_person_decides(tmp_path, how, decision, done, receipt):
+    function = [pay]
+
+    async def body(_agent, ctx, _go):
+        paid = await ctx.step(function[0], "o1")
+        await ctx.ask("Ship?")
+        await ctx.step(len, "a later step")
+        return paid
+
+    async with waiting_turn(tmp_path, body, how) as (cluster, again):
+        function[0] = pay_by_card
+        await again()
+        (turn,) = parked(cluster)
+        assert (turn.cause, turn.step, World.done) == ("diverged", "pay", ["o1"])
+        assert "left over" in turn.reason
+        await cluster.settle(turn.token, decision)
+        await cluster.idle()
+        await answer_all(cluster)
+        assert cluster["clerk/main"].results == [receipt]
+    assert World.done == done
+
+
+async def test_that_holds_for_a_turn_that_others_have_come_before(tmp_path):
+    function = [pay]
+
+    async def body(_agent, ctx, go):
+        return go.text and (await ctx.step(function[0], "o1"), await ctx.ask("Ship?"))
+
+    World.body = body
+    async with Cluster(Clerk("main"), local=str(tmp_path)) as cluster:
+        before = await cluster.epoch()
+        for text in ("", "", "pay"):
+            await cluster.send("clerk/main", Go(text))
+            await cluster.idle()
+            await cluster.epoch()
+        function[0] = pay_by_card
+        await cluster.restore(before)
+        await cluster.idle()
+        assert [turn.step for turn in parked(cluster)] == ["pay"]
+
+
+async def test_after_other_messages_a_turn_may_take_another_way_unless_its_function_is_gone(tmp_path, monkeypatch):
+    World.body = lambda _agent, ctx, go: ctx.step(pay, go.text) if go.text else asyncio.sleep(0)
+    async with Cluster(Clerk("main"), local=str(tmp_path)) as cluster:
+        before = await cluster.epoch()
+        for text in ("", "o1"):
+            await cluster.send("clerk/main", Go(text))
+            await cluster.idle()
+        monkeypatch.setattr(Past, "is_that_of", lambda *_: False)
+        World.body = lambda _agent, ctx, go: ctx.step(pay_by_card, go.text) if go.text else asyncio.sleep(0)
+        await cluster.restore(before)
+        await cluster.idle()
+        assert (World.done, parked(cluster)) == (["o1", "o1 by card"], ())
+
+        monkeypatch.delitem(globals(), "pay_by_card")
+        is_gone.cache_clear()
+        World.body = lambda _agent, ctx, go: ctx.step(never, go.text) if go.text else asyncio.sleep(0)
+        await cluster.restore(before)
+        await until(lambda: parked(cluster))
+        assert parked(cluster)[0].step == "pay_by_card"
+    is_gone.cache_clear()
+
+
+async def test_a_later_attempt_may_take_another_way_and_the_log_says_what_is_left(tmp_path, caplog):
+    async def body(_agent, ctx, _go):
+        if ctx.attempt == 1:
+            await ctx.step(pay, "o1")
+            raise RuntimeError
+        return await ctx.step(pay_by_card, "o1")
+
+    World.body = body
+    async with Cluster(Clerk("main"), local=str(tmp_path)) as cluster:
+        await cluster.send("clerk/main", Go())
+        await cluster.advance(1)
+    assert World.done == ["o1", "o1 by card"]
+    assert "has done 1 steps to which the last one has not come, such as pay" in caplog.text
+
+
+async def test_a_handler_that_swallows_its_parking_in_a_loop_does_nothing_more(tmp_path):
+    function = [pay]
+
+    async def body(_agent, ctx, _go):
+        while True:
+            with contextlib.suppress(Exception):
+                await ctx.step(function[0], "o1")
+                return await ctx.ask("Ship?")
+            with contextlib.suppress(Exception):
+                await ctx.step(pay, "a model is told", repeatable=True)
+
+    async with waiting_turn(tmp_path, body, HOW[1]) as (cluster, again):
+        function[0] = pay_by_card
+        await again()
+        assert len(parked(cluster)) == 1
+    assert World.done == ["o1"]
+
+
+# --- 5: a question keeps its text -------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("how", HOW)
+async def test_a_question_with_another_text_has_another_token_and_the_old_one_takes_no_answer(tmp_path, how):
+    text = ["Pay 5?"]
+
+    async def body(_agent, ctx, _go):
+        return await ctx.ask(text[0], answer=bool)
+
+    async with waiting_turn(tmp_path, body, how) as (cluster, again):
+        tokens = [cluster.questions()[0].token]
+        for text[0] in ("Pay 900000?", "Pay 5?"):
+            await again()
+            (question,) = cluster.questions()
+            assert question.question == text[0]
+            assert question.token not in tokens
+            for token in tokens:
+                with pytest.raises(Refused, match="withdrawn"):
+                    await cluster.participant_of("clerk/main").answer(token, True)
+            tokens.append(question.token)
+        await answer_all(cluster, False)
+        assert cluster["clerk/main"].results == ["False"]
+
+
+async def test_a_question_that_was_answered_after_the_cut_is_never_listed_again(tmp_path):
+    gate = asyncio.Event()
+
+    async def body(_agent, ctx, _go):
+        await gate.wait()
+        return await ctx.ask("Ship?")
+
+    gate.set()
+    async with waiting_turn(tmp_path, body, HOW[0]) as (cluster, _):
+        asking = await cluster.epoch()
+        await answer_all(cluster)
+        gate.clear()
+        await cluster.restore(asking)
+        assert cluster.questions() == ()
+        await until(lambda: not cluster.participants["p1"]._driver.scheduler.troubled()[0].questions)
+        gate.set()
+        await cluster.idle()
+        assert cluster["clerk/main"].results == ["True"]
+
+
+# --- 6: a model's answer stands ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("how", HOW)
+@pytest.mark.parametrize(("options", "stands"), [({}, True), ({"diverged": "refuse"}, False)])
+async def test_a_repeatable_step_with_a_new_prompt_gives_its_recorded_result(tmp_path, how, options, stands):
+    prompt = ["be brief"]
+
+    async def body(_agent, ctx, _go):
+        async def chat(user):
+            return await ctx.step(pay, f"{prompt[0]}, {user}", repeatable=True, **options)
+
+        World.seen.append(await asyncio.gather(chat("ann"), chat("bob")))
+        return await ctx.ask("Send?")
+
+    async with waiting_turn(tmp_path, body, how) as (cluster, again):
+        prompt[0] = "be kind"
+        await again()
+        assert bool(parked(cluster)) != stands
+    assert World.seen == [["receipt for be brief, ann", "receipt for be brief, bob"]] * (1 + stands)
+
+
+@pytest.mark.parametrize("how", HOW)
+async def test_a_model_with_a_new_prompt_wins_its_race_again(tmp_path, how):
+    prompt = ["be brief"]
+
+    async def body(_agent, ctx, _go):
+        model = asyncio.ensure_future(ctx.step(pay, prompt[0], repeatable=True))
+        pause = asyncio.ensure_future(asyncio.sleep(0.01 if World.seen else 30))
+        done, _ = await asyncio.wait([model, pause], return_when=asyncio.FIRST_COMPLETED)
+        World.seen.append(done == {model})
+        pause.cancel()
+        return await ctx.ask("Send?")
+
+    async with waiting_turn(tmp_path, body, how) as (_, again):
+        prompt[0] = "be kind"
+        await again()
+    assert World.seen == [True, True]
+
+
+# --- 7: time and chance -----------------------------------------------------------------------------------------------
+
+
+def draws(ctx):
+    return ctx.now(), ctx.random.random(), ctx.uuid(), ctx.uuid()
+
+
+class Plain(Agent, kind="plain"):
+    @handler
+    def on_go(self, ctx: Context, go: Go) -> None:
+        World.seen.append(draws(ctx))
+
+
+class Awaiting(Agent, kind="awaiting"):
+    @handler
+    async def on_go(self, ctx: Context, go: Go) -> None:
+        drawn = draws(ctx)
+        await asyncio.sleep(0)
+        World.seen.append(drawn)
+
+
+class InATask(Agent, kind="in-a-task"):
+    @handler
+    async def on_go(self, ctx: Context, go: Go) -> None:
+        async def draw():
+            World.seen.append(draws(ctx))
+
+        await asyncio.wait([asyncio.create_task(draw()), asyncio.create_task(asyncio.sleep(0.01))])
+
+
+class Blocking(Agent, kind="blocking"):
+    @handler(blocking=True)
+    def on_go(self, ctx: BlockingContext, go: Go) -> None:
+        ctx.sleep(0)
+        World.seen.append(draws(ctx))
+
+
+@pytest.mark.parametrize("cls", [Plain, Awaiting, InATask, Blocking])
+async def test_time_and_chance_are_the_same_after_a_rollback_and_new_for_each_message(tmp_path, cls, caplog):
+    async with Cluster(cls("main"), local=str(tmp_path)) as cluster:
+        before = await cluster.epoch()
+        for _ in range(2):
+            await cluster.send(f"{cls.kind}/main", Go())
+            await cluster.advance(60)
+        await cluster.crash("p1")
+        await cluster.restore(before)
+        await cluster.idle()
+        assert cluster.statistics()["turns_failed"] == 0
+        assert await cluster.participants["p1"].effects(State.DONE) == ()
+    first, second = World.seen[:2]
+    assert World.seen == [first, second] * 2
+    assert timedelta(seconds=60) <= second[0] - first[0] < timedelta(seconds=61)
+    assert len({*first, *second}) == 8
+    assert not [each for each in caplog.records if each.levelno >= logging.ERROR]
+
+
+@pytest.mark.parametrize("duration", ["2h", 7200, timedelta(hours=2)])
+async def test_a_sleep_keeps_its_end_through_a_rollback(tmp_path, duration):
+    async def body(_agent, ctx, _go):
+        await ctx.sleep(duration)
+        return "awake"
+
+    World.body = body
+    async with Cluster(Clerk("main"), local=str(tmp_path)) as cluster:
+        before = await cluster.epoch()
+        await cluster.send("clerk/main", Go())
+        await cluster.advance(3600)
+        await cluster.crash("p1")
+        await cluster.restore(before)
+        await cluster.advance(3500)
+        assert cluster["clerk/main"].results == []
+        await cluster.advance(200)
+        assert cluster["clerk/main"].results == ["awake"]
+
+
+async def test_what_makes_no_sense_is_refused_by_name(tmp_path):
+    async def body(_agent, ctx, _go):
+        for duration in (-1, "soon", None, float("nan")):
+            with pytest.raises(ValueError, match="sleep"):
+                ctx.sleep(duration)
+        with pytest.raises(LocalProtocolError, match=r"ctx.now\(\) inside of step"):
+            await ctx.step(lambda: ctx.now(), idempotent=True)  # noqa: PLW0108 - a method would have another name
+        return "refused"
+
+    World.body = body
+    async with Cluster(Clerk("main"), local=str(tmp_path)) as cluster:
+        await cluster.send("clerk/main", Go())
+        await cluster.idle()
+        assert cluster["clerk/main"].results == ["refused"]
+
+
+# --- what it costs ----------------------------------------------------------------------------------------------------
+
+
+async def test_pages_cost_no_sync_and_go_with_their_turns(tmp_path):
+    async def body(_agent, ctx, _go):
+        for round_ in range(5):
+            await ctx.step(pay, f"{round_} at {ctx.now()}")
+
+    World.body = body
+    async with Participant(Clerk("main"), folder=tmp_path) as team:
+        await team.call("clerk/main", Go())
+        before = team.statistics()["effect_log_syncs"]
+        await team.call("clerk/main", Go())
+        assert team.statistics()["effect_log_syncs"] - before <= 2 * 5 + 2, (
+            "two for each step, and one for each turn's end"
+        )
+        assert team.statistics()["effects"] == 2 * (5 + 5)
+        await until(lambda: not team._driver.steps.busy)
+        await team.prune_effects(10**6)
+        assert team.statistics()["effects"] == 0
+
+
+# --- an argument that is called like an option ------------------------------------------------------------------------
+
+
+async def test_a_function_gets_an_argument_that_it_needs_and_the_log_names_one_that_it_does_not_get(tmp_path, caplog):
+    async def greet(name, intent):
+        return f"{intent} {name}"
+
+    async def label(name="nobody"):
+        return name
+
+    async def body(_agent, ctx, _go):
+        return await ctx.step(greet, name="Ann", intent="hello"), await ctx.step(label, name="Ann")
+
+    World.body = body
+    async with Cluster(Clerk("main"), local=str(tmp_path)) as cluster:
+        await cluster.send("clerk/main", Go())
+        await cluster.idle()
+        assert cluster["clerk/main"].results == ["('hello Ann', 'nobody')"]
+    assert "step label: name=... is taken as an option of the step" in caplog.text
+    assert "step greet" not in caplog.text
