@@ -44,7 +44,19 @@ MODULES: Final = (cleancut.sinks, cleancut.testing, cleancut.stores)
 OTHERS: Final = "Other names"
 """The section for all else: ids, formats and the interfaces of drivers. Each has one line."""
 FOR_THE_PARTICIPANT: Final = {
-    "Context": {"calls", "check_open", "epoch_requests", "forgets", "host", "outputs", "sends", "taken_in", "timers"},
+    "Context": {
+        "calls",
+        "check_open",
+        "current_lane",
+        "run",
+        "epoch_requests",
+        "forgets",
+        "host",
+        "outputs",
+        "sends",
+        "taken_in",
+        "timers",
+    },
     "Backoff": {"wait_ns"},
     "Question": {"of"},
     "Simulated": {"add"},

@@ -72,6 +72,8 @@ NAMED = [
     ("reference/failures.md", f"killed the process {IN_WORDS[DEATHS_MAX]} times"),
     ("reference/failures.md", f"only after {IN_WORDS[KILLS_MAX]} such kills"),
     ("reference/input.md", f"When {(limits.UNROUTED_BYTES_MAX + 2 * limits.IN_FLIGHT_BYTES_MAX) // MIB} MiB are held"),
+    ("reference/running-again.md", f"More than {limits.PAUSES_RECORDED_MAX} timers"),
+    ("reference/running-again.md", f"has {limits.REPLAY_PATIENCE_SECONDS:g} s to ask"),
     ("calls.md", f"The default is {limits.CALL_SECONDS // 60} minutes"),
 ]
 
