@@ -557,7 +557,11 @@ class TurnScheduler(Part):
         """Run one turn. Returns False if it goes on in a worker, or later. `watched`: its watch, and what to call at its end."""
         host = runner.host
         size = len(host.mailbox[0][1])
-        turn = host.begin_turn(now)
+        try:
+            turn = host.begin_turn(now)
+        except SystemExit as error:  # a message class's own check has called it
+            self._not_handled(host, host.refuse(f"the message cannot be decoded: {contained(error)}", 0, now))
+            return True
         if isinstance(turn, DeadLettered):
             self._not_handled(host, turn)
             return True
@@ -789,6 +793,8 @@ class TurnScheduler(Part):
         else:
             try:
                 result = turn.commit(self._clock.now())
+            except SystemExit as error:
+                self._failed(runner, turn, contained(error))
             except Exception as error:  # noqa: BLE001 - the user's code: its failure policy decides
                 self._failed(runner, turn, error)
             else:

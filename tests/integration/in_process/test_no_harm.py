@@ -116,6 +116,32 @@ async def test_an_exit_in_the_constructor_of_an_agent_on_demand_holds_up_only_th
         assert await team.call("tools/good", Plain()) == 1
 
 
+@dataclass
+class Checked:
+    what: str = ""
+
+    def __post_init__(self):
+        if self.what:
+            tool()
+
+
+class Checks(Tools, kind="checks"):
+    @handler
+    def on_checked(self, ctx: Context, checked: Checked) -> None:
+        self.done += 1
+
+
+async def test_an_exit_in_the_check_of_a_message_class_makes_a_dead_letter():
+    message = Checked()
+    message.what = "exit"
+    async with Cluster(Checks("main")) as cluster:
+        await cluster.send("checks/main", message)
+        assert await cluster.call("checks/main", Plain()) == 1
+        (letter,) = cluster.dead_letters
+        assert "cannot be decoded: SystemExit(2)" in letter.reason
+        assert cluster.statistics()["mailbox_bytes"] == 0
+
+
 async def test_the_task_factory_of_the_program_makes_the_tasks_of_turns_too():
     made = []
 
