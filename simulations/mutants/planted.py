@@ -987,6 +987,20 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="whoever writes a log does not look whether it is still the owner",
         patch=at_outside.owner_unchecked,
         **_OUTSIDE,
+        faults=tuple(
+            Fault(kind="twin", at_ns=at * SECOND, for_ns=3 * SECOND, who=who) for at, who in ((2, "p1"), (5, "p2"))
+        ),
+        world={
+            **_SMALL,
+            **_SLOW,
+            "nodes": 2,
+            "coordinators": 1,
+            "interval_ns": SECOND,
+            "tick_ns": 300 * MS,
+            "faults_ns": 9 * SECOND,
+            "lease_ns": 1500 * MS,
+            "by_hand": False,
+        },
     ),
     "claim-after-call": Mutant(
         what="a step is claimed when it has been done",
@@ -1341,6 +1355,15 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="an answer that an epoch had on its way does not reach its call",
         patch=at_calls.answer_in_flight_ignored,
         **_CALLS,
+        faults=tuple(Fault(kind="crash", at_ns=at * SECOND, for_ns=50 * MS, who="p1") for at in (3, 7)),
+        world={
+            **_SMALL,
+            "coordinators": 1,
+            "latency_ns": 80 * MS,
+            "tick_ns": 100 * MS,
+            "faults_ns": 8 * SECOND,
+            "by_hand": False,
+        },
     ),
     "call-failure-untold": Mutant(
         what="a caller does not learn of a dead letter", patch=at_calls.failure_untold, **_CALLS

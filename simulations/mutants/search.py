@@ -158,7 +158,7 @@ MEANT_FOR: Final = {
     "begun-as-before": "I6",
     "behind-its-sender": "I6",
     "policy-ignored": "I31",
-    "owner-unchecked": "I39",
+    "owner-unchecked": "I19 I29 I39",
     "claim-after-call": "I29",
     "token-of-chance": "I29",
     "input-by-its-place": "I29",

@@ -91,9 +91,9 @@ def test_whoever_stops_early_leaves_no_process_behind():
 
 def test_two_processes_do_what_one_does():
     one, two = Totals(), Totals()
-    for each in outcomes(range(4), jobs=2, run_one=run_seed):
+    for each in outcomes(range(2, 6), jobs=2, run_one=run_seed):
         two.add(each)
-    for seed in range(4):
+    for seed in range(2, 6):
         one.add(run_seed(seed))
     assert one == two
     assert int(one.digest, 16)

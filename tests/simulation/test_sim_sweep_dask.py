@@ -17,6 +17,8 @@ from tests.waiting import block_until
 
 WAIT_SECONDS = 60
 SEEDS = "0..3"
+"""One of them takes seconds, so a test finds the workers busy."""
+QUICK_SEEDS = "2..5"
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
@@ -103,14 +105,14 @@ def document(ran):
 
 
 def test_a_cluster_gives_the_same_numbers_as_this_machine(tree, tmp_path):
-    here = sweep(tree, "--seeds", SEEDS, "--json")
+    here = sweep(tree, "--seeds", QUICK_SEEDS, "--json")
     assert here.returncode == 0, here.stderr
     with (
         scheduler(tree, tmp_path) as (_, address),
         worker(tree, address, tmp_path / "one"),
         worker(tree, address, tmp_path / "two"),
     ):
-        there = sweep(tree, "--seeds", SEEDS, "--json", "--dask", address)
+        there = sweep(tree, "--seeds", QUICK_SEEDS, "--json", "--dask", address)
         assert there.returncode == 0, there.stderr
         assert document(there) == document(here)
         compare = [*command()[:-1], "strategies", "--seeds", SEEDS, "--mtbf", "10s", "--json"]
