@@ -14,6 +14,7 @@ Rules:
 from __future__ import annotations
 
 from enum import StrEnum
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -187,7 +188,14 @@ def effect_token(
     """
     if key:
         return _token(b"cleancut effect by key", cluster, agent, kind, name, key)
-    return _token(b"cleancut effect", cluster, agent, message_id, kind, name, str(ordinal))
+    number = b"%d" % ordinal
+    text = _before_ordinal(cluster, agent, message_id, kind, name) + len(number).to_bytes(4, "big") + number
+    return blake3(text).hexdigest(length=TOKEN_BYTES)
+
+
+@lru_cache(maxsize=1024)
+def _before_ordinal(*parts: str | bytes) -> bytes:
+    return _text(b"cleancut effect", *parts)
 
 
 def next_token(token: str) -> str:
@@ -205,13 +213,17 @@ def round_token(token: str, number: int) -> str:
     return _token(b"cleancut effect round", token, str(number)) if number else token
 
 
-def _token(what: bytes, *parts: str | bytes) -> str:
-    """A digest in which each part has its length: no two lists of parts have one text."""
+def _token(*parts: str | bytes) -> str:
+    return blake3(_text(*parts)).hexdigest(length=TOKEN_BYTES)
+
+
+def _text(*parts: str | bytes) -> bytes:
+    """Each part has its length before it, so no two lists of parts have one text."""
     text = b""
-    for part in (what, *parts):
+    for part in parts:
         data = part if isinstance(part, bytes) else part.encode()
         text += len(data).to_bytes(4, "big") + data
-    return blake3(text).hexdigest(length=TOKEN_BYTES)
+    return text
 
 
 def intent_digest(encoded: bytes) -> bytes:

@@ -53,14 +53,14 @@ class Matcher:
 
     def at_once(self, call: Call) -> bool:
         """Give a call its place if no other lane could have a better right to it. Returns whether it has one."""
-        kind = str(call.kind)
         if call.key:
             self._by_key(call)
             return True
         if self._by_order:
-            self.left.pop(call.position, None)
+            if self.left:
+                self.left.pop(call.position, None)
             return True
-        return self._take(call, self._first((kind, call.name, call.intent, call.holds, call.owner, call.lane)))
+        return self._take(call, self._first((call.kind, call.name, call.intent, call.holds, call.owner, call.lane)))
 
     def at_last(self, call: Call) -> None:
         """Give a call its place, after the other lanes have had their chance."""

@@ -328,7 +328,7 @@ class Call(msgspec.Struct, kw_only=True):
     @property
     def position(self) -> Position:
         """The call's position in its turn."""
-        return str(self.kind), self.name, self.ordinal, self.key
+        return self.kind._value_, self.name, self.ordinal, self.key
 
 
 class StepCall(Call, kw_only=True):

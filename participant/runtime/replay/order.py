@@ -125,7 +125,8 @@ class Order:
             self._follow(batch[0], wait)
         else:
             return False
-        self.drop(wait)
+        self.calls.clear()
+        self._ranked.clear()
         self.tasks.clear()
         return True
 

@@ -242,9 +242,10 @@ class Run:
     def _placed(self, begun: Begun) -> None:
         call = begun.call
         assert call is not None, "only steps and questions are matched"
+        position = call.position
         if not call.key:
-            begun.of = call.position
-        ended = self._ranks.get(call.position) if self._ranks else None
+            begun.of = position
+        ended = self._ranks.get(position) if self._ranks else None
         if ended is not None and (ended[1] == call.intent or call.diverged == "replay"):
             begun.rank = ended[0]
         self.note(call)

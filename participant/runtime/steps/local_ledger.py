@@ -400,8 +400,9 @@ class LocalEffects:
     async def _keep(self, changes: Sequence[Change]) -> None:
         """Wait until these changes are durable, and all before them."""
         group = self._open_group()
-        number = self._append(changes)
-        await group.wait_durable(number)
+        for change in changes:
+            group.append(encode_change(change))
+        await group.wait_durable(group.log.next - 1)
 
 
 def _recovered(files: Files, identity: LogIdentity, owner: Owner) -> tuple[EffectLedger, DurableLog]:

@@ -133,6 +133,8 @@ class StepRunner(Part):
         """See `Steps.epoch`."""
         self._running: dict[str, asyncio.Task[FinishedStep]] = {}
         """Tasks of steps that run, by token."""
+        self._ends: dict[asyncio.Task[FinishedStep], list[asyncio.Future[None]]] = {}
+        """What the turns await that wait for such a task."""
         self._late: set[str] = set()
         """Tokens of those among them that a turn has given up because they took too long."""
         self._hanging: dict[asyncio.Task[FinishedStep], str] = {}
@@ -494,7 +496,8 @@ class StepRunner(Part):
                     finished = await self._keyed_otherwise(host, context, calls, call, token)
                 if finished is None and run.is_new(call):
                     await self._left_over.check(host, context, begun, call, token)
-                await run.keep(durable=False)
+                if run.in_ledger or context.closed or calls.parking is not None or run.too_early:
+                    await run.keep(durable=False)
                 try:
                     finished = finished or await self._finished(host, context, calls, call, token, unclear)
                 except NameTaken:
@@ -573,9 +576,12 @@ class StepRunner(Part):
         if token in self._pausing:
             calls.waiting += 1
             self._note(context, calls)
+        # The turn may be cancelled, but the step must go on. `asyncio.shield` would take two more callbacks.
+        ended: asyncio.Future[None] = task.get_loop().create_future()
+        self._ends[task].append(ended)
         try:
-            # The turn may be cancelled, but the step must go on.
-            finished = await asyncio.shield(task)
+            await ended
+            finished = task.result()
         finally:
             waiters.remove(waiter)
             if token in self._pausing:
@@ -588,8 +594,8 @@ class StepRunner(Part):
         self, token: str, call: StepCall, work: Coroutine[Any, Any, FinishedStep]
     ) -> asyncio.Task[FinishedStep]:
         task = asyncio.get_running_loop().create_task(work, name=f"step {call.name}")
-        self._running[token] = task
-        task.add_done_callback(lambda done: self._performed(token, done))
+        self._running[token], self._ends[task] = task, []
+        task.add_done_callback(functools.partial(self._performed, token))
         return task
 
     def _let_go(self, token: str) -> None:
@@ -635,6 +641,9 @@ class StepRunner(Part):
                 self._note(context, calls)
 
     def _performed(self, token: str, task: asyncio.Task[FinishedStep]) -> None:
+        for ended in self._ends.pop(task):
+            if not ended.done():
+                ended.set_result(None)
         if self._running.get(token) is task:
             del self._running[token]
             self._doing.pop(token, None)

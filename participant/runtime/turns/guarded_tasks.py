@@ -12,6 +12,8 @@ from collections.abc import Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from participant.agents.lanes import LANE, NO_LANE
+from participant.agents.steps.rules import IN_STEP
 from participant.runtime.replay.loop_hooks import in_own_lane, watch_timers
 from participant.runtime.turns.exits import contained
 from participant.runtime.turns.watch import WATCH
@@ -39,6 +41,8 @@ class _Factory:
     def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:  # noqa: ANN401 - asyncio's own
         context = options.get("context")
         turn = TURN_CONTEXT.get() if context is None else context.get(TURN_CONTEXT)
+        if LANE.get() is NO_LANE and not IN_STEP.get() and WATCH.get() is None:
+            turn = None  # the participant's own task for a step, which sees to exits by itself
         if turn is not None and asyncio.iscoroutine(coroutine):
             coroutine = _Guarded(coroutine, WATCH.get() if context is None else context.get(WATCH))
         if self._before is None:
