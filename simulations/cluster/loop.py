@@ -49,7 +49,15 @@ class DriverLoop(SimulatedLoop):
         self._owner = process
         self.threads: SimulatedThreads
         """Threads for ``asyncio.to_thread``; set by the owner."""
+        self._returned: list[Any] = []
+        """Coroutines that plain functions of steps have returned. If the process is killed first, nobody awaits them."""
         cluster.loops.append(self)
+
+    def close(self) -> None:
+        """See `SimulatedLoop`."""
+        super().close()
+        while self._returned:
+            self._returned.pop().close()
 
     def _step(self) -> None:
         # The same as `acts`, written out here because this runs for each callback.
@@ -95,7 +103,10 @@ class DriverLoop(SimulatedLoop):
         time.sleep = virtual_sleep  # type: ignore[assignment]  # only with the types that are usual
         asyncio._set_running_loop(None)  # noqa: SLF001 - a thread has none, and may run its own
         try:
-            end = partial(future.set_result, work())
+            result = work()
+            if asyncio.iscoroutine(result):
+                self._returned.append(result)
+            end = partial(future.set_result, result)
         except (Exception, SystemExit) as error:  # noqa: BLE001 - it is given to whoever awaits
             end = partial(future.set_exception, error)
         finally:

@@ -37,7 +37,7 @@ def simulate() -> None:
 @click.option("--nodes", type=click.IntRange(2, 16), help="Participants.")
 @click.option(
     "--workload",
-    type=click.Choice(["bank", "ring", "pipeline", "conversation", "growth", "hot-spot"]),
+    type=click.Choice(["bank", "ring", "pipeline", "conversation", "growth", "hot-spot", "same-way"]),
     help="What the agents do.",
 )
 @click.option(
@@ -73,8 +73,13 @@ def run_command(
     from simulations.sweeps.seeds import drawn
 
     swept = None
-    if nodes is None and workload is None and topology is None:
-        swept = drawn(seed, mutant)  # the run that a sweep has for this seed
+    same_way = workload == "same-way"
+    if same_way and (nodes, topology, faults, seconds) != (None, None, None, None):
+        raise click.UsageError(
+            "--workload same-way draws its own worlds: leave out --nodes, --topology, --faults and --seconds"
+        )
+    if same_way or (nodes is None and workload is None and topology is None):
+        swept = drawn(seed, mutant, same_way=same_way)  # the run that a sweep has for this seed
         options = swept.options
     else:
         options = draw_options(seed, workload)

@@ -6,6 +6,7 @@ import json
 import re
 import sys
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -51,6 +52,11 @@ class SeedRange(click.ParamType[range]):
     "--save", type=click.Path(file_okay=False, path_type=Path), help="Store failing seeds' replay files in this folder."
 )
 @click.option("--mutant", default="", help="Plant this bug in every run (`cleancut simulate mutants` lists them).")
+@click.option(
+    "--workload",
+    type=click.Choice(["same-way"]),
+    help="Run only worlds whose handlers are drawn from the seed. No seed has them otherwise.",
+)
 @click.option("--runtimes", is_flag=True, expose_value=False, help="Has no effect: the real drivers always run.")
 @click.option("--probes/--no-probes", default=False, help="Fail, with 1, if a rare state was not reached.")
 @click.option("--json", "as_json", is_flag=True, help="One JSON document, nothing else.")
@@ -63,6 +69,7 @@ def sweep_command(
     keep_going: bool,  # noqa: FBT001 - click's shape
     save: Path | None,
     mutant: str,
+    workload: str | None,
     probes: bool,  # noqa: FBT001 - click's shape
     as_json: bool,  # noqa: FBT001 - click's shape
 ) -> None:
@@ -80,6 +87,8 @@ def sweep_command(
         raise click.UsageError("--keep-going and --stop-at exclude each other")
     if dask is not None and jobs is not None:
         raise click.UsageError("--jobs are this machine's; with --dask the cluster's workers decide")
+    if probes and workload:
+        raise click.UsageError("--probes asks for the rare states of all workloads: leave out --workload")
     if mutant and mutant not in MUTANTS:
         raise click.BadParameter(no_mutant(mutant), param_hint="--mutant")
     if save is not None:
@@ -98,7 +107,7 @@ def sweep_command(
     interrupted = False
     failure: Failure | None = None
     try:
-        _carry_out(_outcomes(wanted(), jobs or 1, dask, mutant), totals, shown, save, mutant)
+        _carry_out(_outcomes(wanted(), jobs or 1, dask, mutant, workload), totals, shown, save, mutant, workload)
     except KeyboardInterrupt:
         interrupted = True
     except Failure as error:
@@ -112,7 +121,7 @@ def sweep_command(
         if failure is None:
             click.echo(json.dumps(_document(totals, shown.seconds, missing, interrupted=interrupted)))
     else:
-        _tell(totals, shown.seconds, missing, save, mutant)
+        _tell(totals, shown.seconds, missing, save, mutant, workload)
         if interrupted:
             click.echo(f"interrupted after {totals.seeds} of {len(seeds)} seeds")
     if failure is not None:
@@ -121,36 +130,44 @@ def sweep_command(
     sys.exit(code)
 
 
-def _outcomes(seeds: Iterator[int], jobs: int, dask: str | None, mutant: str) -> Generator[Outcome | None]:
+def _outcomes(
+    seeds: Iterator[int], jobs: int, dask: str | None, mutant: str, workload: str | None
+) -> Generator[Outcome | None]:
     from simulations.sweeps.dask_cluster import run_on_dask
     from simulations.sweeps.pool import run_here
     from simulations.sweeps.seeds import run_seed
 
+    run_one = partial(run_seed, same_way=True) if workload else run_seed
     if dask is not None:
-        return run_on_dask(seeds, url=dask, mutant=mutant, run_one=run_seed)
-    return run_here(seeds, jobs=jobs, mutant=mutant, run_one=run_seed)
+        return run_on_dask(seeds, url=dask, mutant=mutant, run_one=run_one)
+    return run_here(seeds, jobs=jobs, mutant=mutant, run_one=run_one)
 
 
 def _carry_out(
-    outcomes: Generator[Outcome | None], totals: Totals, shown: Shown, save: Path | None, mutant: str
+    outcomes: Generator[Outcome | None],
+    totals: Totals,
+    shown: Shown,
+    save: Path | None,
+    mutant: str,
+    workload: str | None,
 ) -> None:
     with closing(outcomes):  # whatever happens, no process stays behind
         for outcome in outcomes:
             if outcome is not None:
                 totals.add(outcome)
                 if not outcome.ok:
-                    shown.failed(outcome, _saved(outcome, save, mutant) if save is not None else "")
+                    shown.failed(outcome, _saved(outcome, save, mutant, workload) if save is not None else "")
             shown.moved()
 
 
-def _saved(outcome: Outcome, folder: Path, mutant: str) -> str:
+def _saved(outcome: Outcome, folder: Path, mutant: str, workload: str | None) -> str:
     """Store the run of a failing seed; its file."""
     from simulations.replay_files import stored
     from simulations.sweeps.seeds import drawn
     from simulations.users.location import write
 
     file = _file_of(outcome, folder)
-    write(file, stored(drawn(outcome.seed, mutant), outcome))
+    write(file, stored(drawn(outcome.seed, mutant, same_way=bool(workload)), outcome))
     return str(file)
 
 
@@ -192,7 +209,9 @@ def _counted(totals: Totals) -> str:
     )
 
 
-def _tell(totals: Totals, took: float, missing: list[str], save: Path | None, mutant: str) -> None:
+def _tell(
+    totals: Totals, took: float, missing: list[str], save: Path | None, mutant: str, workload: str | None
+) -> None:
     click.echo(
         f"{totals.seeds} seeds in {took:.1f} s: {totals.seeds / took:.1f} seeds/s, {totals.events / took:,.0f} events/s, "
         f"{totals.virtual_ns / 1e9 / took:.0f} virtual s/s\n"
@@ -215,4 +234,5 @@ def _tell(totals: Totals, took: float, missing: list[str], save: Path | None, mu
         click.echo(f"cleancut simulate replay {_file_of(totals.failures[0], save)}")
     else:
         planted = f" --mutant {mutant}" if mutant else ""
-        click.echo(f"cleancut simulate run --seed {totals.failures[0].seed}{planted}")
+        only = f" --workload {workload}" if workload else ""
+        click.echo(f"cleancut simulate run --seed {totals.failures[0].seed}{only}{planted}")

@@ -29,6 +29,7 @@ from simulations.mutants import policies as at_policies
 from simulations.mutants import reports as at_reports
 from simulations.mutants import retention as at_retention
 from simulations.mutants import rollbacks as at_recovery
+from simulations.mutants import same_way as at_same_way
 from simulations.mutants import shards as at_shards
 from simulations.mutants import sleep as at_sleep
 from simulations.mutants import stores as at_store
@@ -545,6 +546,7 @@ def _no_retry(patcher: Patcher) -> None:
 
 
 _ELSEWHERE: Final[dict[str, Any]] = {"blind": False, "recovery": True, "elsewhere": True}
+_SAME_WAY: Final[dict[str, Any]] = {"blind": False, "workload": "same-way"}
 _CALLS: Final[dict[str, Any]] = {"blind": False, "recovery": True, "workload": "calls"}
 _SHARDS: Final[dict[str, Any]] = {**_CALLS, "deploys": True, "workload": "customers"}
 _SLEEP: Final[dict[str, Any]] = {**_SHARDS, "workload": "guests"}
@@ -1459,6 +1461,36 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "checkpoint-built-upon": Mutant(
         what="an epoch names chunks of an own checkpoint", patch=at_checkpoints.built_upon, **_TURNS, checkpoints=True
+    ),
+    "caught-error-forgotten": Mutant(
+        what="a step whose error was caught is tried anew when the turn runs again",
+        patch=at_same_way.errors_forgotten,
+        **_SAME_WAY,
+    ),
+    "ends-as-they-come": Mutant(
+        what="a turn that runs again gets recorded ends in any order", patch=at_same_way.ends_as_they_come, **_SAME_WAY
+    ),
+    "matched-by-number": Mutant(
+        what="a step is known by its name and its number alone", patch=at_same_way.matched_by_number, **_SAME_WAY
+    ),
+    "lanes-unnamed": Mutant(what="`ctx.lane` has no effect", patch=at_same_way.lanes_unnamed, **_SAME_WAY),
+    "left-over-ignored": Mutant(
+        what="a new step is done although an old one is left over", patch=at_same_way.left_over_ignored, **_SAME_WAY
+    ),
+    "question-keeps-token": Mutant(
+        what="an open question with another text keeps its token", patch=at_same_way.question_keeps_token, **_SAME_WAY
+    ),
+    "new-prompt-diverges": Mutant(
+        what="a repeatable step with other arguments parks its turn", patch=at_same_way.new_prompt_diverges, **_SAME_WAY
+    ),
+    "time-read-anew": Mutant(
+        what="`ctx.now` looks at the clock in each run", patch=at_same_way.time_read_anew, **_SAME_WAY
+    ),
+    "chance-by-attempt": Mutant(
+        what="each attempt has other random numbers and UUIDs", patch=at_same_way.chance_by_attempt, **_SAME_WAY
+    ),
+    "variables-passed-on": Mutant(
+        what="context variables of a handler reach later turns", patch=at_same_way.variables_passed_on, **_SAME_WAY
     ),
 }
 """All mutants by name, in the order of the table in ``docs/design/simulator.md``."""

@@ -259,5 +259,15 @@ MEANT_FOR: Final = {
     "checkpoint-unread": "I52",
     "checkpoint-without-steps": "I52",
     "checkpoint-built-upon": "I12 I52",
+    "caught-error-forgotten": "P11",
+    "ends-as-they-come": "P11",
+    "matched-by-number": "P11",
+    "lanes-unnamed": "P11",
+    "left-over-ignored": "P11",
+    "question-keeps-token": "P11",
+    "new-prompt-diverges": "P11",
+    "time-read-anew": "P11",
+    "chance-by-attempt": "P11",
+    "variables-passed-on": "P11",
 }
 """Planted bug -> the invariants whose oracles are there for it. A run that fails for another reason says nothing of these oracles."""

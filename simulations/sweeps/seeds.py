@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from simulations.faults.blocked_loops import add_blocked_loop
 from simulations.faults.checkpoints import add_checkpoints
+from simulations.faults.same_way import SAME_WAY, draw_same_way
 from simulations.faults.swarm import draw_faults, draw_run
 from simulations.mutants.planted import MUTANTS
 from simulations.run import CRASH, Outcome, run
@@ -81,9 +82,16 @@ class Totals:
         return f"{self._sum:032x}"
 
 
-def drawn(seed: int, mutant: str = "") -> Run:
-    """The run of a seed. With a planted bug, the world is one in which that bug can have an effect."""
+def drawn(seed: int, mutant: str = "", *, same_way: bool = False) -> Run:
+    """The run of a seed. With a planted bug, the world is one in which that bug can have an effect.
+
+    No seed draws the workload `same-way` by itself; `same_way` asks for it.
+    """
     planted = MUTANTS.get(mutant)
+    if same_way or (planted is not None and planted.workload == SAME_WAY):
+        what = draw_same_way(seed)
+        what.options.mutant = mutant
+        return what
     if planted is None:
         what = draw_run(seed)
         what.options.mutant = mutant  # whoever runs it says that there is no such bug
@@ -110,9 +118,9 @@ def drawn(seed: int, mutant: str = "") -> Run:
     return what
 
 
-def run_seed(seed: int, mutant: str = "") -> Outcome:
+def run_seed(seed: int, mutant: str = "", *, same_way: bool = False) -> Outcome:
     """Run one seed with the options and faults that the swarm draws."""
-    return run(drawn(seed, mutant))
+    return run(drawn(seed, mutant, same_way=same_way))
 
 
 def lost(seed: int, how: str) -> Outcome:

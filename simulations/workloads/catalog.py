@@ -16,6 +16,7 @@ from simulations.workloads.hot_spot import HotSpot
 from simulations.workloads.orders import Orders
 from simulations.workloads.pipeline import Pipeline
 from simulations.workloads.ring import Ring
+from simulations.workloads.same_way.workload import SameWay
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -52,4 +53,5 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "calls": Calls,
     "customers": Customers,
     "guests": Guests,
+    "same-way": SameWay,
 }

@@ -1,0 +1,116 @@
+"""Planted bugs in what makes a turn take the same way again (P11). The workload `same-way` finds them."""
+
+# ruff: noqa: ANN401 - the patches take whatever the product passes
+
+from __future__ import annotations
+
+import contextvars
+from typing import TYPE_CHECKING, Any
+
+from participant.agents.context import Context
+from participant.agents.host import Turn
+from participant.agents.lanes import Lane
+from participant.agents.steps.matching import Matcher
+from participant.agents.trail import Trail
+from participant.effects.entries import State
+from participant.runtime.replay.order import Order
+from participant.runtime.replay.run import Run
+from participant.runtime.steps.runner import StepRunner
+from participant.runtime.turns.scheduler import TurnScheduler
+
+if TYPE_CHECKING:
+    from simulations.mutants.planted import Patcher
+
+
+def errors_forgotten(patcher: Patcher) -> None:
+    """An error that the handler has caught is not raised again: the step is tried anew."""
+    patcher.method(Run, "raise_recorded", lambda _: lambda self, begun: None)
+
+
+def ends_as_they_come(patcher: Patcher) -> None:
+    """Recorded ends are handed out as soon as they are read."""
+
+    def hand_out(original: Any) -> Any:
+        return lambda self, trail: self._give_new([*self._ready.values()]) if self._ready else original(self, trail)
+
+    patcher.method(Order, "_hand_out", hand_out)
+
+
+def matched_by_number(patcher: Patcher) -> None:
+    """A step is known by its name, and by the order in which steps of that name begin."""
+    patcher.method(
+        Matcher, "__init__", lambda init: lambda self, earlier, *, by_order: init(self, earlier, by_order=True)
+    )
+
+
+def lanes_unnamed(patcher: Patcher) -> None:
+    """`Context.lane` has no effect."""
+    patcher.method(Lane, "named", lambda _: lambda self, name: self)
+
+
+def left_over_ignored(patcher: Patcher) -> None:
+    """A new step is done although an old one is left over."""
+    patcher.method(Run, "is_new", lambda _: lambda self, call: False)
+
+
+def question_keeps_token(patcher: Patcher) -> None:
+    """An open question with another text is asked under its old token."""
+
+    def answer_of(original: Any) -> Any:
+        async def asked(self: Any, host: Any, context: Any, calls: Any, call: Any, token: str) -> Any:
+            known = await self.entry(token)
+            if known is not None and not known.ended and known.payload != call.question:
+                host.questions.pop(token, None)
+                await self._ledger.ask(lambda: self.backend.end(token, self._ledger.fence(), b"", State.RELEASED))
+            return await original(self, host, context, calls, call, token)
+
+        return asked
+
+    patcher.method(StepRunner, "_answer_of", answer_of)
+
+
+def new_prompt_diverges(patcher: Patcher) -> None:
+    """A repeatable step whose arguments have changed parks its turn."""
+
+    def step(original: Any) -> Any:
+        def strict(self: Any, context: Any, calls: Any, call: Any) -> Any:
+            call.diverged = "refuse"
+            return original(self, context, calls, call)
+
+        return strict
+
+    patcher.method(StepRunner, "step", step)
+
+
+def time_read_anew(patcher: Patcher) -> None:
+    """`Context.now` looks at the clock in each run."""
+    patcher.method(Trail, "time", lambda _: lambda self, of, first: first)
+
+
+def chance_by_attempt(patcher: Patcher) -> None:
+    """Each attempt has other random numbers and UUIDs."""
+    patcher.method(Context, "_seed", lambda seed: lambda self, what, lane: seed(self, f"{what} {self.attempt}", lane))
+
+
+def variables_passed_on(patcher: Patcher) -> None:
+    """Turns begin with the context variables that a handler has set before its first wait."""
+    left: list[contextvars.Context] = []
+
+    def start(original: Any) -> Any:
+        def leaves(self: Any) -> Any:
+            coroutine = original(self)
+            left[:] = [contextvars.copy_context()]
+            return coroutine
+
+        return leaves
+
+    def turn(original: Any) -> Any:
+        def keeps(self: Any, *arguments: Any) -> Any:
+            over = original(self, *arguments)
+            self._context = left.pop() if left else self._context
+            return over
+
+        return keeps
+
+    patcher.method(Turn, "start", start)
+    patcher.method(TurnScheduler, "_turn", turn)

@@ -1,0 +1,164 @@
+"""P11: a turn that runs again takes the same way. The evidence is what handlers and the world outside have seen.
+
+* What a run had seen when it made a call that then reached the outside is *binding*. Each later run sees the same ends in
+  the same order, and each part of its handler comes to the same result.
+* A result or an answer that a run has got is the one that every run gets at that place, and it is that of its own call.
+* Each effect happens once.
+
+What a run has seen after its last such call may be forgotten in a crash: nothing outside rests on it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, NamedTuple
+
+from simulations.world.prng import stream
+from simulations.world.violations import Violation
+
+if TYPE_CHECKING:
+    from participant import Context
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
+
+
+@dataclass(slots=True)
+class _Job:
+    """All runs of one turn."""
+
+    handler: str
+    runs: int = 0
+    bound_by: int = 0
+    """Number of the run that the binding ends come from."""
+    ends: list[tuple[str, str]] = field(default_factory=list)
+    """Binding: place and end, in order."""
+    decisions: dict[str, str] = field(default_factory=dict)
+    """Binding: place -> the result of that part of the handler."""
+    results: dict[tuple[str, str], object] = field(default_factory=dict)
+    """By place, and by what the call was about."""
+
+
+class SeenSoFar(NamedTuple):
+    """A run at the moment of a call."""
+
+    run: TurnRun
+    ends: int
+    decisions: int
+
+
+class TurnRun:
+    """What one run of a turn has seen."""
+
+    def __init__(self, judge: SameWayJudge, life: ParticipantLife, ctx: Context, job: str, known: _Job) -> None:
+        self._judge = judge
+        self._life = life
+        self._ctx = ctx
+        self.job = job
+        self.known = known
+        self.number = known.runs
+        self.has_results = bool(known.results)
+        """An earlier run has got a result."""
+        self.ends: list[tuple[str, str]] = []
+        self.decisions: list[tuple[str, str]] = []
+
+    def so_far(self) -> SeenSoFar:
+        """The present moment."""
+        return SeenSoFar(self, len(self.ends), len(self.decisions))
+
+    def saw(self, place: str, what: str, result: object) -> None:
+        """The handler has got a result, for a call that it has made about `what`."""
+        if not self._counts():
+            return
+        self._expect(not what or str(result).startswith(f"{what} #"), f"gets {result!r} for {what!r}")
+        first = self.known.results.setdefault((place, what), result)
+        self._expect(first == result, f"gets {result!r} at {place}; an earlier run got {first!r}")
+        self._end(place, repr(result))
+
+    def saw_error(self, place: str, error: str) -> None:
+        """The handler has got an error that it catches."""
+        if self._counts():
+            self._end(place, error)
+
+    def decided(self, place: str, result: str) -> None:
+        """A part of the handler has come to its result."""
+        if not self._counts():
+            return
+        if self.number > self.known.bound_by:
+            before = self.known.decisions.get(place, result)
+            self._expect(before == result, f"comes to {result} at {place}; run {self.known.bound_by} came to {before}")
+        self.decisions.append((place, result))
+
+    def _end(self, place: str, end: str) -> None:
+        known, at = self.known, len(self.ends)
+        life = self._life
+        life.cluster.trace.note(life.now, life.name, "Saw", f"{self.job} run {self.number}: {place} {end}")
+        if self.number > known.bound_by and at < len(known.ends):
+            life.cluster.probes.hit("way.seen_again")
+            self._expect(
+                known.ends[at] == (place, end),
+                f"sees {(place, end)} as end {at}; run {known.bound_by} saw {known.ends[at]}",
+            )
+        self.ends.append((place, end))
+
+    def _counts(self) -> bool:
+        """A run that was abandoned may still unwind, but can do nothing any more."""
+        return self._life.alive and not self._ctx.closed
+
+    def _expect(self, holds: bool, text: str) -> None:  # noqa: FBT001 - a condition
+        if not holds:
+            self._judge.expect(holds, f"job {self.job}, run {self.number}, {text}. Its handler: {self.known.handler}")
+
+
+class SameWayJudge:
+    """The judge of one simulated run."""
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self._cluster = cluster
+        self._jobs: dict[str, _Job] = {}
+        self._tokens: dict[str, list[str]] = {}
+        """Effect -> the tokens with which it has happened."""
+        self._twice: set[str] = set()
+        self._broken = False
+        self._random = stream(cluster.options.seed, "same way judge")
+
+    def begins(self, life: ParticipantLife, ctx: Context, job: str, handler: str) -> TurnRun:
+        """A turn begins to run, with a handler that is described for people."""
+        known = self._jobs.setdefault(job, _Job(handler))
+        known.runs += 1
+        life.cluster.trace.note(life.now, life.name, "Runs", f"{job} run {known.runs}: {handler}")
+        return TurnRun(self, life, ctx, job, known)
+
+    def reached_outside(self, caller: SeenSoFar) -> None:
+        """A tool is called, or a person reads a question."""
+        run, known = caller.run, caller.run.known
+        if run.number >= known.bound_by and caller.ends >= len(known.ends):
+            known.bound_by, known.ends = run.number, run.ends[: caller.ends]
+            known.decisions.update(run.decisions[: caller.decisions])
+
+    def allow_twice(self, what: str) -> None:
+        """A handler makes two equal calls."""
+        self._twice.add(what)
+
+    def effect(self, what: str, token: str) -> None:
+        """Something happens outside."""
+        before = self._tokens.setdefault(what, [])
+        self._cluster.trace.note(self._cluster.world.now, "tools", "Effect", f"{what} {token}")
+        if token in before or len(before) > (what in self._twice):
+            handler = self._jobs[what.partition(" ")[0]].handler
+            self.expect(False, f"{what} happens as {token}, and has happened as {before}. Its handler: {handler}")  # noqa: FBT003 - a condition
+        before.append(token)
+
+    def expect(self, holds: bool, text: str) -> None:  # noqa: FBT001 - a condition
+        """End the run if it does not hold. An exception here would only fail a turn or a step."""
+        if not holds and not self._broken:
+            self._broken = True
+            world = self._cluster.world
+            world.at(world.now, self._random, _fail, Violation("P11", text))
+
+    def newest(self) -> str:
+        """The last jobs, for people."""
+        return "; ".join(f"{name}, {job.runs} runs: {job.handler}" for name, job in list(self._jobs.items())[-3:])
+
+
+def _fail(violation: Violation) -> None:
+    raise violation
