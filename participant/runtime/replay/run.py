@@ -62,6 +62,10 @@ class TrailLedger(Protocol):
         """Wait until `earlier` can tell."""
         ...
 
+    def when_read(self, host: AgentHost, message: bytes, call: Callable[[], None]) -> None:
+        """Call when `earlier` can tell."""
+        ...
+
     async def keep(self, context: Context, trail: Trail, *, durable: bool) -> None:
         """Write a page, if one is due. Without `durable` it is safe once a later claim is."""
         ...
@@ -111,6 +115,7 @@ class Run:
         self._heard: dict[int, None] = {}
         """Each value that `Traits.heard` has had in this run."""
         self._followed = self._swallowed = 0
+        self._reads_later = False
         self._past = host.past
 
     # --- reading ------------------------------------------------------------------------------------------------------
@@ -123,7 +128,16 @@ class Run:
             entries = [] if self._ledger is None else self._ledger.earlier(self._host, context.message_id)
             if entries is not None:
                 self._read(self._host.journals.get(context.message_id, {}), entries)
+            elif self._ledger is not None and not self._reads_later:
+                # The calls that wait for the trail may be given up, and the turn's timers wait for it, too.
+                self._reads_later = True
+                self._ledger.when_read(self._host, context.message_id, self._read_if_open)
         return self.order.trail
+
+    def _read_if_open(self) -> None:
+        self._reads_later = False
+        if not self.order.closed:
+            self.read()
 
     @property
     def trail(self) -> Trail:

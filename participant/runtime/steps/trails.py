@@ -59,6 +59,15 @@ class Trails:
         self.earlier = places.earlier
         self.wait_earlier = places.wait_earlier
 
+    def when_read(self, host: AgentHost, message: bytes, call: Callable[[], None]) -> None:
+        """See `TrailLedger`."""
+
+        async def wait() -> None:
+            await self.wait_earlier(host, message)
+            call()
+
+        self._spawn(wait())
+
     async def keep(self, context: Context, trail: Trail, *, durable: bool) -> None:
         """See `TrailLedger`."""
         if context.closed:

@@ -173,11 +173,13 @@ class CallRunner:
         begun = run.begin_other(("sleep", lane.name, lane.count("sleep"), b""))
 
         async def until_its_end() -> None:
+            if begun.of in run.trail.ahead:
+                return  # it has ended before, whatever the clock here says
             end = run.time(begun.of, self._time_of_day() + ns)
             await run.keep(durable=True)
             future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             timer = self._later(
-                max(0, end - self._time_of_day()), lambda: None if future.done() else future.set_result(None)
+                min(ns, max(0, end - self._time_of_day())), lambda: None if future.done() else future.set_result(None)
             )
             sleeps = self._sleeps.setdefault(context, {})
             sleeps[future] = None

@@ -601,6 +601,51 @@ async def test_a_sleep_keeps_its_end_through_a_rollback(tmp_path, duration):
         assert cluster["clerk/main"].results == ["awake"]
 
 
+async def test_a_sleep_that_has_ended_does_not_wait_for_a_clock_that_is_behind(tmp_path):
+    async def body(_agent, ctx, _go):
+        await asyncio.gather(ctx.sleep(0.5), ctx.sleep(0.7))
+        return await ctx.ask("Awake?")
+
+    World.body = body
+    async with Cluster(Clerk("main"), local=str(tmp_path)) as cluster:
+        before = await cluster.epoch()
+        await cluster.send("clerk/main", Go())
+        await cluster.advance(1)
+        cluster.clock._began -= 3600 * 10**9
+        await cluster.restore(before)
+        await cluster.idle()
+        assert len(cluster.questions()) == 1
+
+
+async def test_a_turn_goes_on_that_has_given_up_its_calls_while_the_ledger_was_being_read(tmp_path):
+    given_up = asyncio.Event()
+
+    async def body(_agent, ctx, _go):
+        step = asyncio.ensure_future(ctx.step(never, "lost"))
+        await asyncio.sleep(0)
+        step.cancel()
+        given_up.set()
+        await asyncio.sleep(0.01)
+        return "on"
+
+    World.body = body
+    async with Cluster(Clerk("main"), local=str(tmp_path)) as cluster:
+        before = await cluster.epoch()
+        await cluster.send("clerk/main", Go())
+        await until(lambda: cluster["clerk/main"].results)
+        given_up.clear()
+        loose = cluster.effects.loose
+
+        async def slowly():
+            await given_up.wait()
+            return await loose()
+
+        cluster.effects.loose = slowly
+        await cluster.restore(before)
+        await given_up.wait()
+        await until(lambda: cluster["clerk/main"].results)
+
+
 async def test_what_makes_no_sense_is_refused_by_name(tmp_path):
     async def body(_agent, ctx, _go):
         for duration in (-1, "soon", None, float("nan")):
