@@ -1,4 +1,4 @@
-"""Sees the tasks that a handler starts, and the timers that it sets through asyncio's own functions.
+"""Sees the tasks that a handler starts, and the timers that it sets through asyncio's or anyio's own functions.
 
 asyncio has a hook for tasks, and none for timers. So the loop's ``call_at`` is wrapped, on the loop itself. All other
 timers pass through it unchanged: those of libraries, of the participant, and of the program outside of its turns.
@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from participant.agents.context import Context
@@ -23,7 +24,8 @@ if TYPE_CHECKING:
 
     from participant.runtime.replay.order import Order
 
-_KINDS: Final = {"asyncio.futures": PAUSE, "asyncio.tasks": LIMIT, "asyncio.timeouts": LIMIT}
+_ANYIO: Final = "anyio._backends._asyncio"
+_KINDS: Final = {"asyncio.futures": PAUSE, "asyncio.tasks": LIMIT, "asyncio.timeouts": LIMIT, _ANYIO: LIMIT}
 """By the module of a timer's callback."""
 
 
@@ -83,6 +85,8 @@ class _Setter:
         kind = None if turn is None else _KINDS.get(getattr(callback, "__module__", ""))
         if turn is None or kind is None:
             return self._set(when, callback, *arguments, context=context)
+        if callback.__module__ == _ANYIO:
+            callback = partial(_end_scope, callback)
         lane, order = turn.current_lane(), run_of(turn).order
         timer = _Timer(order, Wait((kind, lane.name, lane.count(kind), b""), when - self._now()), callback, arguments)
         timer.handle = self._set(when, timer.run_out, context=context)
@@ -92,8 +96,17 @@ class _Setter:
         return timer
 
 
+def _end_scope(check: Callable[[], object]) -> None:
+    """The timer of anyio's cancel scope only looks whether its deadline has come. So the deadline is moved."""
+    scope: Any = getattr(check, "__self__", None)
+    if hasattr(scope, "deadline"):
+        scope.deadline = min(scope.deadline, asyncio.get_running_loop().time())
+    else:
+        check()
+
+
 class _Timer:
-    """A handler's timer. asyncio's functions only ever cancel theirs."""
+    """A handler's timer. asyncio and anyio only ever cancel theirs."""
 
     __slots__ = ("_arguments", "_callback", "_order", "_wait", "handle")
     _source_traceback = None

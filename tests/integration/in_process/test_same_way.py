@@ -6,6 +6,7 @@ import logging
 from dataclasses import dataclass
 from datetime import timedelta
 
+import anyio
 import pytest
 
 from cleancut import (
@@ -178,6 +179,18 @@ async def test_a_step_that_was_given_up_is_given_up_again_and_nobody_has_to_sett
         assert not parked(cluster)
         assert cluster["clerk/main"].results == ["('receipt for fallback', True)"]
     assert World.done == ["slow", "fallback"]
+
+
+async def test_a_time_limit_of_anyio_runs_out_again(tmp_path):
+    async def body(_agent, ctx, _go):
+        with pytest.raises(TimeoutError), anyio.fail_after(0.2):
+            await ctx.step(never, "slow")
+        return await ctx.step(pay, "fallback"), await ctx.ask("Ship?")
+
+    async with waiting_turn(tmp_path, body, HOW[0]) as (cluster, again):
+        await again()
+        await answer_all(cluster)
+        assert cluster["clerk/main"].results == ["('receipt for fallback', True)"]
 
 
 async def test_a_pause_that_is_over_is_not_made_again(tmp_path):
