@@ -14,8 +14,7 @@ until the next turn instead of sending it, and a seed finds the cut in which tha
 import asyncio
 from dataclasses import dataclass
 
-from participant import Agent, Backoff, Context, Retry, handler, value
-from simulations import Cut, simulate
+from cleancut import Agent, Backoff, Context, Cut, Retry, handler, simulate, value
 
 START = 100
 

@@ -6,8 +6,8 @@ time in your hands.
 
 from dataclasses import dataclass
 
-from participant import Agent, Context, DidNotHappen, QuestionExpired, Retry, handler, keyed
-from participant.testing import Cluster
+from cleancut import Agent, Context, DidNotHappen, QuestionExpired, Retry, handler, keyed
+from cleancut.testing import Cluster
 
 
 @dataclass(frozen=True)

@@ -30,8 +30,12 @@ PAUSE: Final = "pause"
 """The kind of a handler's ``asyncio.sleep``."""
 LIMIT: Final = "limit"
 """The kind of a handler's time limit: ``asyncio.timeout``, ``wait_for``, ``wait`` or ``as_completed``."""
+NO_EPOCH: Final = 1 << 62
+"""`Past.floor` after a replay of the log of turns: no cut is known to have that state."""
+UNKNOWN_MESSAGE: Final = b"?"
+"""`Past.last` of an agent that comes from an own checkpoint."""
 _CUTS_MAX: Final = 4
-"""A rollback seldom goes further back. If it does, steps that are left over are only warned of."""
+"""A rollback seldom goes further back. If it does, only the last message is compared."""
 
 
 class Past(NamedTuple):
@@ -62,10 +66,15 @@ class Past(NamedTuple):
 
     def is_that_of(self, earlier: Past, base: int) -> bool:
         """Whether an earlier run had the same past. The agent has come back from the epoch `base` since."""
-        if self.last and not self.total:
-            return self.last == earlier.last  # it has gone on from its log of turns
+        if self.last and not self.total:  # it has gone on from its log of turns
+            return self.last == earlier.last or UNKNOWN_MESSAGE in {self.last, earlier.last}
         then = next((digest for cut, digest in earlier.since if cut >= base), 0)
-        return earlier.floor < base and then == self.total and (bool(then) or earlier.floor <= self.floor)
+        if not self.total:
+            return not then and earlier.floor <= min(self.floor, base - 1)
+        if then and max(self.floor, earlier.floor) < base:
+            return then == self.total
+        # The digests begin at different places, as after two rollbacks. A step too many is worse than a parked turn.
+        return self.last == earlier.last
 
 
 class Traits(msgspec.Struct, array_like=True, frozen=True, gc=False):

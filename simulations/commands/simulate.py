@@ -28,7 +28,7 @@ SEED: click.IntRange = click.IntRange(-(2**63), 2**63 - 1)
 def simulate() -> None:
     """Run seeded clusters under injected failures; replay and shrink what fails.
 
-    FILE is what `run --save`, `sweep --save` or a failing test of yours (`from simulations import simulate`) has stored.
+    FILE is what `run --save`, `sweep --save` or a failing test of yours (`from cleancut import simulate`) has stored.
     """
 
 

@@ -126,7 +126,7 @@ def undone_of_any_arguments(patcher: Patcher) -> None:
 class _NoSync:
     """Log files that are never synced."""
 
-    def __init__(self, files: Any) -> None:  # noqa: ANN401 - any `LogFiles`
+    def __init__(self, files: Any) -> None:  # noqa: ANN401 - any `Files`
         self._files = files
 
     def __getattr__(self, name: str) -> Any:  # noqa: ANN401 - as the files'

@@ -62,11 +62,13 @@ class Matcher:
             return True
         return self._take(call, self._first((call.kind, call.name, call.intent, call.holds, call.owner, call.lane)))
 
+    def in_any_lane(self, call: Call) -> bool:
+        """Give a call the place of an equal one, after the other lanes have had their chance. Returns whether it has one."""
+        return self._take(call, self._first((call.kind, call.name, call.intent, call.holds, call.owner)))
+
     def at_last(self, call: Call) -> None:
-        """Give a call its place, after the other lanes have had their chance."""
+        """Give a call its place, after all calls that equal an earlier one have theirs."""
         kind, name = str(call.kind), call.name
-        if self._take(call, self._first((kind, name, call.intent, call.holds, call.owner))):
-            return
         free = self._next.get((kind, name), 0)
         while (kind, name, free, b"") in self.earlier:
             free += 1

@@ -26,7 +26,7 @@ from participant.agents.forgetting import forgotten_host, left_to_next, pass_jou
 from participant.agents.host import decode_envelope
 from participant.agents.messages import RESERVED_PREFIX
 from participant.agents.shard_notes import RENEWED
-from participant.agents.trail import Past
+from participant.agents.trail import NO_EPOCH, Past
 from participant.agents.unmade import NO_STATE
 from participant.logs.inputs import NO_DIGEST, came_with_token, digests_with, message_digest
 from participant.logs.turns.records import (
@@ -109,9 +109,6 @@ class Replayed(NamedTuple):
     hosts: dict[str, AgentHost]
     """The agents that are here at the end."""
 
-
-_NO_EPOCH: Final = 1 << 62
-"""No cut is known to have the state after a replayed turn."""
 
 log: Final = logging.getLogger("cleancut.participant")
 _WAY_OUT: Final = "Logged turns are not migrated: start the code that wrote them once more and take an epoch"
@@ -345,7 +342,7 @@ class Replay:
             self._stepped.add((self._session, record.message))
         host.turns += 1
         if host.may_step and not record.message_type.startswith(RESERVED_PREFIX):
-            host.past = Past(_NO_EPOCH, last=record.message)
+            host.past = Past(NO_EPOCH, last=record.message)
         if host.journals or host.questions:
             host.forget_journal(record.message)
         self._turns += 1

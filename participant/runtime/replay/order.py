@@ -83,8 +83,8 @@ class Order:
         """The turn's tasks, but for those that are in a call."""
         self.calls: dict[Position, Wait] = {}
         self.timers: dict[Position, Wait] = {}
-        self.unplaced: list[Callable[[], None]] = []
-        """Each gives a call its place, when the other lanes have had their chance."""
+        self.unplaced: list[tuple[Callable[[], bool], Callable[[], None]]] = []
+        """For each call that waits for the other lanes: a way to a place that may fail, and a last one."""
         self.stalled: dict[asyncio.Future[None], Callable[[], bool]] = {}
         """Each future ends when its condition holds, or when the turn has nothing else to do."""
         self._ready: dict[Position, Wait] = {}
@@ -260,8 +260,8 @@ class Order:
 
     def _place(self) -> bool:
         unplaced, self.unplaced = self.unplaced, []
-        for place in unplaced:
-            place()
+        for at_last in [at_last for if_equal, at_last in unplaced if not if_equal()]:
+            at_last()
         return True
 
     def _unstall(self, *, condition: bool) -> bool:

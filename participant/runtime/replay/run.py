@@ -116,6 +116,8 @@ class Run:
         """Each value that `Traits.heard` has had in this run."""
         self._followed = self._swallowed = 0
         self._reads_later = False
+        self._same_page = False
+        """A page of the trail was written from the state that the agent has now."""
         self._past = host.past
 
     # --- reading ------------------------------------------------------------------------------------------------------
@@ -162,9 +164,8 @@ class Run:
         self, journal: dict[Position, FinishedStep], entries: list[Entry], failures: int
     ) -> tuple[Trail, Matcher]:
         pages = _pages(step.result for step in journal.values() if step.kind == TRAIL)
-        trail = Trail(
-            pages, _pages(entry.result for entry in entries if entry.kind is Kind.TRAIL), failures, self._past
-        )
+        in_ledger = _pages(entry.result for entry in entries if entry.kind is Kind.TRAIL)
+        trail = Trail(pages, in_ledger, failures, self._past)
         known = {made.position: made for made in trail.calls}
         ends = {step.position: step.intent for step in journal.values() if step.kind in _OWN_RECORDS}
         by_order = False
@@ -185,11 +186,12 @@ class Run:
                 trail.calls.append(made)
         self._ranks = {position: (rank, intent) for rank, (position, intent) in enumerate(ends.items())}
         self._followed = len(trail.sights)
-        self._compare_pasts(trail, pages)
+        self._compare_pasts(trail, pages, in_ledger)
         return trail, Matcher(known.values(), by_order=by_order or not ends.keys() <= known.keys())
 
-    def _compare_pasts(self, trail: Trail, in_journal: list[Page]) -> None:
+    def _compare_pasts(self, trail: Trail, in_journal: list[Page], in_ledger: list[Page]) -> None:
         base = 0 if self._ledger is None else self._ledger.base
+        self._same_page = bool(in_journal) or any(self._past.is_that_of(page.past, base) for page in in_ledger)
         # A cut holds a journal together with the state from which its run began.
         of_journal = {made.position for page in in_journal for made in page.calls if made.traits.past == page.past}
         for index, made in enumerate(trail.calls):
@@ -245,8 +247,14 @@ class Run:
             self._placed(begun)
             return
         begun.placed = begun.placed or self.order.loop.create_future()
-        self.order.unplaced.append(partial(self._place_at_last, begun))
+        self.order.unplaced.append((partial(self._place_if_equal, begun), partial(self._place_at_last, begun)))
         self.order.changed()
+
+    def _place_if_equal(self, begun: Begun) -> bool:
+        assert begun.call is not None, "only steps and questions are matched"
+        if found := self.matcher.in_any_lane(begun.call):
+            self._placed(begun)
+        return found
 
     def _place_at_last(self, begun: Begun) -> None:
         assert begun.call is not None, "only steps and questions are matched"
@@ -280,7 +288,11 @@ class Run:
 
     def was_answered(self, begun: Begun) -> bool:
         """Whether an earlier run has got an answer to this call, and what it did then rests on that."""
-        return self.order.insists and begun.of in self.trail.ahead and begun.of not in self.trail.errors
+        return (
+            (self.order.insists or self._same_page)
+            and begun.of in self.trail.ahead
+            and begun.of not in self.trail.errors
+        )
 
     def is_new(self, call: Call) -> bool:
         """Whether the turn has run before, and no run has finished this call."""

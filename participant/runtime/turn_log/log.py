@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 import msgspec
 
 from participant.agents.host import decode_envelope
+from participant.agents.trail import NO_EPOCH, UNKNOWN_MESSAGE, Past
 from participant.logs.segment import CorruptLog
 from participant.logs.turns.records import (
     ArrivedRecord,
@@ -348,6 +349,8 @@ class TurnLog(Part):
                 own = await loader.load_own(base.snapshot, clock=clock, elapsed_ns=elapsed_ns)
             else:
                 own = await loader.load_part(head.whole, packs, base.snapshot, clock=clock, elapsed_ns=elapsed_ns)
+                for host in own.hosts:
+                    host.past = Past(NO_EPOCH, last=UNKNOWN_MESSAGE)
             state_bytes = own.snapshot.state_bytes
             snapshot, unrouted, tokens = own.snapshot, own.unrouted, own.input_tokens
             sent = {channel.target: channel.sent for channel in snapshot.outgoing}

@@ -94,7 +94,9 @@ def after(past, history):
         ("a1bc", 1, "cb", False),
         ("a1b2c", 1, "c", False),
         ("a1", 1, "b", False),
-        ("1a2b3c4d5e", 1, "bcde", False),
+        ("1a2b3c4d5e", 1, "abcde", True),
+        ("1a2b3c4d5e", 1, "abced", False),
+        ("1ab", 2, "b", True),
     ],
 )
 def test_a_past_is_the_same_only_after_the_same_messages_wherever_cuts_fall(first, base, second, same):

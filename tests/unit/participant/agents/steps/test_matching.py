@@ -1,0 +1,69 @@
+"""Which place a call gets when its turn has run before."""
+
+import functools
+
+from participant.agents.steps.matching import Matcher
+from participant.agents.steps.rules import EVERYTHING, TurnSteps, step_call
+from participant.agents.trail import Made, Past, Traits
+
+
+def pay(cents):
+    return cents
+
+
+def call(function, *arguments, lane="", steps=None):
+    settings = {"name": None, "retry": None, "resolve": None, "idempotent": False, "diverged": "refuse"}
+    made = step_call("a/b", steps or TurnSteps(), function, arguments, {}, intent=EVERYTHING, **settings)
+    made.lane = lane
+    return made
+
+
+def matcher(earlier, *, by_order=False):
+    """`earlier`: the calls of the run before, by ordinal."""
+    made = [
+        Made(
+            ("step", each.name, ordinal, b""),
+            each.intent,
+            Traits(each.holds, each.owner, each.lane, False, 0, Past(), 0),
+        )
+        for ordinal, each in earlier.items()
+    ]
+    return Matcher(made, by_order=by_order)
+
+
+def ordinals(found, *calls):
+    waiting = [each for each in calls if not found.at_once(each)]
+    for each in [each for each in waiting if not found.in_any_lane(each)]:
+        found.at_last(each)
+    return [each.ordinal for each in calls]
+
+
+def test_equal_calls_are_told_apart_by_their_lanes():
+    found = matcher({0: call(pay, 5, lane=".2"), 1: call(pay, 5, lane=".1")})
+    assert ordinals(found, call(pay, 5, lane=".1"), call(pay, 5, lane=".2")) == [1, 0]
+
+
+def test_a_call_finds_its_place_from_another_lane_before_a_new_call_in_its_old_lane_takes_it():
+    found = matcher({0: call(pay, 5, lane=".1")})
+    assert ordinals(found, call(pay, 900, lane=".1"), call(pay, 5, lane=".2")) == [1, 0]
+
+
+def test_a_call_with_other_arguments_takes_the_place_in_its_own_lane_and_no_other():
+    found = matcher({0: call(pay, 5, lane=".1"), 1: call(pay, 7, lane=".2")})
+    assert ordinals(found, call(pay, 8, lane=".2"), call(pay, 9, lane=".3")) == [1, 2]
+    assert list(found.left) == [("step", "pay", 0, b"")]
+
+
+def test_an_ordinal_of_which_nothing_is_known_comes_before_a_later_one():
+    assert ordinals(matcher({1: call(pay, 7)}), call(pay, 5)) == [0]
+
+
+def test_what_a_function_holds_tells_calls_apart():
+    for holding in (lambda n: lambda: pay(n), lambda n: lambda held=n: pay(held), lambda n: functools.partial(pay, n)):
+        found = matcher({0: call(holding(5)), 1: call(holding(900))})
+        assert ordinals(found, call(holding(900)), call(holding(5))) == [1, 0]
+
+
+def test_a_turn_without_a_trail_keeps_the_order_of_its_calls():
+    found, steps = matcher({0: call(pay, 5), 1: call(pay, 7)}, by_order=True), TurnSteps()
+    assert ordinals(found, call(pay, 7, steps=steps), call(pay, 5, steps=steps)) == [0, 1]
