@@ -318,6 +318,8 @@ STEPS_PER_TURN_MAX: Final = 10_000
 """Steps and questions of one turn: a loop without end ends with an error."""
 PAUSES_RECORDED_MAX: Final = 64
 """Timers of one lane that a trail keeps between two ends. A lane that polls for hours must not fill the journal."""
+SIGHTS_MAX: Final = 50_000
+"""A longer trail keeps no more timers. Its ends are bounded by the steps and calls that a turn may make."""
 REPLAY_PATIENCE_SECONDS: Final = 5.0
 """For so long a turn that runs again may sleep or do I/O of its own, before it counts as having taken another way."""
 EFFECTS_LOG_REWRITE_BYTES_MIN: Final = 4 * MIB

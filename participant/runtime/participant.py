@@ -295,7 +295,7 @@ class Participant:
         if folder is not None:
             await folder.started(self._driver, wait=not self._serves)
             if self._driver.steps is not None:
-                await self._driver.steps.wait_questions()
+                await self._driver.steps.questions.wait_checked()
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -388,6 +388,8 @@ class Participant:
             SnapshotError: The participant has ended instead.
         """
         await self._lifetime.wait(self._lifetime.member)
+        if self._driver is not None and self._driver.steps is not None:
+            await self._driver.steps.questions.wait_checked()
 
     async def wait_idle(self) -> None:
         """Wait until no turn runs or can begin here, and other participants have acknowledged all that was sent."""

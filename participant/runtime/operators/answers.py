@@ -294,7 +294,7 @@ class OperatorAnswers:
         question = next((host.questions[token] for host in self._hosts if token in host.questions), None)
         schema = None if question is None else question.answer
         value = _value(schema, what.answer, "answer")
-        before = await steps.answer(token, value)
+        before = await steps.questions.answer(token, value)
         if before is not None:
             if before.state is State.EXPIRED:
                 raise Refused("expired", f"question {token} has expired; its turn went on without an answer")

@@ -5,7 +5,8 @@ Rules:
       run does that, too, so a later one can repeat not only the order, but also what the handler did in between.
     * While the trail has sights ahead, only the next ones are handed out. A timer among them fires at once, since it has
       run out before. All else is held back, so no time limit runs out that did not before.
-    * If the turn does not come to the next sight, and has nothing else to do, that sight is passed over.
+    * If something is held back, and the turn neither comes to the next sight nor has anything else to do, that sight
+      is passed over.
     * A handler that goes straight gets its ends at once.
 """
 
@@ -19,7 +20,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from participant.agents.trail import LIMIT, PAUSE, Sight
-from protocol.limits import PAUSES_RECORDED_MAX, REPLAY_PATIENCE_SECONDS
+from protocol.limits import PAUSES_RECORDED_MAX, REPLAY_PATIENCE_SECONDS, SIGHTS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -217,6 +218,8 @@ class Order:
                 self._follow(sight, wait)
                 self._give(wait)
             return True
+        if not (self._ready or self.unplaced or self.stalled):
+            return False  # nothing is held back, so the turn may take its time
         coming = [self.calls[sight.of] for sight in missing if sight.of in self.calls]
         coming = [wait for wait in coming if not wait.parks]
         if any(self.insists or wait.rank is not None for wait in coming):
@@ -304,7 +307,7 @@ class Order:
             if kind in {PAUSE, LIMIT}:
                 # A lane that polls for hours would fill the trail.
                 self._pauses[lane] += 1
-                if self._pauses[lane] > PAUSES_RECORDED_MAX:
+                if self._pauses[lane] > PAUSES_RECORDED_MAX or len(self.trail.sights) >= SIGHTS_MAX:
                     continue
                 raced = kind == LIMIT or bool(self.calls) or len(self.timers) > 1
             else:

@@ -19,10 +19,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 import msgspec
 
 from participant.agents.failures.failed_steps import in_the_way, next_round, round_of
-from participant.agents.host import WaitingQuestion
 from participant.agents.steps.owners import with_class
 from participant.agents.steps.rules import (
-    PLAIN,
     AskCall,
     DoubtfulStep,
     TurnSteps,
@@ -32,7 +30,7 @@ from participant.agents.steps.rules import (
     outcome_of,
 )
 from participant.agents.trail import Past
-from participant.effects.entries import WITHDRAWN, Kind, State, effect_token, intent_digest, reworded_token, round_token
+from participant.effects.entries import Kind, State, effect_token, round_token
 from participant.effects.ledger import Claimed
 from participant.effects.undone import History
 from participant.runtime.base.part import Part
@@ -41,6 +39,7 @@ from participant.runtime.steps.attempts import NameTaken, StepCaller, name_of
 from participant.runtime.steps.ledger_client import LedgerClient, LedgerListener
 from participant.runtime.steps.left_over import LEFT_OVER, LeftOver
 from participant.runtime.steps.places import Places
+from participant.runtime.steps.questions import Questions
 from participant.runtime.steps.trails import Trails
 from protocol.errors import ConfigError, FencedError, LimitExceeded, Refused, StoreError
 from protocol.limits import TURN_RESULTS_BYTES_MAX
@@ -67,9 +66,6 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant.steps")
 
 _CLOSE_SECONDS: Final = 1.0
-_CHECK_SECONDS: Final = 5.0
-_CHECKED_AT_ONCE: Final = 16
-_REWORDED_MAX: Final = 16
 _KINDS: Final = {kind.value: kind for kind in Kind}
 _LOOK_NS: Final = 2_000_000_000
 """Pause between two looks into a shared ledger, for decisions that turns here wait for."""
@@ -128,7 +124,8 @@ class StepRunner(Part):
         self._places = Places(self._ledger, hosts)
         self._caller = StepCaller(self._ledger, self._pause, hooks)
         self._left_over = LeftOver(self._ledger, self._token_at)
-        self.trails = Trails(self._ledger, self._places, cluster, self._spawn)
+        self.questions = Questions(self._ledger, hosts, clock, self, listener.question_asked)
+        self.trails = Trails(self._ledger, self._places, cluster, self.spawn)
         self.epoch = 0
         """See `Steps.epoch`."""
         self._running: dict[str, asyncio.Task[FinishedStep]] = {}
@@ -147,9 +144,6 @@ class StepRunner(Part):
         self._pausing: set[str] = set()
         """Tokens of steps that pause between two attempts."""
         self._others: set[asyncio.Task[None]] = set()
-        self._answers: dict[str, list[asyncio.Future[FinishedStep]]] = {}
-        """Turns that wait for the answer to a question, by its token. A question with a key may be asked twice at the
-        same time."""
         self._waiting: dict[Context, None] = {}
         """Turns that only wait, for an answer or for time to pass."""
         self._closed = False
@@ -159,8 +153,6 @@ class StepRunner(Part):
         self.logged: frozenset[tuple[int, bytes]] | None = None
         """Turns in the replayed log that may have made steps: session, and id of the message. None: no log was
         replayed."""
-        self._questions_asked = 0
-        self._checking: asyncio.Task[None] | None = None
         self._expiring: asyncio.Task[None] | None = None
 
     # --- from contexts ------------------------------------------------------------------------------------------------
@@ -189,7 +181,7 @@ class StepRunner(Part):
             run.say_what_is_left()
         if done and not self._closed and (calls.tokens or (run is not None and run.in_ledger)):
             # If the newest epoch has not cut here yet, the entry is kept for one epoch longer than needed.
-            self._spawn(self._close_turn(context, calls, self._epoch(), self._fence().incarnation))
+            self.spawn(self._close_turn(context, calls, self._epoch(), self._fence().incarnation))
 
     # --- from the participant -----------------------------------------------------------------------------------------
 
@@ -248,14 +240,14 @@ class StepRunner(Part):
             base = min(base, self._unheard[0])
         self._unheard = base, self._fence().incarnation
         if ancestry is None or not self.extras.has_places:
-            self._spawn(self._reopen())
+            self.spawn(self._reopen())
             return
         fence = self._fence()
         history = History(ancestry)
         if self.logged is not None:
             history = History(ancestry, fence.participant, fence.session, base, self.logged, line)
         self._places.learning = self._begun(self._learn(history, self._places.rolled_back(shards)))
-        self._check_questions(self._hosts)
+        self.questions.check(self._hosts)
 
     def resumed(
         self, hosts: Iterable[AgentHost], ancestry: Ancestry, *, logged: bool, shards: Shards = NO_SHARDS
@@ -272,30 +264,6 @@ class StepRunner(Part):
             await self._learn(history, undone)
 
         self._places.learning = self._begun(learn())
-
-    def _check_questions(self, hosts: Iterable[AgentHost]) -> None:
-        """Questions of a cut may have been answered since. They are not listed until the ledger has told."""
-        asked = [(host, question) for host in hosts for question in host.questions.values()]
-
-        async def check(host: AgentHost, question: WaitingQuestion) -> None:
-            entry = await self.entry(question.token)
-            if entry is not None and entry.ended:
-                _unlist(host, question.token)
-            question.unsure = False
-
-        async def check_all() -> None:
-            for first in range(0, len(asked), _CHECKED_AT_ONCE):
-                await asyncio.gather(*(check(*each) for each in asked[first : first + _CHECKED_AT_ONCE]))
-
-        for _, question in asked:
-            question.unsure = True
-        if asked:
-            self._checking = self._begun(self._guarded(check_all()))
-
-    async def wait_questions(self) -> None:
-        """Wait a while until it is known which of the restored questions are still open."""
-        if self._checking is not None:
-            await asyncio.wait({self._checking}, timeout=_CHECK_SECONDS)
 
     def stay(self, agents: Container[str]) -> None:
         """Only these agents stay here in the next incarnation. Others may soon run at another participant.
@@ -326,7 +294,7 @@ class StepRunner(Part):
     def committed(self, epoch: int) -> None:
         """See `Part`."""
         if self._places.partial:
-            self._spawn(self._places.read_ended())
+            self.spawn(self._places.read_ended())
 
     def expire(self, oldest: int, *, keys: bool = False) -> None:
         """No older epoch than this is kept. See `participant.effects.ledger.EffectLedger.expire`."""
@@ -343,7 +311,7 @@ class StepRunner(Part):
 
     def turn_parked(self) -> None:
         """A turn here waits for a decision, which may be made at any participant."""
-        self._look()
+        self.look()
 
     async def entries(self, states: Sequence[State] = (State.CLAIMED,)) -> list[Entry]:
         """Entries of the ledger in these states."""
@@ -379,33 +347,6 @@ class StepRunner(Part):
     def running(self) -> Container[str]:
         """Tokens of steps that run here now."""
         return self._running.keys()
-
-    async def answer(self, token: str, value: object) -> Entry | None:
-        """Answer a question.
-
-        Returns:
-            None if the answer was taken. If the question had an end before, its entry.
-
-        Raises:
-            Refused: There is no such question.
-            Unsavable: The value does not have the type that the question wants.
-        """
-        question = next((host.questions[token] for host in self._hosts if token in host.questions), None)
-        data = encode_given(None if question is None else question.answer, value, "answer")
-        known = await self._ledger.ask(lambda: self.backend.entry(token))
-        if known is None or known.kind is not Kind.QUESTION:
-            raise Refused("no-question", f"there is no question {token[:64]!a}")
-        found = await self._ledger.ask(
-            lambda: self.backend.end(token, self._ledger.fence(), b"", State.DONE, result=data)
-        )
-        if found.entry.reason == WITHDRAWN:
-            raise Refused(
-                "no-question", f"question {token} was withdrawn: its turn asks another one, with another token"
-            )
-        self._answered(found.entry)
-        for host in self._hosts:
-            _unlist(host, token)
-        return None if isinstance(found, Claimed) else found.entry
 
     async def settle(
         self, token: str, state: State, value: object = None, schema: Schema | None = None
@@ -467,10 +408,11 @@ class StepRunner(Part):
         """Counters since the start, and the number of steps that run now."""
         return {
             **self._caller.counts,
+            "steps_replayed": self._caller.counts["steps_replayed"] + self.questions.replayed,
             **self.extras.statistics(),
             "steps_running": len(self._running),
-            "questions_asked": self._questions_asked,
-            "questions_open": len(self._answers),
+            "questions_asked": self.questions.asked,
+            "questions_open": len(self.questions.awaited),
             "ledger_retries": self._ledger.retries,
         }
 
@@ -575,7 +517,7 @@ class StepRunner(Part):
         waiters.append(waiter)
         if token in self._pausing:
             calls.waiting += 1
-            self._note(context, calls)
+            self.note_waiting(context, calls)
         # The turn may be cancelled, but the step must go on. `asyncio.shield` would take two more callbacks.
         ended: asyncio.Future[None] = task.get_loop().create_future()
         self._ends[task].append(ended)
@@ -631,14 +573,14 @@ class StepRunner(Part):
         self._pausing.add(token)
         for context, calls in self._waiters.get(token, ()):
             calls.waiting += 1
-            self._note(context, calls)
+            self.note_waiting(context, calls)
         try:
             await self._ledger.sleep(ns)
         finally:
             self._pausing.discard(token)
             for context, calls in self._waiters.get(token, ()):
                 calls.waiting -= 1
-                self._note(context, calls)
+                self.note_waiting(context, calls)
 
     def _performed(self, token: str, task: asyncio.Task[FinishedStep]) -> None:
         for ended in self._ends.pop(task):
@@ -718,14 +660,8 @@ class StepRunner(Part):
                 token, _ = await self._places.token(host, context, call)
                 calls.come_to(call.place, token)
                 finished = await self._keyed_otherwise(host, context, calls, call, token)
-                token = _last_wording(host, token)
-                while finished is None or finished.reason == WITHDRAWN:
-                    if finished is not None:
-                        _unlist(host, token)
-                        token = reworded_token(token)
-                    calls.tokens[token] = None
-                    await run_of(context).keep(durable=False)
-                    finished = await self._answer_of(host, context, calls, call, token)
+                if finished is None:
+                    token, finished = await self.questions.end_of(host, context, calls, call, token)
                 if await self._begun_anew(host, context, calls, call, finished):
                     finished = None
             if finished.intent != call.intent:
@@ -736,85 +672,9 @@ class StepRunner(Part):
         finally:
             self._leave(context, calls)
 
-    async def _answer_of(
-        self, host: AgentHost, context: Context, calls: TurnSteps, call: AskCall, token: str
-    ) -> FinishedStep:
-        entry = self._ledger.new_entry(host.id, context, call, token)
-        entry.payload = call.question
-        if (shown := host.questions.get(token)) is not None and shown.question != call.question:
-            # People have seen this token with another text, perhaps at a participant with another ledger.
-            entry.payload, entry.intent = shown.question, intent_digest(shown.question)
-        future: asyncio.Future[FinishedStep] = asyncio.get_running_loop().create_future()
-        # Do this before the claim, since the answer may come as soon as people can see the question.
-        self._answers.setdefault(token, []).append(future)
-        calls.futures.append(future)
-        timer = None
-        try:
-            answer = await self._ledger.ask(lambda: self.backend.claim(entry, self._ledger.fence()))
-            known = answer.entry
-            alone = all(each is future or each.done() for each in self._answers[token])
-            if not known.ended and known.payload != call.question and alone:
-                # With another text it is another question. An answer counts only for what the person saw.
-                ended = await self._ledger.ask(
-                    lambda: self.backend.end(token, self._ledger.fence(), b"", State.EXPIRED, reason=WITHDRAWN)
-                )
-                known = ended.entry
-            if known.ended:
-                self._caller.counts["steps_replayed"] += 1
-                return finished_of(known)
-            question = self._question(host, context, call, token)
-            self._look()
-            if question.deadline is not None:
-                timer = self._clock.call_at(question.deadline, lambda: self._spawn(self._expire(token)))
-            calls.waiting += 1
-            self._note(context, calls)
-            try:
-                return await future
-            finally:
-                calls.waiting -= 1
-                self._note(context, calls)
-        finally:
-            waiting = self._answers[token]
-            waiting.remove(future)
-            if not waiting:
-                del self._answers[token]
-            if timer is not None:
-                timer.cancel()
-
-    def _question(self, host: AgentHost, context: Context, call: AskCall, token: str) -> WaitingQuestion:
-        """The open question. If it was asked before, it keeps its deadline."""
-        now = self._clock.now()
-        known = host.questions.get(token)
-        if known is not None:
-            known.answer, known.unsure = call.answer, False
-            known.message_id, known.ordinal = context.message_id, call.ordinal
-            return known
-        question = host.questions[token] = WaitingQuestion(
-            token=token,
-            message_id=context.message_id,
-            ordinal=call.ordinal,
-            question=call.question,
-            deadline=None if call.timeout_ns is None else now + call.timeout_ns,
-            answer=call.answer,
-            at=now,
-        )
-        self._questions_asked += 1
-        left = None if question.deadline is None else (question.deadline - now) / 1e9
-        self._listener.question_asked(host.id, token, PLAIN.decode(call.question), left)
-        return question
-
-    async def _expire(self, token: str) -> None:
-        found = await self._ledger.ask(lambda: self.backend.end(token, self._ledger.fence(), b"", State.EXPIRED))
-        self._answered(found.entry)
-
-    def _answered(self, entry: Entry) -> None:
-        for future in self._answers.get(entry.token, ()) if entry.ended else ():
-            if not future.done():
-                future.set_result(finished_of(entry))
-
     # --- what others decide -------------------------------------------------------------------------------------------
 
-    def _look(self) -> None:
+    def look(self) -> None:
         """Look into a shared ledger now and then, as long as a turn here waits for a person."""
         if self.backend.shared and self._looking is None and not self._closed:
             self._looking = asyncio.get_running_loop().create_task(self._look_again(), context=contextvars.Context())
@@ -824,13 +684,13 @@ class StepRunner(Part):
             while True:
                 await self._ledger.sleep(_LOOK_NS)
                 parked = {host.parked.token: host.parked for host in self._hosts if host.parked is not None}
-                if not parked and not self._answers:
+                if not parked and not self.questions.awaited:
                     break
-                for token in (*self._answers, *parked):
+                for token in (*self.questions.awaited, *parked):
                     entry = await self._ledger.ask(functools.partial(self.backend.entry, token))
                     if entry is None:
                         continue
-                    self._answered(entry)
+                    self.questions.ended(entry)
                     turn = parked.get(token)
                     if turn is not None and (
                         entry.accepted in {turn.intent, LEFT_OVER}
@@ -889,7 +749,7 @@ class StepRunner(Part):
         calls.tokens[call.place] = None
         calls.asked.add(call.position)
         calls.running += 1
-        self._note(context, calls)
+        self.note_waiting(context, calls)
         return host
 
     def _place(self, host: AgentHost, context: Context, call: Call, ahead: int = 0) -> str:
@@ -936,9 +796,9 @@ class StepRunner(Part):
 
     def _leave(self, context: Context, calls: TurnSteps) -> None:
         calls.running -= 1
-        self._note(context, calls)
+        self.note_waiting(context, calls)
 
-    def _note(self, context: Context, calls: TurnSteps) -> None:
+    def note_waiting(self, context: Context, calls: TurnSteps) -> None:
         """Update which turns only wait."""
         if calls.waiting and calls.waiting == calls.running and not context.closed:
             self._waiting[context] = None
@@ -955,9 +815,9 @@ class StepRunner(Part):
         if not context.closed:
             host.journals.setdefault(context.message_id, {})[finished.position] = finished
 
-    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
         """Do something in the background that no turn waits for."""
-        self._begun(self._guarded(coroutine))
+        return self._begun(self._guarded(coroutine))
 
     def _begun(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
         if self._closed:
@@ -979,18 +839,3 @@ class StepRunner(Part):
         except (StoreError, ConfigError, FencedError, Refused) as error:
             # The listener has learnt of errors that matter.
             log.info("effect ledger: %s", error)
-
-
-def _unlist(host: AgentHost, token: str) -> None:
-    if host.questions.pop(token, None) is not None:
-        host.touch()
-
-
-def _last_wording(host: AgentHost, token: str) -> str:
-    """The token under which a question is listed, if earlier wordings of it were withdrawn."""
-    later = token
-    for _ in range(_REWORDED_MAX if host.questions else 0):
-        if later in host.questions:
-            return later
-        later = reworded_token(later)
-    return token

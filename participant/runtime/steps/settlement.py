@@ -202,7 +202,7 @@ class FolderEffects:
 
 async def answer(steps: StepRunner, token: str, value: object) -> AnswerResult:
     """See `Participant.answer`."""
-    before = await steps.answer(token, value)
+    before = await steps.questions.answer(token, value)
     if before is None:
         return AnswerResult.TAKEN
     return AnswerResult.LATE if before.state is State.EXPIRED else AnswerResult.DUPLICATE

@@ -48,7 +48,7 @@ class Trails:
         ledger: LedgerClient,
         places: Places,
         cluster: Callable[[], ClusterIdentity],
-        spawn: Callable[[Coroutine[Any, Any, None]], None],
+        spawn: Callable[[Coroutine[Any, Any, None]], object],
     ) -> None:
         self._ledger = ledger
         self._cluster = cluster
@@ -85,6 +85,8 @@ class Trails:
 
     def keep_soon(self, context: Context, trail: Trail, *, durable: bool) -> None:
         """See `TrailLedger`."""
+        if context.closed:
+            return
         writing = self._of(context)
         writing.durable = writing.durable or durable
 

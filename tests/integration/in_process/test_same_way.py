@@ -193,6 +193,39 @@ async def test_a_time_limit_of_anyio_runs_out_again(tmp_path):
         assert cluster["clerk/main"].results == ["('receipt for fallback', True)"]
 
 
+async def test_a_turn_that_takes_its_time_between_two_steps_keeps_the_order_of_what_follows(tmp_path):
+    gate, waits = asyncio.Event(), asyncio.Event()
+
+    async def slowly(what):
+        await until(lambda: "quick" in World.done)
+        await asyncio.sleep(0.05)
+        return what
+
+    async def body(_agent, ctx, _go):
+        await ctx.step(pay, "first")
+        waits.set()
+        await gate.wait()
+
+        async def later():
+            await asyncio.sleep(0.05 if World.seen else 0)
+            return await ctx.step(pay, "quick")
+
+        World.seen.append([await each for each in asyncio.as_completed([ctx.step(slowly, "slow"), later()])])
+        return await ctx.ask("Ship?")
+
+    gate.set()
+    async with waiting_turn(tmp_path, body, HOW[1]) as (_, again):
+        gate.clear()
+        waits.clear()
+        running = asyncio.create_task(again())
+        await waits.wait()
+        for _ in range(50):
+            await asyncio.sleep(0)
+        gate.set()
+        await running
+    assert World.seen == [["receipt for quick", "slow"]] * 2
+
+
 async def test_a_pause_that_is_over_is_not_made_again(tmp_path):
     pauses = [0.01, 3600]
 

@@ -1,0 +1,240 @@
+"""The open questions of a participant's turns: asks them, takes their answers, and lets them expire.
+
+A question keeps its text. If its turn asks another one in its place, it is withdrawn, and the new one has a new token.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from participant.agents.host import WaitingQuestion
+from participant.agents.steps.rules import PLAIN, encode_given, finished_of
+from participant.effects.entries import WITHDRAWN, Kind, State, intent_digest, reworded_token
+from participant.effects.ledger import Claimed
+from participant.runtime.replay.run import run_of
+from protocol.errors import Refused
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Iterable
+
+    from participant.agents.context import Context
+    from participant.agents.host import AgentHost
+    from participant.agents.steps.rules import AskCall, TurnSteps
+    from participant.effects.entries import Entry
+    from participant.runtime.base.clock import Clock
+    from participant.runtime.steps.ledger_client import LedgerClient
+    from protocol.epochs.journal import FinishedStep
+
+_CHECK_SECONDS: Final = 5.0
+_CHECKED_AT_ONCE: Final = 16
+_REWORDED_MAX: Final = 16
+
+
+class Runner(Protocol):
+    """What questions need of `participant.runtime.steps.runner.StepRunner`."""
+
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
+        """Do something in the background."""
+        ...
+
+    def note_waiting(self, context: Context, calls: TurnSteps) -> None:
+        """Update whether a turn only waits."""
+        ...
+
+    def look(self) -> None:
+        """Look into a shared ledger for answers that others have taken."""
+        ...
+
+
+class Questions:
+    """The questions of one participant.
+
+    Args:
+        ledger: The effect ledger.
+        hosts: Hosts of the agents that are here. The list changes with them.
+        clock: The participant's clock.
+        runner: Runs the turns' steps.
+        tell: Learns of each new question: agent, token, question, and seconds until it expires.
+    """
+
+    def __init__(
+        self,
+        ledger: LedgerClient,
+        hosts: Iterable[AgentHost],
+        clock: Clock,
+        runner: Runner,
+        tell: Callable[[str, str, object, float | None], None],
+    ) -> None:
+        self._ledger = ledger
+        self._hosts = hosts
+        self._clock = clock
+        self._runner = runner
+        self._tell = tell
+        self.awaited: dict[str, list[asyncio.Future[FinishedStep]]] = {}
+        """Turns that wait for an answer, by token. A question with a key may be asked twice at the same time."""
+        self.asked = self.replayed = 0
+        self._checking: asyncio.Task[None] | None = None
+
+    def check(self, hosts: Iterable[AgentHost]) -> None:
+        """Questions of a cut may have been answered since. They are not listed until the ledger has told."""
+        asked = [(host, question) for host in hosts for question in host.questions.values()]
+
+        async def check(host: AgentHost, question: WaitingQuestion) -> None:
+            entry = await self._ledger.ask(partial(self._ledger.backend.entry, question.token))
+            if entry is not None and entry.ended:
+                _unlist(host, question.token)
+            question.unsure = False
+
+        async def check_all() -> None:
+            for first in range(0, len(asked), _CHECKED_AT_ONCE):
+                await asyncio.gather(*(check(*each) for each in asked[first : first + _CHECKED_AT_ONCE]))
+
+        for _, question in asked:
+            question.unsure = True
+        if asked:
+            self._checking = self._runner.spawn(check_all())
+
+    async def wait_checked(self) -> None:
+        """Wait a while until it is known which of the restored questions are still open."""
+        if self._checking is not None:
+            await asyncio.wait({self._checking}, timeout=_CHECK_SECONDS)
+
+    async def answer(self, token: str, value: object) -> Entry | None:
+        """Answer a question.
+
+        Returns:
+            None if the answer was taken. If the question had an end before, its entry.
+
+        Raises:
+            Refused: There is no such question.
+            Unsavable: The value does not have the type that the question wants.
+        """
+        question = next((host.questions[token] for host in self._hosts if token in host.questions), None)
+        data = encode_given(None if question is None else question.answer, value, "answer")
+        known = await self._ledger.ask(lambda: self._ledger.backend.entry(token))
+        if known is None or known.kind is not Kind.QUESTION:
+            raise Refused("no-question", f"there is no question {token[:64]!a}")
+        found = await self._ledger.ask(
+            lambda: self._ledger.backend.end(token, self._ledger.fence(), b"", State.DONE, result=data)
+        )
+        if found.entry.reason == WITHDRAWN:
+            raise Refused(
+                "no-question", f"question {token} was withdrawn: its turn asks another one, with another token"
+            )
+        self.ended(found.entry)
+        for host in self._hosts:
+            _unlist(host, token)
+        return None if isinstance(found, Claimed) else found.entry
+
+    async def end_of(
+        self, host: AgentHost, context: Context, calls: TurnSteps, call: AskCall, token: str
+    ) -> tuple[str, FinishedStep]:
+        """Ask a question, or find its recorded end. Returns the token of its present wording, and that end."""
+        token = _last_wording(host, token)
+        while True:
+            calls.tokens[token] = None
+            await run_of(context).keep(durable=False)
+            finished = await self._answer_of(host, context, calls, call, token)
+            if finished.reason != WITHDRAWN:
+                return token, finished
+            _unlist(host, token)
+            token = reworded_token(token)
+
+    async def _answer_of(
+        self, host: AgentHost, context: Context, calls: TurnSteps, call: AskCall, token: str
+    ) -> FinishedStep:
+        entry = self._ledger.new_entry(host.id, context, call, token)
+        entry.payload = call.question
+        if (shown := host.questions.get(token)) is not None and shown.question != call.question:
+            # People have seen this token with another text, perhaps at a participant with another ledger.
+            entry.payload, entry.intent = shown.question, intent_digest(shown.question)
+        future: asyncio.Future[FinishedStep] = asyncio.get_running_loop().create_future()
+        # Do this before the claim, since the answer may come as soon as people can see the question.
+        self.awaited.setdefault(token, []).append(future)
+        calls.futures.append(future)
+        timer = None
+        try:
+            answer = await self._ledger.ask(lambda: self._ledger.backend.claim(entry, self._ledger.fence()))
+            known = answer.entry
+            alone = all(each is future or each.done() for each in self.awaited[token])
+            if not known.ended and known.payload != call.question and alone:
+                # With another text it is another question. An answer counts only for what the person saw.
+                ended = await self._ledger.ask(
+                    lambda: self._ledger.backend.end(token, self._ledger.fence(), b"", State.EXPIRED, reason=WITHDRAWN)
+                )
+                known = ended.entry
+            if known.ended:
+                self.replayed += 1
+                return finished_of(known)
+            question = self._question(host, context, call, token)
+            self._runner.look()
+            if question.deadline is not None:
+                timer = self._clock.call_at(question.deadline, partial(self._time_is_up, token))
+            calls.waiting += 1
+            self._runner.note_waiting(context, calls)
+            try:
+                return await future
+            finally:
+                calls.waiting -= 1
+                self._runner.note_waiting(context, calls)
+        finally:
+            waiting = self.awaited[token]
+            waiting.remove(future)
+            if not waiting:
+                del self.awaited[token]
+            if timer is not None:
+                timer.cancel()
+
+    def _question(self, host: AgentHost, context: Context, call: AskCall, token: str) -> WaitingQuestion:
+        """The open question. If it was asked before, it keeps its deadline."""
+        now = self._clock.now()
+        known = host.questions.get(token)
+        if known is not None:
+            known.answer, known.unsure = call.answer, False
+            known.message_id, known.ordinal = context.message_id, call.ordinal
+            return known
+        question = host.questions[token] = WaitingQuestion(
+            token=token,
+            message_id=context.message_id,
+            ordinal=call.ordinal,
+            question=call.question,
+            deadline=None if call.timeout_ns is None else now + call.timeout_ns,
+            answer=call.answer,
+            at=now,
+        )
+        self.asked += 1
+        left = None if question.deadline is None else (question.deadline - now) / 1e9
+        self._tell(host.id, token, PLAIN.decode(call.question), left)
+        return question
+
+    def _time_is_up(self, token: str) -> None:
+        self._runner.spawn(self._expire(token))
+
+    async def _expire(self, token: str) -> None:
+        found = await self._ledger.ask(
+            lambda: self._ledger.backend.end(token, self._ledger.fence(), b"", State.EXPIRED)
+        )
+        self.ended(found.entry)
+
+    def ended(self, entry: Entry) -> None:
+        """Wake the turns that wait for a question, if its entry has an end."""
+        for future in self.awaited.get(entry.token, ()) if entry.ended else ():
+            if not future.done():
+                future.set_result(finished_of(entry))
+
+
+def _unlist(host: AgentHost, token: str) -> None:
+    if host.questions.pop(token, None) is not None:
+        host.touch()
+
+
+def _last_wording(host: AgentHost, token: str) -> str:
+    """The token under which a question is listed, if earlier wordings of it were withdrawn."""
+    later = token
+    for _ in range(_REWORDED_MAX if host.questions else 0):
+        if later in host.questions:
+            return later
+        later = reworded_token(later)
+    return token
