@@ -128,6 +128,7 @@ class RottenReader(_View):
             store.probes.hit(f"store.read_{how}")
             wrong = damaged(self._random, how, data, store.older_than(key))
             self.rotten.append(key)
+            store.spoiled.misread.add(key)
             return wrong
         if store.is_spoiled(key):
             self.rotten.append(key)
@@ -174,6 +175,8 @@ class Spoiled:
     def __init__(self) -> None:
         self.meant: dict[str, bytes] = {}
         """Key -> original bytes, for every object that was ever damaged."""
+        self.misread: set[str] = set()
+        """Objects that a process has read with wrong bytes. It cannot tell them from damaged ones."""
 
     def note(self, key: str, data: bytes) -> None:
         """Remember an object that is about to be damaged."""

@@ -12,7 +12,7 @@ So an agent may write more than what has changed only if it replaces other chunk
 So over time an epoch writes what has changed, and the whole state once for each half of it that has changed. Agents count in their own state
 what they write and touch. Chunks, sizes and names come from the local snapshots.
 
-One exception: an agent that needs a damaged pack may be written anew.
+One exception: an agent that needs a damaged pack, or one that was read with wrong bytes, may be written anew.
 """
 
 from __future__ import annotations
@@ -79,8 +79,8 @@ class GrowthLedger:
         try:
             part, what = judge_growth(where, before, snapshot, fields)
         except Violation:
-            damaged = before is not None and any(pack_key(pack) in cluster.store.spoiled.meant for pack in before.packs)
-            if not damaged:
+            damaged = cluster.store.spoiled.meant.keys() | cluster.store.spoiled.misread
+            if before is None or damaged.isdisjoint(map(pack_key, before.packs)):
                 raise
             part, what = judge_growth(where, None, snapshot, fields)
         self._parts[cut.session, agent, epoch] = part
