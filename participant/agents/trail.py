@@ -52,6 +52,8 @@ class Past(NamedTuple):
     """The digest of all messages since the agent was loaded; 0: there are none."""
     last: bytes = b""
     """Id of the message that it handled last, if that is known."""
+    resumed: int = 0
+    """The epoch from which it has come here after a leave; 0: it has not."""
 
     def after(self, message: Envelope, epoch: int) -> Past:
         """The past once this message is handled. `epoch` is the newest that was cut here."""
@@ -62,12 +64,13 @@ class Past(NamedTuple):
             floor, since = since[0][0], since[1:]
         own = crc32(message.body, crc32(message.id)).to_bytes(4)
         since = tuple([(cut, crc32(own, digest)) for cut, digest in since])
-        return Past(floor, since, crc32(own, self.total), message.id)
+        return Past(floor, since, crc32(own, self.total), message.id, self.resumed)
 
     def is_that_of(self, earlier: Past, base: int) -> bool:
         """Whether an earlier run had the same past. The agent has come back from the epoch `base` since."""
         if self.last and not self.total:  # it has gone on from its log of turns
             return self.last == earlier.last or UNKNOWN_MESSAGE in {self.last, earlier.last}
+        base = max(base, self.resumed)
         then = next((digest for cut, digest in earlier.since if cut >= base), 0)
         if not self.total:
             return not then and earlier.floor <= min(self.floor, base - 1)

@@ -54,6 +54,7 @@ if TYPE_CHECKING:
     from participant.effects.backend import EffectBackend
     from participant.effects.entries import Entry
     from participant.effects.ledger import Known
+    from participant.machine.events import EnterTopology
     from participant.runtime.base.clock import Clock
     from participant.runtime.steps.places import Expected
     from participant.runtime.turns.hooks import Hooks
@@ -210,6 +211,12 @@ class StepRunner(Part):
             if host.on_demand and host.undone is None:  # else `resumed` has seen to it, or `rolled_back` will
                 self._places.add_host(host)
 
+    def entered(self, effect: EnterTopology) -> None:
+        """See `Part`. The turns of a participant that joins come after all epochs so far."""
+        del effect
+        if not self.epoch and self._fence().incarnation == 1:
+            self.epoch = self._epoch()
+
     def cut(self, epoch: int) -> None:
         """See `Part`."""
         self.epoch = epoch
@@ -250,9 +257,12 @@ class StepRunner(Part):
         self.questions.check(self._hosts)
 
     def resumed(
-        self, hosts: Iterable[AgentHost], ancestry: Ancestry, *, logged: bool, shards: Shards = NO_SHARDS
+        self, hosts: Sequence[AgentHost], ancestry: Ancestry, *, epoch: int, logged: bool, shards: Shards = NO_SHARDS
     ) -> None:
-        """Suspended agents have come here. They may not have repeated all turns yet that a crash had undone."""
+        """Suspended agents have come here, from this epoch. They may not have repeated all turns yet that a crash had undone."""
+        self.epoch = max(self.epoch, epoch, self._epoch())
+        for host in hosts:
+            host.past = Past(epoch - 1, resumed=epoch)
         if not self.extras.has_places or (ancestry.incarnation == 1 and not logged):
             return
         history = History(ancestry, self._fence().participant if logged else "")

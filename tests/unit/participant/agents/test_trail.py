@@ -101,3 +101,8 @@ def after(past, history):
 )
 def test_a_past_is_the_same_only_after_the_same_messages_wherever_cuts_fall(first, base, second, same):
     assert after(Past(base - 1), second).is_that_of(after(Past(), first), base) is same
+
+
+def test_an_agent_that_has_come_here_after_a_leave_is_compared_from_the_epoch_of_that():
+    assert Past(1, resumed=2).is_that_of(after(Past(), "a"), 0)
+    assert not Past(1, resumed=2).is_that_of(after(Past(), "a2b"), 0)
