@@ -139,7 +139,7 @@ def test_an_isolated_member_has_no_channel_and_the_others_have_all():
 
 def test_the_command_offers_every_workload_and_topology():
     offered = {option.name: getattr(option.type, "choices", ()) for option in run_command.params}
-    assert tuple(offered["workload"]) == WORKLOADS
+    assert tuple(offered["workload"]) == (*WORKLOADS, "same-way")
     assert tuple(offered["topology"]) == TOPOLOGIES
 
 
