@@ -98,6 +98,12 @@ def test_a_queue_lasts_for_a_round_trip_a_message_and_longer_while_more_is_said(
     assert drained_ns(flooded, 100) == 100 * round_trip_ns(flooded), "asked for once they are at rest"
 
 
+def test_a_channel_that_keeps_nothing_behind_a_gap_is_as_narrow_as_a_window_of_one_frame():
+    busy = {"workload": "pipeline", "nodes": 2, "burst": 100, "frame_bytes": 1}
+    assert load(options_of(**busy)) < LOAD_MAX
+    assert load(options_of(reorder_bytes=1, **busy)) == load(options_of(window_bytes=1, **busy)) > LOAD_MAX
+
+
 def test_a_mailbox_is_captured_piece_by_piece_and_never_in_more_pieces_than_messages():
     def captured(**changes):
         return captured_ns(options_of(**{"piece_bytes": 1, "slice_steps": 1, **changes}), 2400)

@@ -1,0 +1,76 @@
+"""Situations in which the simulator once blamed a product that was right. Seeds seldom reach them, so they are set up here."""
+
+from contextlib import contextmanager
+
+import pytest
+
+from protocol.epochs.digests import snapshot_key
+from protocol.epochs.documents import decode_manifest
+from simulations.cluster.cluster import SimulatedCluster
+from simulations.faults.operators.requests import Wish
+from simulations.options import Fault, Options, Run
+from simulations.oracles.liveness import demand_all_members, demand_commits
+from simulations.run import run
+from simulations.world.event_queue import MS, SECOND
+from simulations.world.trace import Trace
+
+pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
+
+
+def options_of(**changes):
+    return Options(seed=1, nodes=2, coordinators=1, tick_ns=300 * MS, **changes)
+
+
+@contextmanager
+def running(**changes):
+    cluster = SimulatedCluster(options_of(**changes), Trace())
+    with cluster.surroundings():
+        cluster.boot()
+        demand_all_members(cluster)
+        yield cluster
+
+
+@pytest.mark.parametrize("refuse", [False, True], ids=["by-the-policy", "by-the-operator"])
+def test_an_epoch_with_a_whole_manifest_and_a_damaged_part_is_passed_over(refuse):
+    with running(recovery=True, refuse=refuse) as cluster:
+        demand_commits(cluster, 2)
+        history = cluster.oracles.history
+        *_, older, newest = cluster.operator.there()
+        assert cluster.store.spoil(snapshot_key(decode_manifest(history.manifests[newest]).members[0].snapshot))
+        assert cluster.crash_participant("p1", 100 * MS)
+        demand_all_members(cluster)
+        assert cluster.log.leader.ledger.state.rollback.epoch == older
+
+
+@pytest.mark.parametrize("recovery", [False, True])
+def test_the_first_epoch_is_not_damaged_behind_its_seal_if_a_rollback_may_need_it(recovery):
+    outcome = run(
+        Run(options=options_of(recovery=recovery, faults_ns=4 * SECOND), faults=[Fault(kind="store-rot-sealed")])
+    )
+    assert outcome.ok, outcome.text
+    assert ("store-rot-sealed" in outcome.fired) == (not recovery)
+
+
+def test_a_world_in_which_somebody_still_leaves_is_not_at_rest():
+    with running() as cluster:
+        cluster.workload.switch.on = False
+        assert cluster.world.run(cluster.world.now + 10 * SECOND, until=cluster.idle)
+        assert cluster.crash_coordinator("c1", 10 * SECOND)
+        life = cluster.lives["p1"]
+        life.enter(life.leave)
+        assert cluster.world.run(cluster.world.now + SECOND, until=lambda: life.machine.leaving)
+        assert not cluster.world.run(cluster.world.now + SECOND, until=cluster.idle)
+        assert life.alive, "it waits for a coordinator"
+
+
+def test_a_map_to_a_name_in_use_counts_as_wrong_only_if_the_epoch_holds_that_name():
+    with running(recovery=True, elsewhere=True) as cluster:
+        demand_commits(cluster, 1)
+        operator, ledger = cluster.operator, cluster.log.leader.ledger
+        name_in_use = Wish(kind="wrong", variant=3)
+        assert operator._wrong(name_in_use, ledger)["renames"]
+        # As if p2 had come after that epoch.
+        del cluster.oracles.history.started[operator.there()[-1]].agents["p2"]
+        requests = [operator._wrong(name_in_use, ledger) for _ in range(20)]
+        named = {name for request in requests if request for name in request["renames"][0]}
+        assert named.isdisjoint(ledger.state.participants["p2"].agents)
