@@ -15,6 +15,7 @@ from participant.agents.trail import Trail
 from participant.effects.entries import State
 from participant.runtime.replay.order import Order
 from participant.runtime.replay.run import Run
+from participant.runtime.steps.questions import Questions
 from participant.runtime.steps.runner import StepRunner
 from participant.runtime.turns.scheduler import TurnScheduler
 
@@ -58,15 +59,16 @@ def question_keeps_token(patcher: Patcher) -> None:
 
     def answer_of(original: Any) -> Any:
         async def asked(self: Any, host: Any, context: Any, calls: Any, call: Any, token: str) -> Any:
-            known = await self.entry(token)
+            ledger = self._ledger
+            known = await ledger.ask(lambda: ledger.backend.entry(token))
             if known is not None and not known.ended and known.payload != call.question:
                 host.questions.pop(token, None)
-                await self._ledger.ask(lambda: self.backend.end(token, self._ledger.fence(), b"", State.RELEASED))
+                await ledger.ask(lambda: ledger.backend.end(token, ledger.fence(), b"", State.RELEASED))
             return await original(self, host, context, calls, call, token)
 
         return asked
 
-    patcher.method(StepRunner, "_answer_of", answer_of)
+    patcher.method(Questions, "_answer_of", answer_of)
 
 
 def new_prompt_diverges(patcher: Patcher) -> None:

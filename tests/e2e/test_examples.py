@@ -70,7 +70,9 @@ def test_the_tests_of_a_new_project_pass_and_its_simulation_finds_a_lost_order(p
     assert "4 passed" in said("make", "test", cwd=project)
     agents = project / "agents.py"
     agents.write_text(agents.read_text().replace('ctx.send("mailer/main", card)', ""))
-    assert "False of epoch" in said(sys.executable, "-m", "pytest", "test_simulation.py", cwd=project, code=1)
+    assert "no_order_is_lost_or_doubled is broken" in said(
+        sys.executable, "-m", "pytest", "test_simulation.py", cwd=project, code=1
+    )
 
 
 def test_nothing_is_overwritten(project, capsys):

@@ -46,7 +46,7 @@ def list_letters(session: Session, *, agent: AgentId | None, limit: int, before:
         document = session.client.get("dead-letters", query={"agent": agent, "limit": limit, "before": before})
     else:
         status = session.client.get("status")
-        document = reader("stored_letters").stored_letters(
+        document = reader("stored_dead_letters").stored_letters(
             session.stopped_local / session.description["participant"],
             session.open_store(None, None),
             epoch=status["recovery"]["epoch"],

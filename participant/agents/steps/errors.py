@@ -7,6 +7,8 @@ name, and no constructor of the user's runs. It has its text, and those argument
 from __future__ import annotations
 
 import contextlib
+import sys
+from pathlib import PurePath
 from typing import Any, Final
 
 import msgspec
@@ -42,27 +44,28 @@ def decode_error(data: bytes) -> Exception:
 
 
 def class_name(cls: type) -> str:
-    """The name by which `classes_named` finds a class."""
-    return f"{cls.__module__}:{cls.__qualname__}"
+    """The name by which `classes_named` finds a class. It is the same for ``python shop.py`` and ``import shop``."""
+    module = cls.__module__
+    if module == "__main__":
+        main = sys.modules[module]
+        spec, file = getattr(main, "__spec__", None), getattr(main, "__file__", None)
+        module = spec.name if spec is not None else PurePath(file).stem if file else module
+    return f"{module}:{cls.__qualname__}"
 
 
 def classes_named(name: str, base: type) -> list[type]:
-    """Subclasses of `base` with this name that the program has. Of a class that was defined again, the newest comes first.
-
-    A module is ``__main__`` or has its own name, depending on how the program was started.
-    """
+    """Subclasses of `base` with this name that the program has. Of a class that was defined again, the newest comes first."""
     module, _, qualified = name.partition(":")
     waiting, seen, found = [base], {id(base)}, []
     while waiting:
         cls = waiting.pop()
-        if cls.__qualname__ == qualified:
+        if cls.__qualname__ == qualified and (cls.__module__ == module or class_name(cls) == name):
             found.append(cls)
         subclasses: list[type] = type.__subclasses__(cls)
         below = [each for each in subclasses if id(each) not in seen]
         seen.update(map(id, below))
         waiting += below
-    exact = [cls for cls in found if cls.__module__ == module]
-    return exact or [cls for cls in found if "__main__" in {module, cls.__module__}]
+    return found
 
 
 def _recorded(error: BaseException, depth: int) -> _Recorded:

@@ -508,7 +508,8 @@ class Run:
         again = for_good or trail.at <= self._followed
 
         def forget(sight: Sight) -> bool:
-            last, ended = sight.begun >= self.order.begun, sight.of in ending
+            # If the attempt has failed half way along the trail, steps of an earlier run rest on what it saw last.
+            last, ended = sight.begun >= self.order.begun and not trail.ahead, sight.of in ending
             if sight.of[0] == CALL:
                 # A handler that has made up for a call's error, with a refund for instance, must not succeed later.
                 return bool(sight.error) and last and (ended or again)

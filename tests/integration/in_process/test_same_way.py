@@ -331,6 +331,27 @@ async def test_an_error_stays_dealt_with_when_its_fallback_fails(tmp_path):
     assert World.done == ["first", "second", "second"]
 
 
+async def test_a_run_that_fails_half_way_keeps_the_errors_on_which_later_steps_rest(tmp_path):
+    runs = []
+
+    async def down():
+        World.done.append("tried")
+        raise NotDone
+
+    async def body(_agent, ctx, _go):
+        runs.append(ctx.attempt)
+        with contextlib.suppress(NotDone):
+            return await ctx.step(down)
+        if len(runs) == 2:
+            raise RuntimeError("a passing trouble")
+        return await ctx.step(pay, "fallback"), await ctx.ask("Ship?")
+
+    async with waiting_turn(tmp_path, body, HOW[1]) as (cluster, again):
+        await again()
+        await answer_all(cluster)
+    assert (runs, World.done) == ([1, 1, 2], ["tried", "fallback"])
+
+
 async def test_the_loser_of_a_race_need_not_be_awaited(tmp_path):
     async def body(_agent, ctx, _go):
         tasks = [asyncio.ensure_future(ctx.step(never, "slow")), asyncio.ensure_future(ctx.step(pay, "fast"))]

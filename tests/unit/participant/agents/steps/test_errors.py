@@ -4,8 +4,8 @@ import errno
 import gc
 import json
 import sys
+import types
 
-import msgspec
 import pydantic
 import pytest
 
@@ -72,9 +72,15 @@ def test_a_group_keeps_its_members():
     assert repr(again) == "ExceptionGroup('tools', [KeyError('a'), ExceptionGroup('b', [OSError('c')])])"
 
 
-def test_a_class_of_the_main_module_is_found_when_the_program_is_started_otherwise():
-    classes, *rest = msgspec.msgpack.decode(encode_error(Refusal(response=None, status=1)))
-    assert isinstance(decode_error(msgspec.msgpack.encode([["__main__:Refusal", *classes[1:]], *rest])), Refusal)
+def test_a_class_of_the_main_module_is_found_when_the_program_is_started_otherwise(monkeypatch):
+    monkeypatch.setitem(sys.modules, "__main__", types.SimpleNamespace(__spec__=None, __file__="/app/shop.py"))
+    in_script = type("Declined", (ValueError,), {"__module__": "__main__"})
+    data = encode_error(in_script("no funds"))
+    assert type(decode_error(data)) is in_script
+    del in_script
+    gc.collect()
+    imported, _other = (type("Declined", (ValueError,), {"__module__": module}) for module in ("shop", "bank"))
+    assert type(decode_error(data)) is imported
 
 
 def test_a_huge_error_has_a_small_record():
