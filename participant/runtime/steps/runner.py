@@ -241,7 +241,7 @@ class StepRunner(Part):
         """
         self.epoch = self.trails.base = base
         for host in self._hosts:
-            if not host.past.last:
+            if not host.past.last and not host.past.resumed:
                 host.past = Past(base - 1)
         if self._unheard is not None:
             base = min(base, self._unheard[0])

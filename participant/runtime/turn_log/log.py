@@ -377,6 +377,8 @@ class TurnLog(Part):
             order = record.order
             aged = msgspec.structs.replace(order, elapsed_ns=order.elapsed_ns + read_clocks().since(came))
             found = loader.load_suspended_now(aged, record.ledger)
+            for host in found.hosts:
+                host.past = Past(order.part.epoch - 1, resumed=order.part.epoch)
             shards.notes.extend(found.notes.all)
             shards.asleep |= found.asleep
             tokens.extend(found.input_tokens)
