@@ -60,6 +60,7 @@ from participant.runtime.control.loop_watch import LoopWatch
 from participant.runtime.control.requests import Requests
 from participant.runtime.control.retention import Retention
 from participant.runtime.core import Core
+from participant.runtime.disk.original import Original
 from participant.runtime.disk.processes import NOTED, FolderProcesses
 from participant.runtime.epochs.scrubber import Scrubber
 from participant.runtime.epochs.writer import EpochWriter
@@ -210,6 +211,7 @@ class Driver:
         self._make_hosting(resources)
         self._make_control(resources, boot_id)
         path = None if folder is None else folder.path
+        self._original = None if path is None or observer is not None else Original(path, self.tasks)
         parts = (
             self.membership,  # first, since the agents start when it enters a topology
             self.targets,
@@ -233,6 +235,7 @@ class Driver:
             self.caller,
             self.activity,
             self.retention,
+            self._original,
             program.hooks,
         )
         self._parts = [part for part in parts if part is not None]
@@ -562,6 +565,8 @@ class Driver:
         if self._processes is not None:
             begin = self._processes.begin
             await start_with_room(asyncio.sleep, lambda: asyncio.to_thread(begin), given_up)
+        if self._original is not None:
+            await asyncio.to_thread(self._original.begin)
         self.space.may_wait, self.space.given_up = not self.lifetime.ended.is_set(), given_up
         if self.input.log is not None:
             await self.input.log.open()

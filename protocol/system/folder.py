@@ -25,6 +25,8 @@ COORDINATOR_NAME: Final = "coordinator"
 LOCK_NAME: Final = "cleancut.lock"
 FORKS_FOLDER: Final = ".forks"
 """In ``local``: the files of forks. No participant can have this name."""
+ORIGINAL_NAME: Final = "original"
+"""In a participant's folder: tells it from a copy. A folder without this file is taken for the original."""
 DEFAULT_ID: Final = "main"
 
 

@@ -39,6 +39,7 @@ from protocol.system.folder import (
     KEYRING_NAME,
     LOCAL_NAME,
     LOCK_NAME,
+    ORIGINAL_NAME,
     SECRET_NAME,
     STORE_NAME,
     FolderLock,
@@ -117,6 +118,8 @@ class Growth:
         with ExitStack() as undo:
             self._copy_store(building, store, undo)
             shutil.copytree(self._source / LOCAL_NAME, building / LOCAL_NAME)
+            for mark in [each for each in (building / LOCAL_NAME).rglob(ORIGINAL_NAME) if each.is_file()]:
+                mark.unlink()  # the old folder never runs again, so the copy lacks nothing
             shutil.copy2(self._source / SECRET_NAME, building / SECRET_NAME)
             if (self._source / KEYRING_NAME).exists():
                 shutil.copy2(self._source / KEYRING_NAME, building / KEYRING_NAME)
