@@ -55,7 +55,7 @@ from participant.agents.messages import RESERVED_PREFIX
 from participant.agents.migration_turn import decode_old_state, load_at_once, migration_handler, migration_message
 from participant.agents.restoration import RESTORED_TYPE, Restoration, restored_message
 from participant.agents.steps.rules import Parking
-from participant.agents.trail import Past
+from participant.agents.trail import past_after
 from participant.agents.unmade import NO_STATE
 from participant.effects.parked import Parked
 from participant.effects.reach import added
@@ -123,6 +123,8 @@ class TurnResult(NamedTuple):
     """Changes of the agent's state; empty unless turns are logged."""
     steps: Sequence[FinishedStep] = ()
     """Finished steps, in the order in which they ended; empty unless turns are logged."""
+    past: int = 0
+    """The agent's `AgentHost.past` after the turn; 0 unless turns are logged."""
 
 
 @dataclass(slots=True)
@@ -223,6 +225,7 @@ class Turn:
                 raise LocalProtocolError(f"agent {host.id}: the handler has gone on after ctx.now() had cancelled it")
             calls.check_over(host.id, run.given_up() if run is not None and calls.running else 0)
         state = host.state
+        used = host.may_step and bool(state.touched)
         state.commit()
         context.closed = True
         steps: Sequence[FinishedStep] = ()
@@ -230,8 +233,9 @@ class Turn:
             if state.logged:
                 steps = self._steps_for_log()
             host.end_calls(context, done=True)
-        if host.may_step and host.steps is not None and not self.envelope.type.startswith(RESERVED_PREFIX):
-            host.past = host.past.after(self.envelope, host.steps.epoch)
+        # `on_restored` runs once more after each crash, which must not make the agent another one.
+        if used and not self.envelope.type.startswith(RESERVED_PREFIX):
+            host.past = past_after(host.past, self.envelope)
         host.turn = None
         host.mailbox.popleft()
         if host.undone is not None:
@@ -245,7 +249,9 @@ class Turn:
         outputs = context.outputs
         if not state.logged:
             return TurnResult(context.sends, due, context.epoch_requests, outputs)
-        return TurnResult(context.sends, due, context.epoch_requests, outputs, context.timers, state.changes, steps)
+        return TurnResult(
+            context.sends, due, context.epoch_requests, outputs, context.timers, state.changes, steps, host.past
+        )
 
     def _steps_for_log(self) -> tuple[FinishedStep, ...]:
         message, run = self.context.message_id, self.context.run
@@ -482,7 +488,8 @@ class AgentHost:
         """Agent ids to which messages were sent. They were checked and need no second check."""
         self.check_target: Callable[[AgentId, AgentId, object], bool] | None = None
         """See `ContextHost.check_target`; the participant sets it."""
-        self.past = Past()
+        self.past = 0
+        """See `participant.agents.trail.past_after`."""
         self.may_step = any(each.may_await or each.blocking for each in agent.__cleancut_handlers__.values())
         """Only then `past` is kept."""
         self._timer_ordinal = 0
@@ -715,6 +722,7 @@ class AgentHost:
         stop_cause: StopCause | None = None,
         letters: Iterable[Letter] = (),
         replies: Sequence[Answer] = (),
+        past: int = 0,
         now: int = 0,
         allowed: PickleAllowed | None = None,
     ) -> None:
@@ -734,6 +742,7 @@ class AgentHost:
             stop_cause: Why.
             letters: Its dead letters, oldest first.
             replies: Its answers to calls from outside, oldest first.
+            past: See `past`.
             now: Driver time from which timers run on.
             allowed: The right to unpickle, where a field was saved with cloudpickle.
 
@@ -753,7 +762,7 @@ class AgentHost:
             self.set_timer(now + left, decode_envelope(data), data)
         self.outputs = dict(enumerate(outputs))
         self.parked = None
-        self.past = Past() if self.steps is None else Past(self.steps.epoch - 1)
+        self.past = past
         self._load_journal(journal, questions, now)
         self.dead = dead
         self.stop_cause = stop_cause

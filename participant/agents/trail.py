@@ -14,7 +14,7 @@ Rules:
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
 import msgspec
@@ -30,54 +30,15 @@ PAUSE: Final = "pause"
 """The kind of a handler's ``asyncio.sleep``."""
 LIMIT: Final = "limit"
 """The kind of a handler's time limit: ``asyncio.timeout``, ``wait_for``, ``wait`` or ``as_completed``."""
-NO_EPOCH: Final = 1 << 62
-"""`Past.floor` after a replay of the log of turns: no cut is known to have that state."""
-UNKNOWN_MESSAGE: Final = b"?"
-"""`Past.last` of an agent that comes from an own checkpoint."""
-_CUTS_MAX: Final = 4
-"""A rollback seldom goes further back. If it does, only the last message is compared."""
 
 
-class Past(NamedTuple):
-    """Tells whether an agent has the same state as when a turn ran before, by the messages that it has handled.
+def past_after(past: int, message: Envelope) -> int:
+    """An agent's *past* is a digest of the messages whose turns have used its state, in order. It is saved with the state.
 
-    After a rollback, messages may come in another order. A turn then has every right to take another way.
+    It tells whether a turn starts from the same state as when it ran before. After a rollback, messages may come in
+    another order. A turn then has every right to take another way.
     """
-
-    floor: int = -1
-    """Of the cuts after this epoch's it is known which messages the agent has handled since."""
-    since: tuple[tuple[int, int], ...] = ()
-    """For the newest cuts that a message has followed: the epoch, and a digest of all messages since."""
-    total: int = 0
-    """The digest of all messages since the agent was loaded; 0: there are none."""
-    last: bytes = b""
-    """Id of the message that it handled last, if that is known."""
-    resumed: int = 0
-    """The epoch from which it has come here after a leave; 0: it has not."""
-
-    def after(self, message: Envelope, epoch: int) -> Past:
-        """The past once this message is handled. `epoch` is the newest that was cut here."""
-        floor, since = self.floor, self.since
-        if not since or since[-1][0] != epoch:
-            since = (*since, (epoch, 0))
-        if len(since) > _CUTS_MAX:
-            floor, since = since[0][0], since[1:]
-        own = crc32(message.body, crc32(message.id)).to_bytes(4)
-        since = tuple([(cut, crc32(own, digest)) for cut, digest in since])
-        return Past(floor, since, crc32(own, self.total), message.id, self.resumed)
-
-    def is_that_of(self, earlier: Past, base: int) -> bool:
-        """Whether an earlier run had the same past. The agent has come back from the epoch `base` since."""
-        if self.last and not self.total:  # it has gone on from its log of turns
-            return self.last == earlier.last or UNKNOWN_MESSAGE in {self.last, earlier.last}
-        base = max(base, self.resumed)
-        then = next((digest for cut, digest in earlier.since if cut >= base), 0)
-        if not self.total:
-            return not then and earlier.floor <= min(self.floor, base - 1)
-        if then and max(self.floor, earlier.floor) < base:
-            return then == self.total
-        # The digests begin at different places, as after two rollbacks. A step too many is worse than a parked turn.
-        return self.last == earlier.last
+    return crc32(message.body, crc32(message.id, past))
 
 
 class Traits(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -91,7 +52,8 @@ class Traits(msgspec.Struct, array_like=True, frozen=True, gc=False):
     repeatable: bool
     failures: int
     """Attempts of the turn that had failed before."""
-    past: Past
+    past: int
+    """See `past_after`."""
     heard: int
     """Digest of the turn's message, and of the answers to calls that it had got by then."""
 
@@ -127,7 +89,7 @@ class Page(msgspec.Struct, array_like=True, frozen=True):
     number: int
     """Pages that the effect ledger has got before."""
     failures: int
-    past: Past
+    past: int
     """Of the run that wrote it."""
     first: int
     """So many sights stay, and this page's follow."""
@@ -166,7 +128,7 @@ class Trail:
         past: The agent's, now.
     """
 
-    def __init__(self, in_journal: list[Page], in_ledger: list[Page], failures: int, past: Past) -> None:
+    def __init__(self, in_journal: list[Page], in_ledger: list[Page], failures: int, past: int) -> None:
         self._past = past
         self.sights: list[Sight] = []
         self.at = 0

@@ -52,6 +52,7 @@ class FrozenAgent(NamedTuple):
     """Driver time from which its timers and questions count; None: it has none."""
     stored: AgentSnapshot | None = None
     """See `AgentHost.stored`."""
+    past: int = 0
 
     @property
     def unsettled(self) -> bool:
@@ -68,7 +69,7 @@ def freeze_agent(host: AgentHost, origin: int) -> FrozenAgent:
     """Copies no message, since they are immutable. That of a running turn is still in the mailbox."""
     waiting = host.mailbox or host.retries or host.timers or host.outputs
     if not (waiting or host.dead or host.letters or host.replies or host.unheard or host.stored):
-        return IDLE
+        return FrozenAgent(past=host.past) if host.past else IDLE
     return FrozenAgent(
         tuple(host.unhandled()),
         tuple(host.timers),
@@ -82,6 +83,7 @@ def freeze_agent(host: AgentHost, origin: int) -> FrozenAgent:
         tuple(sorted(host.unheard)),
         origin if host.timers or host.questions else None,
         host.stored,
+        host.past,
     )
 
 
@@ -183,6 +185,7 @@ def describe(written: WrittenAgent) -> Generator[None, None, AgentSnapshot]:
         replies=tuple(chunk.ref() for chunks in written.replies.values() for chunk in chunks),
         was=host.lineage if host.lineage != host.id else "",
         ledgers=agent.ledgers,
+        past=agent.past,
         timers_at=agent.origin,
         next_timer=max(0, agent.timers[0][0] - (agent.origin or 0)) if agent.timers else 0,
         **lists,

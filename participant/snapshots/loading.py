@@ -118,6 +118,7 @@ def load_agent(
         stop_cause=snapshot.stop_cause,
         letters=saved.letters,
         replies=saved.replies,
+        past=snapshot.past,
         now=now,
         allowed=allowed,
     )

@@ -88,6 +88,7 @@ def load_stored(host: AgentHost, saved: SavedAgent, allowed: PickleAllowed | Non
         stop_cause=host.stop_cause,
         letters=host.letters.all(),
         replies=saved.replies,
+        past=record.past,
         now=record.timers_at or 0,
         allowed=allowed,
     )

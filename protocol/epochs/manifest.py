@@ -125,6 +125,8 @@ class AgentSnapshot(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_de
     ledgers: tuple[LedgerName, ...] = ()
     """Other effect ledgers than `LocalSnapshot.ledger` that may hold steps of this agent: those of its former hosts and of lost disks
     (`participant.effects.reach`). Sorted."""
+    past: Count = 0
+    """Digest of the messages that have led to its state (`participant.agents.trail.past_after`); 0: its handlers make no steps."""
 
 
 class OutgoingCut(msgspec.Struct, frozen=True, kw_only=True):

@@ -377,9 +377,6 @@ class DoubtfulStep(msgspec.Struct, frozen=True, kw_only=True):
 class Steps(Protocol):
     """What a context needs of its participant to make steps and questions."""
 
-    epoch: int
-    """The newest epoch that was cut here, or that the agents have gone back to."""
-
     @property
     def trails(self) -> object:
         """Keeps trails in the effect ledger (`participant.runtime.replay.run.TrailLedger`)."""

@@ -65,6 +65,8 @@ class TurnRecord(msgspec.Struct, array_like=True, tag=1, gc=False):
     """Wall clock, nanoseconds. For people, and for timers after a restart of the computer."""
     uptime: int = 0
     """Uptime of the computer in nanoseconds, if the turn set timers. They run from here (`protocol.system.uptime`)."""
+    past: int = 0
+    """The agent's past after the turn (`participant.agents.trail.past_after`)."""
 
 
 class EndedRecord(msgspec.Struct, array_like=True, tag=2, gc=False):

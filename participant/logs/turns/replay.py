@@ -26,7 +26,6 @@ from participant.agents.forgetting import forgotten_host, left_to_next, pass_jou
 from participant.agents.host import decode_envelope
 from participant.agents.messages import RESERVED_PREFIX
 from participant.agents.shard_notes import RENEWED
-from participant.agents.trail import NO_EPOCH, Past
 from participant.agents.unmade import NO_STATE
 from participant.logs.inputs import NO_DIGEST, came_with_token, digests_with, message_digest
 from participant.logs.turns.records import (
@@ -341,8 +340,7 @@ class Replay:
         if record.steps:
             self._stepped.add((self._session, record.message))
         host.turns += 1
-        if host.may_step and not record.message_type.startswith(RESERVED_PREFIX):
-            host.past = Past(NO_EPOCH, last=record.message)
+        host.past = record.past
         if host.journals or host.questions:
             host.forget_journal(record.message)
         self._turns += 1

@@ -108,6 +108,7 @@ class TurnLogWriter:
         attempt: int,
         at: int,
         uptime: int = 0,
+        past: int = 0,
     ) -> None:
         """A turn committed.
 
@@ -122,6 +123,7 @@ class TurnLogWriter:
             attempt: From 1.
             at: Wall clock, nanoseconds.
             uptime: Uptime of the computer, nanoseconds.
+            past: The agent's past after the turn.
         """
         source, number = self._done(envelope.id)
         raw = msgspec.Raw
@@ -142,6 +144,7 @@ class TurnLogWriter:
                     attempt,
                     at,
                     uptime if timers else 0,
+                    past,
                 )
             )
         )

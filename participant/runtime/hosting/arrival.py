@@ -94,9 +94,7 @@ class Arrival(Part):
         if self._turn_log is not None:
             self._turn_log.resumed(order, hosts)
         if self._steps is not None:
-            self._steps.resumed(
-                hosts, order.ancestry, epoch=order.part.epoch, logged=self._turn_log is not None, shards=order.shards
-            )
+            self._steps.resumed(hosts, order.ancestry, logged=self._turn_log is not None, shards=order.shards)
         core.roster.notes.extend(self._notes)
         core.roster.add(hosts)
         self._output_delivery.release(hosts, epoch=order.part.epoch)

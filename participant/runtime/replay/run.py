@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 from zlib import crc32
 
 import msgspec
-from msgspec.structs import replace
 
 from participant.agents.calls.errors import CallFailed
 from participant.agents.lanes import LANE, NO_LANE
@@ -49,8 +48,6 @@ _OWN_RECORDS: Final = frozenset({Kind.STEP.value, Kind.QUESTION.value})
 class TrailLedger(Protocol):
     """What a run needs of the effect ledger."""
 
-    base: int
-    """The epoch to which the agents last went back."""
     remote: bool
     """It is asked over a network."""
 
@@ -105,8 +102,6 @@ class Run:
         """Of the calls of earlier runs that the effect ledger has."""
         self._ranks: dict[Position, tuple[int, bytes]] = {}
         """Calls that have ended before: in which order, and their intents."""
-        self._same_past: set[Position] = set()
-        """Calls that earlier runs have made from the state that the agent has now."""
         self._ending: set[asyncio.Task[Any]] = set()
         """Tasks of steps and questions that were given up."""
         self._unread: list[Begun] = []
@@ -186,19 +181,11 @@ class Run:
                 trail.calls.append(made)
         self._ranks = {position: (rank, intent) for rank, (position, intent) in enumerate(ends.items())}
         self._followed = len(trail.sights)
-        self._compare_pasts(trail, pages, in_ledger)
+        self._same_page = bool(pages) or any(page.past == self._past for page in in_ledger)
+        self.order.insists = any(
+            (made.traits.past, made.traits.failures) == (self._past, trail.failures) for made in trail.calls
+        )
         return trail, Matcher(known.values(), by_order=by_order or not ends.keys() <= known.keys())
-
-    def _compare_pasts(self, trail: Trail, in_journal: list[Page], in_ledger: list[Page]) -> None:
-        base = 0 if self._ledger is None else self._ledger.base
-        self._same_page = bool(in_journal) or any(self._past.is_that_of(page.past, base) for page in in_ledger)
-        # A cut holds a journal together with the state from which its run began.
-        of_journal = {made.position for page in in_journal for made in page.calls if made.traits.past == page.past}
-        for index, made in enumerate(trail.calls):
-            if made.position in of_journal or self._past.is_that_of(made.traits.past, base):
-                self._same_past.add(made.position)
-                trail.calls[index] = replace(made, traits=replace(made.traits, past=self._past))
-                self.order.insists = self.order.insists or made.traits.failures == trail.failures
 
     def left_over(self) -> Iterator[Made]:
         """Steps of an earlier run to which this one has not come, although it has had the same to go by."""
@@ -209,7 +196,7 @@ class Run:
             done = made.position in self._ranks or made.position in self.tokens
             if not done or traits.failures != trail.failures:
                 return False
-            same = made.position in self._same_past and traits.heard in self._heard
+            same = traits.past == self._past and traits.heard in self._heard
             # No order of messages explains a function that was renamed.
             return same or is_gone(traits.owner, made.position[1])
 

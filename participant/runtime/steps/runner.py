@@ -29,7 +29,6 @@ from participant.agents.steps.rules import (
     finished_of,
     outcome_of,
 )
-from participant.agents.trail import Past
 from participant.effects.entries import Kind, State, effect_token, round_token
 from participant.effects.ledger import Claimed
 from participant.effects.undone import History
@@ -54,7 +53,6 @@ if TYPE_CHECKING:
     from participant.effects.backend import EffectBackend
     from participant.effects.entries import Entry
     from participant.effects.ledger import Known
-    from participant.machine.events import EnterTopology
     from participant.runtime.base.clock import Clock
     from participant.runtime.steps.places import Expected
     from participant.runtime.turns.hooks import Hooks
@@ -127,8 +125,6 @@ class StepRunner(Part):
         self._left_over = LeftOver(self._ledger, self._token_at)
         self.questions = Questions(self._ledger, hosts, clock, self, listener.question_asked)
         self.trails = Trails(self._ledger, self._places, cluster, self.spawn)
-        self.epoch = 0
-        """See `Steps.epoch`."""
         self._running: dict[str, asyncio.Task[FinishedStep]] = {}
         """Tasks of steps that run, by token."""
         self._ends: dict[asyncio.Task[FinishedStep], list[asyncio.Future[None]]] = {}
@@ -206,20 +202,8 @@ class StepRunner(Part):
     def added(self, hosts: Sequence[AgentHost]) -> None:
         """See `Part`."""
         for host in hosts:
-            if host.past == Past():
-                host.past = Past(self.epoch - 1)
             if host.on_demand and host.undone is None:  # else `resumed` has seen to it, or `rolled_back` will
                 self._places.add_host(host)
-
-    def entered(self, effect: EnterTopology) -> None:
-        """See `Part`. The turns of a participant that joins come after all epochs so far."""
-        del effect
-        if not self.epoch and self._fence().incarnation == 1:
-            self.epoch = self._epoch()
-
-    def cut(self, epoch: int) -> None:
-        """See `Part`."""
-        self.epoch = epoch
 
     def removed(self, hosts: Sequence[AgentHost]) -> None:
         """See `Part`."""
@@ -239,10 +223,6 @@ class StepRunner(Part):
             line: See `History.line`.
             shards: The shards that are here.
         """
-        self.epoch = self.trails.base = base
-        for host in self._hosts:
-            if not host.past.last and not host.past.resumed:
-                host.past = Past(base - 1)
         if self._unheard is not None:
             base = min(base, self._unheard[0])
         self._unheard = base, self._fence().incarnation
@@ -257,12 +237,9 @@ class StepRunner(Part):
         self.questions.check(self._hosts)
 
     def resumed(
-        self, hosts: Sequence[AgentHost], ancestry: Ancestry, *, epoch: int, logged: bool, shards: Shards = NO_SHARDS
+        self, hosts: Sequence[AgentHost], ancestry: Ancestry, *, logged: bool, shards: Shards = NO_SHARDS
     ) -> None:
-        """Suspended agents have come here, from this epoch. They may not have repeated all turns yet that a crash had undone."""
-        self.epoch = max(self.epoch, epoch, self._epoch())
-        for host in hosts:
-            host.past = Past(epoch - 1, resumed=epoch)
+        """Suspended agents have come here. They may not have repeated all turns yet that a crash had undone."""
         if not self.extras.has_places or (ancestry.incarnation == 1 and not logged):
             return
         history = History(ancestry, self._fence().participant if logged else "")

@@ -54,7 +54,6 @@ class Trails:
         self._cluster = cluster
         self._spawn = spawn
         self._writing: dict[Context, _Writing] = {}
-        self.base = 0
         self.remote = ledger.backend.shared
         self.earlier = places.earlier
         self.wait_earlier = places.wait_earlier

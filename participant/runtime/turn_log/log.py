@@ -27,7 +27,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 import msgspec
 
 from participant.agents.host import decode_envelope
-from participant.agents.trail import NO_EPOCH, UNKNOWN_MESSAGE, Past
 from participant.logs.segment import CorruptLog
 from participant.logs.turns.records import (
     ArrivedRecord,
@@ -275,6 +274,9 @@ class TurnLog(Part):
             # Others will now learn where the log ends. So an older process that still writes must not add to it any more.
             await asyncio.to_thread(self._logger.claim, life, list(hosts.values()))
         except (CorruptLog, ObjectCorrupt, ObjectMissing, RecoveryError) as error:
+            if self.disturbed:
+                # A newer process may have begun the log anew since its base was read. That log is whole, and not ours.
+                await asyncio.to_thread(self._folder.check)
             log.error(  # noqa: TRY400 - its sentence says it all
                 "%s: everybody goes back to an epoch, since the log of turns is of no use: %s", self._participant, error
             )
@@ -349,8 +351,6 @@ class TurnLog(Part):
                 own = await loader.load_own(base.snapshot, clock=clock, elapsed_ns=elapsed_ns)
             else:
                 own = await loader.load_part(head.whole, packs, base.snapshot, clock=clock, elapsed_ns=elapsed_ns)
-                for host in own.hosts:
-                    host.past = Past(NO_EPOCH, last=UNKNOWN_MESSAGE)
             state_bytes = own.snapshot.state_bytes
             snapshot, unrouted, tokens = own.snapshot, own.unrouted, own.input_tokens
             sent = {channel.target: channel.sent for channel in snapshot.outgoing}
@@ -377,8 +377,6 @@ class TurnLog(Part):
             order = record.order
             aged = msgspec.structs.replace(order, elapsed_ns=order.elapsed_ns + read_clocks().since(came))
             found = loader.load_suspended_now(aged, record.ledger)
-            for host in found.hosts:
-                host.past = Past(order.part.epoch - 1, resumed=order.part.epoch)
             shards.notes.extend(found.notes.all)
             shards.asleep |= found.asleep
             tokens.extend(found.input_tokens)
@@ -574,6 +572,7 @@ class TurnLog(Part):
                 attempt=attempt,
                 at=clocks.wall,
                 uptime=clocks.uptime,
+                past=result.past,
             )
             if result.steps:
                 self._note_stepped(envelope)

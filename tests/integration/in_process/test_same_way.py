@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import itertools
 import logging
 from dataclasses import dataclass
 from datetime import timedelta
@@ -27,7 +28,6 @@ from cleancut import (
 )
 from cleancut.testing import Cluster
 from participant.agents.steps.owners import is_gone
-from participant.agents.trail import Past
 from tests import drawn_handlers
 from tests.waiting import until
 
@@ -453,6 +453,35 @@ async def test_that_holds_for_a_turn_that_others_have_come_before(tmp_path):
         assert [turn.step for turn in parked(cluster)] == ["pay"]
 
 
+@pytest.mark.parametrize("durability", ["epoch", "turn"])
+async def test_that_holds_however_often_and_however_far_the_cluster_goes_back(tmp_path, durability):
+    function = [pay]
+
+    async def body(_agent, ctx, go):
+        return go.text and (await ctx.step(function[0], "o1"), await ctx.ask("Ship?"))
+
+    World.body = body
+    async with Cluster(Clerk("main"), local=str(tmp_path), durability=durability) as cluster:
+        epochs = []
+        for text in (*[""] * 6, "pay"):
+            epochs.append(await cluster.epoch())
+            await cluster.send("clerk/main", Go(text))
+            await cluster.idle()
+        await cluster.restore(epochs[-1])
+        await cluster.idle()
+        function[0] = pay_by_card
+        for epoch in (epochs[-2], epochs[0]):
+            await cluster.restore(epoch)
+            await cluster.idle()
+            assert [turn.step for turn in parked(cluster)] == ["pay"]
+        if durability == "turn":
+            await cluster.crash("p1")
+            await cluster.resume()
+            await cluster.idle()
+            assert [turn.step for turn in parked(cluster)] == ["pay"]
+    assert World.done == ["o1"]
+
+
 async def test_after_other_messages_a_turn_may_take_another_way_unless_its_function_is_gone(tmp_path, monkeypatch):
     World.body = lambda _agent, ctx, go: ctx.step(pay, go.text) if go.text else asyncio.sleep(0)
     async with Cluster(Clerk("main"), local=str(tmp_path)) as cluster:
@@ -460,7 +489,8 @@ async def test_after_other_messages_a_turn_may_take_another_way_unless_its_funct
         for text in ("", "o1"):
             await cluster.send("clerk/main", Go(text))
             await cluster.idle()
-        monkeypatch.setattr(Past, "is_that_of", lambda *_: False)
+        other_pasts = itertools.count(1)
+        monkeypatch.setattr("participant.agents.host.past_after", lambda *_: next(other_pasts))
         World.body = lambda _agent, ctx, go: ctx.step(pay_by_card, go.text) if go.text else asyncio.sleep(0)
         await cluster.restore(before)
         await cluster.idle()

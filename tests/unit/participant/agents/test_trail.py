@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from participant.agents.trail import Past, Sight, Trail, decode_page
+from participant.agents.trail import Sight, Trail, decode_page, past_after
 from protocol.envelope import Envelope
 
 MESSAGE = b"m" * 16
@@ -15,7 +15,7 @@ def sight(number, **more):
 
 
 def fresh(in_journal=(), in_ledger=()):
-    return Trail(list(in_journal), list(in_ledger), 0, Past())
+    return Trail(list(in_journal), list(in_ledger), 0, 0)
 
 
 def pages_of(journal):
@@ -73,36 +73,13 @@ def test_journal_and_ledger_give_the_trail_back_whatever_runs_do_and_whichever_p
                 assert (trail.sights, trail.failures) == (before.sights, before.failures)
 
 
-def after(past, history):
-    """Letters are messages, and digits are the cuts of epochs."""
-    epoch = past.floor + 1
+def after(history):
+    past = 0
     for each in history:
-        if each.isdigit():
-            epoch = int(each)
-        else:
-            past = past.after(Envelope(each.encode() * 16, "a/a", "b/b", "t", 1, b""), epoch)
+        past = past_after(past, Envelope(each.lower().encode() * 16, "a/a", "b/b", "t", 1, each.encode()))
     return past
 
 
-@pytest.mark.parametrize(
-    ("first", "base", "second", "same"),
-    [
-        ("a1", 1, "", True),
-        ("a1b", 1, "", False),
-        ("a1bc", 1, "bc", True),
-        ("a1b2c3", 1, "4bc5", True),
-        ("a1bc", 1, "cb", False),
-        ("a1b2c", 1, "c", False),
-        ("a1", 1, "b", False),
-        ("1a2b3c4d5e", 1, "abcde", True),
-        ("1a2b3c4d5e", 1, "abced", False),
-        ("1ab", 2, "b", True),
-    ],
-)
-def test_a_past_is_the_same_only_after_the_same_messages_wherever_cuts_fall(first, base, second, same):
-    assert after(Past(base - 1), second).is_that_of(after(Past(), first), base) is same
-
-
-def test_an_agent_that_has_come_here_after_a_leave_is_compared_from_the_epoch_of_that():
-    assert Past(1, resumed=2).is_that_of(after(Past(), "a"), 0)
-    assert not Past(1, resumed=2).is_that_of(after(Past(), "a2b"), 0)
+def test_a_past_is_the_same_only_after_the_same_messages_in_the_same_order():
+    histories = ["", "a", "A", "b", "ab", "ba", "abc", "acb", "bc", "aab"]
+    assert len({after(history) for history in histories}) == len(histories)

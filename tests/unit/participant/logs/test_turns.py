@@ -48,10 +48,10 @@ def test_a_turn_is_one_flat_record_of_this_form():
         1, "worker/a", (1).to_bytes(16, "big"), "q", 1, [["count", 2, None]],
         [["r", 1, msgspec.msgpack.decode(world.remote[0][1])]], [], [],
     ]  # fmt: skip
-    assert record.hex().startswith("9f01a8776f726b65722f61c410")
-    # An earlier build's record ends before the uptime.
-    earlier = b"\x9e" + record[1:-1]
-    assert decode_records(body_of([earlier])) == decode_records(body_of([record]))
+    assert record.hex().startswith("dc001001a8776f726b65722f61c410")
+    # The records of earlier builds end before the past, or before the uptime.
+    for earlier in (b"\x9f" + record[3:-1], b"\x9e" + record[3:-2]):
+        assert decode_records(body_of([earlier])) == decode_records(body_of([record]))
 
 
 HOUR = 3600 * 10**9

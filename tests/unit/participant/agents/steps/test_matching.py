@@ -4,7 +4,7 @@ import functools
 
 from participant.agents.steps.matching import Matcher
 from participant.agents.steps.rules import EVERYTHING, TurnSteps, step_call
-from participant.agents.trail import Made, Past, Traits
+from participant.agents.trail import Made, Traits
 
 
 def pay(cents):
@@ -24,7 +24,7 @@ def matcher(earlier, *, by_order=False):
         Made(
             ("step", each.name, ordinal, b""),
             each.intent,
-            Traits(each.holds, each.owner, each.lane, False, 0, Past(), 0),
+            Traits(each.holds, each.owner, each.lane, False, 0, 0, 0),
         )
         for ordinal, each in earlier.items()
     ]
