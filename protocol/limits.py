@@ -322,6 +322,8 @@ SIGHTS_MAX: Final = 50_000
 """A longer trail keeps no more timers. Its ends are bounded by the steps and calls that a turn may make."""
 REPLAY_PATIENCE_SECONDS: Final = 5.0
 """For so long a turn that runs again may sleep or do I/O of its own, before it counts as having taken another way."""
+ROLLBACK_TOLD_SECONDS: Final = 2.0
+"""An epoch waits so long for the effect ledger to learn of the rollback before it. Then it is aborted with that cause."""
 EFFECTS_LOG_REWRITE_BYTES_MIN: Final = 4 * MIB
 """A smaller effect log is not rewritten to get rid of old entries."""
 INPUT_LOG_BYTES_MAX: Final = 256 * MIB

@@ -341,6 +341,7 @@ class Driver:
             tasks=self.tasks,
             listener=EpochOutcomes(core, input_log=self.input.log, turn_log=self.turn_log),
             ledger=self._ledger,
+            before_report=None if self.steps is None else self.steps.wait_rollbacks_known,
         )
 
     def _make_hosting(self, resources: Resources) -> None:

@@ -34,7 +34,7 @@ from protocol.system.failpoints import fp, fp_store
 from protocol.version import __version__
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
 
     from participant.agents.host import AgentHost
     from participant.machine.events import ChannelsRecorded, RecordedChannel, RecordLocal
@@ -117,10 +117,12 @@ class EpochWriter(Part):
         tasks: TaskSet,
         listener: EpochWriterListener,
         ledger: Callable[[], str] = str,
+        before_report: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self._hosts = hosts
         self._ledger = ledger
         """Name of the effect ledger at hand, for the local snapshots."""
+        self._before_report = before_report
         self._cut_clock = cut_clock
         self._limits = EncodingLimits(salt=secrets.token_bytes(16) if getattr(store, "encrypted", False) else b"")
         self.capturer = Capturer(cut_clock, self._limits)
@@ -230,6 +232,8 @@ class EpochWriter(Part):
             await self._encode(part, part.frozen.channel_slices(part.channels))
             phase = "upload"
             event = await self._finish(part)
+            if self._before_report is not None:
+                await self._before_report()
         except asyncio.CancelledError:
             self._stop(part)
             raise

@@ -41,7 +41,7 @@ from participant.runtime.steps.places import Places
 from participant.runtime.steps.questions import Questions
 from participant.runtime.steps.trails import Trails
 from protocol.errors import ConfigError, FencedError, LimitExceeded, Refused, StoreError
-from protocol.limits import TURN_RESULTS_BYTES_MAX
+from protocol.limits import ROLLBACK_TOLD_SECONDS, TURN_RESULTS_BYTES_MAX
 from protocol.shards import NO_SHARDS, Shards
 
 if TYPE_CHECKING:
@@ -147,6 +147,7 @@ class StepRunner(Part):
         self._unheard: tuple[int, int] | None = None
         """Rollbacks that the ledger does not know yet: the oldest epoch to which they went, and the newest
         incarnation."""
+        self._heard = asyncio.Event()
         self.logged: frozenset[tuple[int, bytes]] | None = None
         """Turns in the replayed log that may have made steps: session, and id of the message. None: no log was
         replayed."""
@@ -226,6 +227,7 @@ class StepRunner(Part):
         if self._unheard is not None:
             base = min(base, self._unheard[0])
         self._unheard = base, self._fence().incarnation
+        self._heard.clear()
         if ancestry is None or not self.extras.has_places:
             self.spawn(self._reopen())
             return
@@ -267,6 +269,23 @@ class StepRunner(Part):
                 self._caller.elsewhere.add(token)
             else:
                 self._running[token].cancel()
+
+    async def wait_rollbacks_known(self) -> None:
+        """Return when the ledger knows of all rollbacks, so that an epoch may be reported.
+
+        After a rollback to that epoch, nobody would tell the ledger which turns the rollback before has undone.
+
+        Raises:
+            StoreError: The ledger does not answer.
+        """
+        if self._unheard is None:
+            return
+        try:
+            async with asyncio.timeout(ROLLBACK_TOLD_SECONDS):
+                await self._heard.wait()
+        except TimeoutError:
+            why = "it does not answer, and must learn of the last rollback before another epoch commits"
+            raise StoreError("put", "effect ledger", why) from None
 
     async def prune(self, oldest: int) -> int:
         """Delete entries that are not needed if no older epoch than this is kept. Returns how many were deleted."""
@@ -697,6 +716,7 @@ class StepRunner(Part):
         await self._ledger.ask(lambda: self.backend.reopen(unheard[0], self._ledger.fence()))
         if self._unheard == unheard:
             self._unheard = None
+            self._heard.set()
 
     async def _learn(self, history: History, undone: Expected) -> None:
         await self._reopen()

@@ -482,6 +482,24 @@ async def test_that_holds_however_often_and_however_far_the_cluster_goes_back(tm
     assert World.done == ["o1"]
 
 
+async def test_no_epoch_commits_while_the_effect_ledger_knows_nothing_of_the_last_rollback(tmp_path, monkeypatch):
+    monkeypatch.setattr("participant.runtime.steps.runner.ROLLBACK_TOLD_SECONDS", 0.2)
+    reachable = asyncio.Event()
+    async with Cluster(Clerk("main"), local=str(tmp_path)) as cluster:
+        before, reopen = await cluster.epoch(), cluster.effects.reopen
+
+        async def late(*arguments):
+            await reachable.wait()
+            await reopen(*arguments)
+
+        monkeypatch.setattr(cluster.effects, "reopen", late)
+        await cluster.restore(before)
+        with pytest.raises(Refused, match=r"effect ledger.*must learn of the last rollback"):
+            await cluster.epoch()
+        reachable.set()
+        assert (await cluster.epoch()).number > before.number
+
+
 async def test_after_other_messages_a_turn_may_take_another_way_unless_its_function_is_gone(tmp_path, monkeypatch):
     World.body = lambda _agent, ctx, go: ctx.step(pay, go.text) if go.text else asyncio.sleep(0)
     async with Cluster(Clerk("main"), local=str(tmp_path)) as cluster:
