@@ -92,6 +92,16 @@ def test_without_the_rejoin_rule_the_same_schedules_fail(monkeypatch):
     assert first_violation("rejoin", range(60))
 
 
+def test_without_the_pre_vote_a_bad_follower_unseats_the_leader(monkeypatch):
+    monkeypatch.setattr("coordinator.runtime.raft.pre_vote.PreVote.tick", lambda _self, library_tick: library_tick())
+    assert first_violation("bad-minority", range(5), "unseated")
+
+
+def test_a_pre_vote_that_overlooks_a_living_leader_lets_it_be_unseated(monkeypatch):
+    monkeypatch.setattr("coordinator.runtime.raft.pre_vote.PreVote._has_leader_besides", lambda _self, _asker: False)
+    assert first_violation("bad-minority", range(20), "unseated")
+
+
 def test_a_schedule_is_the_same_in_every_process():
     program = (
         "from simulations.small.raft.kinds import KINDS; from simulations.small.raft.world import run_schedule;"

@@ -1,7 +1,7 @@
 """Replicated log of the coordinators: pysyncobj 0.3.17, and what it lacks.
 
 The library does elections, commits and replication. Code here has the transport (`transport.py`, `connection.py`, `messages.py`), the rules
-that keep the library from losing acknowledged entries (`guards.py`), the journal and snapshot on disk (`journal.py`, `snapshot_file.py`),
+that keep the library from losing acknowledged entries (`guards.py`), pre-vote (`pre_vote.py`), the journal and snapshot on disk (`journal.py`, `snapshot_file.py`),
 and the thread that drives it all (`group.py`). Only `pinned.py` uses the library's private names.
 
 Names are loaded when first used: the library is not imported for ``cleancut --help``.

@@ -22,6 +22,7 @@ library and the network, and each says what it mends. The library still does ele
    had acknowledged. (Raft has no such rule: there, a server that lost its disk is another server.) This is safe: an entry that was
    committed with its help is in the log of every leader that can be elected without its vote, and that leader has committed it by the time
    it answers the new connection.
+8. *Pre-vote.* A coordinator that hears nothing does not unseat a leader that the others hear; see `pre_vote.py`.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from coordinator.runtime.raft.journal import Entry
+    from coordinator.runtime.raft.pre_vote import PreVote
     from coordinator.runtime.raft.snapshot_file import SnapshotStore
 
 Message: TypeAlias = dict[str, Any]
@@ -47,11 +49,13 @@ class Guards:
     Args:
         raft: The library's object.
         store: Its snapshot store; None only around a library that has its own (simulations).
+        pre_vote: Takes the messages of rule 8.
     """
 
-    def __init__(self, raft: Any, store: SnapshotStore | None) -> None:  # noqa: ANN401 - the library is untyped
+    def __init__(self, raft: Any, store: SnapshotStore | None, pre_vote: PreVote) -> None:  # noqa: ANN401 - the library is untyped
         self._raft = raft
         self._store = store
+        self._pre_vote = pre_vote
         self._verified: int | None = None
         self._answered = False
         self._committed = (0, 0)
@@ -74,8 +78,12 @@ class Guards:
         match message["type"]:
             case "append_entries":
                 return self._append(message, deliver)
-            case "request_vote" | "timeout_now" if self._raft.journal.rejoining:
+            case "pre_vote" | "request_vote" | "timeout_now" if self._raft.journal.rejoining:
                 pass  # Rule 7.
+            case "pre_vote":
+                return self._pre_vote.asked(node, message)
+            case "pre_vote_yes":
+                self._pre_vote.agreed(node, message)
             case "next_node_idx":
                 self._acknowledged(node, message, deliver)
             case _:
@@ -112,6 +120,7 @@ class Guards:
         if message["term"] < self._raft.raftCurrentTerm:
             deliver(message)
             return []
+        self._pre_vote.leader_heard()
         self._answered = False
         self._committed = max(self._committed, (message["term"], message["commit_index"]))
         try:

@@ -1,7 +1,7 @@
 """Messages between two coordinators: msgpack with a fixed set of shapes, never pickle.
 
 A frame is ``u32 length | msgpack``; length 0 is a sign of life. The first frame of each connection is a `Hello`. The others are the
-library's messages, which are dictionaries; the classes here only check them. The library can send one huge entry in pieces. That is not
+library's messages and those of `pre_vote.py`, which are dictionaries; the classes here only check them. The library can send one huge entry in pieces. That is not
 supported, because commands are far smaller than a batch.
 """
 
@@ -45,6 +45,18 @@ class _ResponseVote(msgspec.Struct, tag_field="type", tag="response_vote", forbi
     term: Counter
 
 
+class _PreVote(msgspec.Struct, tag_field="type", tag="pre_vote", forbid_unknown_fields=True):
+    term: Counter
+    round: Counter
+    last_log_index: Counter
+    last_log_term: Counter
+
+
+class _PreVoteYes(msgspec.Struct, tag_field="type", tag="pre_vote_yes", forbid_unknown_fields=True):
+    term: Counter
+    round: Counter
+
+
 class _AppendEntries(msgspec.Struct, tag_field="type", tag="append_entries", forbid_unknown_fields=True):
     term: Counter
     commit_index: Counter
@@ -78,7 +90,15 @@ class _TimeoutNow(msgspec.Struct, tag_field="type", tag="timeout_now", forbid_un
 
 
 _AnyMessage: TypeAlias = (
-    _RequestVote | _ResponseVote | _AppendEntries | _NextNodeIndex | _ApplyCommand | _ApplyCommandResponse | _TimeoutNow
+    _PreVote
+    | _PreVoteYes
+    | _RequestVote
+    | _ResponseVote
+    | _AppendEntries
+    | _NextNodeIndex
+    | _ApplyCommand
+    | _ApplyCommandResponse
+    | _TimeoutNow
 )
 _hello_decoder = msgspec.msgpack.Decoder(Hello)
 _message_decoder: msgspec.msgpack.Decoder[_AnyMessage] = msgspec.msgpack.Decoder(_AnyMessage)

@@ -11,6 +11,8 @@ with the new library. Importing this module
 
 from __future__ import annotations
 
+import contextlib
+import math
 import zlib
 from typing import TYPE_CHECKING, Any
 
@@ -26,6 +28,8 @@ from coordinator.runtime.raft import commands
 from protocol.errors import ConfigError
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from coordinator.runtime.raft.journal import Entry
 
 __all__ = ["FAIL_REASON", "Member", "SyncObj", "SyncObjConf", "Transport", "replicated"]
@@ -107,9 +111,44 @@ def forget_match(raft: Any, node: Member) -> None:  # noqa: ANN401 - the library
         match_index_of(raft)[node] = 0
 
 
+def now() -> float:
+    """The library's clock, in seconds."""
+    return float(pysyncobj.syncobj.monotonicTime())
+
+
 def hold_election(raft: Any, seconds: float) -> None:  # noqa: ANN401 - the library is untyped
     """Do not stand for election within the next seconds."""
-    raft._SyncObj__raftElectionDeadline = pysyncobj.syncobj.monotonicTime() + seconds  # noqa: SLF001 - pinned
+    raft._SyncObj__raftElectionDeadline = now() + seconds  # noqa: SLF001 - pinned
+
+
+def election_is_due(raft: Any) -> bool:  # noqa: ANN401 - the library is untyped
+    """Whether the library would stand for election now, if it had a connection."""
+    return not raft._isLeader() and bool(raft._SyncObj__raftElectionDeadline < now())  # noqa: SLF001 - pinned
+
+
+@contextlib.contextmanager
+def no_election(raft: Any) -> Iterator[None]:  # noqa: ANN401 - the library is untyped
+    """A tick inside this begins no election, also if the timer runs out meanwhile."""
+    deadline = raft._SyncObj__raftElectionDeadline  # noqa: SLF001 - pinned
+    hold_election(raft, math.inf)
+    try:
+        yield
+    finally:
+        raft._SyncObj__raftElectionDeadline = deadline  # noqa: SLF001 - pinned
+
+
+def give_up_on_leader(raft: Any) -> None:  # noqa: ANN401 - the library is untyped
+    """Forget the leader, fail the commands that were passed on to it, and set the election timer anew."""
+    hold_election(raft, raft._SyncObj__generateRaftTimeout())  # noqa: SLF001 - pinned
+    raft._SyncObj__raftLeader = None  # noqa: SLF001 - pinned
+    raft._SyncObj__onLeaderChanged()  # noqa: SLF001 - pinned
+
+
+def enter_term(raft: Any, term: int) -> None:  # noqa: ANN401 - the library is untyped
+    """Be a follower in a later term, without a vote and without a leader."""
+    raft._SyncObj__setCurrentTerm(term, None)  # noqa: SLF001 - pinned
+    raft._SyncObj__setState(pysyncobj.syncobj._RAFT_STATE.FOLLOWER)  # noqa: SLF001 - pinned
+    raft._SyncObj__raftLeader = None  # noqa: SLF001 - pinned
 
 
 def step_down(raft: Any) -> None:  # noqa: ANN401 - the library is untyped

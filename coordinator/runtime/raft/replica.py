@@ -6,6 +6,7 @@ The real driver (`group.py`) and the simulated one (`simulations/small/raft`) bu
 from __future__ import annotations
 
 import logging
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from coordinator.runtime.raft import pinned
@@ -13,6 +14,7 @@ from coordinator.runtime.raft.config import RaftTiming
 from coordinator.runtime.raft.guards import Guards
 from coordinator.runtime.raft.journal import DurableJournal
 from coordinator.runtime.raft.pinned import Member, SyncObj, SyncObjConf, Transport, replicated
+from coordinator.runtime.raft.pre_vote import PreVote
 from coordinator.runtime.raft.snapshot_file import CorruptSnapshot, SnapshotStore, align, read_snapshot
 from protocol.errors import UnsupportedVersion
 
@@ -108,7 +110,8 @@ class Replica(SyncObj):  # type: ignore[misc] # the library is untyped
             transport=transport,
         )
         self.store.raft = self
-        self.guards = Guards(self, self.store)
+        self._pre_vote = PreVote(self, transport.send, timing)
+        self.guards = Guards(self, self.store, self._pre_vote)
         pinned.set_serializer(self, self.store)
         pinned.load_snapshot(self, present=found is not None)
         self.store.check()
@@ -137,9 +140,9 @@ class Replica(SyncObj):  # type: ignore[misc] # the library is untyped
         return result
 
     def doTick(self, timeToWait: float = 0.0) -> None:  # noqa: N802, N803 - the library's names
-        """The library's tick; while rejoining without an election in it."""
+        """The library's tick. It has an election in it only after a pre-vote, and never while rejoining."""
         if not self.journal.rejoining:
-            super().doTick(timeToWait)
+            self._pre_vote.tick(partial(super().doTick, timeToWait))
             return
         pinned.hold_election(self, self._hold_seconds)
         super().doTick(timeToWait)

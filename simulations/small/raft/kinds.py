@@ -24,7 +24,9 @@ KINDS: Final[Mapping[str, Options]] = {
     "rejoin": replace(_STORAGE, wipes=True),
     "rejoin-five": replace(_STORAGE, wipes=True, size=5),
     "storage-five": replace(_STORAGE, size=5),
+    "bad-minority": replace(_LEADER_CRASH, bad_minority=True),
+    "bad-minority-five": replace(_LEADER_CRASH, bad_minority=True, size=5),
 }
 """leader-crash: no faults until the leader dies for good. faults: cuts, crashes, power losses, restarts. storage: the
 same with frequent compaction, snapshots shipped, failing syncs, deaths inside file operations. rejoin: disks
-are lost as a whole, one at a time."""
+are lost as a whole, one at a time. bad-minority: followers are deaf, cut off or down, and the leader must stay; then as leader-crash."""

@@ -6,7 +6,7 @@ when time passes.
 
 At every moment (`check`) of any two coordinators' applied sequences one must begin with the other, no number may be applied
 twice, and no term may have two leaders. At the end every acknowledged number must be in every sequence, and all coordinators must have
-caught up.
+caught up. Faults of a minority of followers must not cause an election.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 
 STEP_SECONDS = (0.0005, 0.002, 0.01)
 HEALED_STEPS_MAX = 60_000
+ROUND_SECONDS = 0.02
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,6 +54,8 @@ class Options:
     wipes: bool = False
     """Half of the restarts find an empty disk and rejoin, if nobody else is rejoining."""
     compact_entries: int = 10**9
+    bad_minority: bool = False
+    """The schedule begins with faults of a minority of followers, in a group that is quick otherwise. The leader must stay."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -85,6 +88,8 @@ class World:
         self._queues: dict[tuple[str, str], deque[Any]] = {
             (a, b): deque() for a in self.names for b in self.names if a != b
         }
+        self.stalled: set[tuple[str, str]] = set()
+        """Directions in which `round` delivers nothing, as when all packets are lost and the connection has not ended yet."""
         self._disks = {name: SimulatedFiles(Prng(seed * 1000 + n)) for n, name in enumerate(self.names)}
         self._folder: Path | None = None
         self._acknowledged: dict[int, None] = {}
@@ -190,6 +195,16 @@ class World:
             if waiting:
                 source, target = self.prng.pick(waiting)
                 self._run(target, (source, self._queues[source, target].popleft()))
+
+    def round(self) -> None:
+        """All coordinators tick, and all messages arrive: a group whose machines and network are quick."""
+        self.now += ROUND_SECONDS
+        self.outcome.steps += 1
+        for name in sorted(self.members):
+            self._run(name, None)
+        for (source, target), queue in self._queues.items():
+            while queue and (source, target) not in self.stalled:
+                self._run(target, (source, queue.popleft()))
 
     def check(self) -> None:
         """Record violations of the invariants that must hold at every moment."""
@@ -369,8 +384,46 @@ def run_schedule(seed: int, options: Options) -> Outcome:
             world.close()
 
 
+def _trouble_a_minority(world: World) -> None:
+    """Followers hear nothing, lose the leader alone, are cut off or start again. Each such fault ends, and the term must not move."""
+    prng = world.prng
+    while not world.settled():
+        world.round()
+    (leader,) = (name for name, member in world.members.items() if member.raft.leads)
+    raft = world.members[leader].raft
+    term = raft.raftCurrentTerm
+    for _ in range(4):
+        followers = [name for name in world.names if name != leader]
+        faults = []
+        for _ in range(world.options.size // 2):
+            name, fault = prng.pick(followers), prng.pick(("deaf", "deaf to the leader", "cut off", "down"))
+            followers.remove(name)
+            faults.append(f"{name} was {fault}")
+            others = [leader] if fault == "deaf to the leader" else [each for each in world.names if each != name]
+            world.stalled.update((other, name) for other in others)
+            if fault == "cut off":
+                world.stalled.update((name, other) for other in others)
+            elif fault == "down":
+                world.crash(name, power=True)
+        busy = prng.chance(1, 2)  # Without new entries, the follower's log is as good as the leader's.
+        for _ in range(prng.between(20, 120)):
+            if busy and prng.chance(1, 10):
+                world.outcome.submitted += 1
+                world.members[leader].submit(world.outcome.submitted)
+            world.round()
+        world.stalled.clear()
+        world.heal(without=None)
+        for _ in range(10):
+            world.round()
+        if not raft.leads or raft.raftCurrentTerm != term:
+            world.outcome.violations.append(f"step {world.outcome.steps}: {leader} was unseated: {', '.join(faults)}")
+            return
+
+
 def _run_phases(world: World) -> Outcome:
     options = world.options
+    if options.bad_minority:
+        _trouble_a_minority(world)
     for step in range(world.prng.between(options.steps_min, options.steps_max)):
         world.step(submit=True, faults=True)
         if step % 20 == 0:

@@ -122,6 +122,8 @@ def leader():
         made.member.connected(name, rejoining=False)
     raft._SyncObj__raftElectionDeadline = 0
     raft.doTick(0)
+    made.hear({"type": "pre_vote_yes", "term": 0, "round": 1})
+    raft.doTick(0)
     made.hear({"type": "response_vote", "term": 1})
     assert raft._isLeader()
     for number in (1, 2):
