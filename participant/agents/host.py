@@ -15,7 +15,7 @@ How a driver uses it::
 The message of a running turn stays at the head of the mailbox until the turn commits. So a cut during the turn records
 it as the next message to handle. A message that failed stays there, too, until its next attempt, and all others wait
 behind it. If the failure policy keeps only the order of each sender, it steps aside instead, with the later ones of its
-sender (`retries`).
+sender (`retries`). So does a timer, which holds up no other timer.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ from participant.agents.failures.policies import (
     decide,
     until_it_succeeds,
 )
-from participant.agents.failures.retries import Fired, Retries
+from participant.agents.failures.retries import Fired, Retries, as_timer
 from participant.agents.loading import load_fields
 from participant.agents.message_types import nearest
 from participant.agents.messages import RESERVED_PREFIX
@@ -554,7 +554,8 @@ class AgentHost:
             number: See `restored_message`.
         """
         # A message of an earlier restore, which was not handled before the cut, is out of date.
-        self.mailbox = deque(delivery for delivery in self.mailbox if delivery[0].type != RESTORED_TYPE)
+        kept = (delivery for delivery in self.mailbox if delivery[0].type != RESTORED_TYPE)
+        self.mailbox = deque(map(as_timer, kept) if self._keeps_order else kept)
         self.mailbox.extend(flying)
         if self._wants_restored and self.stored is None:
             # It needs the agent's state, so a migration or an `on_start` that has not succeeded yet comes before it.
@@ -642,13 +643,18 @@ class AgentHost:
 
     def hold(self, failure: RetryAfter) -> None:
         """Let the message at the head wait for its next attempt, with the messages that must not overtake it."""
-        policy = self.agent.failure
+        in_order = self._keeps_order
         # `on_start` and `on_restored` come before all other messages.
-        if self.beginning or not isinstance(policy, Retry) or policy.order == "agent":
+        if self.beginning or (in_order and type(self.mailbox[0]) is not Fired):
             self.wait_until = failure.at
             self.failure = failure
         else:
-            self.retries.hold(self.mailbox.popleft(), failure)
+            self.retries.hold(self.mailbox.popleft(), failure, ahead_of_all=in_order)
+
+    @property
+    def _keeps_order(self) -> bool:
+        policy = self.agent.failure
+        return not isinstance(policy, Retry) or policy.order == "agent"
 
     def retry_now(self, error: type[Exception]) -> None:
         """End the pauses of the messages that have failed with this kind of error, since its cause is gone."""

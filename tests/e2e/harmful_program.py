@@ -9,7 +9,9 @@ import json
 import os
 import resource
 import signal
+import subprocess
 import sys
+import threading
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -35,9 +37,12 @@ def die():
         return
     if WAY == "plain":
         os._exit(3)
-    if WAY == "thread":
-        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    if WAY in {"thread", "bare thread"}:
         ctypes.string_at(0)
+    if WAY == "child":
+        # It stands for a child that runs out of memory, and with which the whole container is ended.
+        subprocess.run(["sh", "-c", f"sleep 0.1; kill -SEGV {os.getpid()}; sleep 0.1"], check=False)
     if WAY == "panic":
         raise Panic
     os.kill(os.getpid(), signal.SIGKILL)
@@ -46,6 +51,28 @@ def die():
 def die_later():
     time.sleep(0.3)  # so that the other turns are open by then
     die()
+
+
+def die_in_bare_thread():
+    thread = threading.Thread(target=die_later)
+    thread.start()
+    thread.join()
+
+
+async def die_in_anyio():
+    """Its thread was started by another turn."""
+    import anyio.to_thread
+
+    await asyncio.sleep(0.2)
+    await anyio.to_thread.run_sync(die_later)
+
+
+async def start_servers():
+    import anyio.to_thread
+
+    await anyio.to_thread.run_sync(int)
+    start_servers.child = await asyncio.create_subprocess_exec("cat", stdin=subprocess.PIPE)
+    threading.Thread(target=ctypes.CDLL(None).pause, daemon=True).start()  # a wait in C looks like running
 
 
 async def die_in_task():
@@ -94,10 +121,14 @@ class Worker(Agent, kind="worker"):
     @handler
     async def on_awaits(self, ctx: Context, awaits: Awaits) -> str:
         match awaits.what:
-            case "step":
+            case "step" | "child":
                 await ctx.step(die_later, idempotent=True)
             case "thread":
                 await asyncio.to_thread(die_later)
+            case "bare thread":
+                await ctx.step(die_in_bare_thread, idempotent=True)
+            case "anyio":
+                await die_in_anyio()
             case "task" | "stop":
                 await asyncio.gather(die_in_task())
             case "panic":
@@ -105,6 +136,8 @@ class Worker(Agent, kind="worker"):
             case "sleeps" | "busy":
                 await ctx.step(last_long, busy=awaits.what == "busy", idempotent=True)
             case "asks":
+                if WAY in {"child", "anyio"}:
+                    await start_servers()
                 await ctx.ask("Go?", answer=bool)
             case "undoes":
                 await ctx.step(say, booked=True)

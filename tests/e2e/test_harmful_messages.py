@@ -48,6 +48,9 @@ def until_it_lives(tmp_path, *arguments, deaths_max):
         ("blocking", "turn"),
         ("plain", "turn"),
         ("panic", "turn"),
+        ("bare thread", "turn"),
+        ("anyio", "turn"),
+        ("child", "turn"),
     ],
 )
 def test_a_message_that_kills_the_process_is_put_aside_and_can_be_retried(tmp_path, way, durability):

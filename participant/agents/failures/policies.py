@@ -61,7 +61,7 @@ class Retry(Plain, frozen=True, kw_only=True):
     """What happens when all attempts have failed."""
     order: Literal["agent", "sender"] = "agent"
     """Which later messages wait meanwhile. ``agent``: all that are for this agent. ``sender``: only those of the same
-    sender."""
+    sender. With both, a timer that fails delays no other timer."""
 
     def __post_init__(self) -> None:
         if not 1 <= self.attempts <= ATTEMPTS_MAX:

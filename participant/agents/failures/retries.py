@@ -3,6 +3,8 @@
 Each sender's messages keep their order: later ones wait behind the one that failed. Input from outside has many
 callers, but one sender's name. It keeps its order through a short outage, but does not wait behind a message that keeps
 failing. Timers have their agent as sender, but each stands for itself: it waits behind no message, and none behind it.
+
+A policy that keeps the order of the whole agent brings only its timers here. Other timers go on, and all messages wait.
 """
 
 from __future__ import annotations
@@ -43,13 +45,15 @@ class _Held(NamedTuple):
 class Retries:
     """See the module."""
 
-    __slots__ = ("_due", "_held")
+    __slots__ = ("_behind", "_due", "_held")
 
     def __init__(self) -> None:
         self._held: dict[str, _Held] = {}
         """Waiting messages by sender."""
         self._due: list[tuple[int, str]] = []
         """Heap of (instant of the next attempt, sender)."""
+        self._behind: deque[Message] | None = None
+        """Messages that wait until no timer is held any more; None: only those of a sender wait."""
 
     def __bool__(self) -> bool:
         return bool(self._held)
@@ -58,6 +62,7 @@ class Retries:
         """All messages that wait here, each sender's in their order."""
         for held in self._held.values():
             yield from held.messages
+        yield from self._behind or ()
 
     @property
     def next_at(self) -> int | None:
@@ -69,8 +74,10 @@ class Retries:
         for held in self._held.values():
             yield held.messages[0][0], held.failure
 
-    def hold(self, message: Message, failure: RetryAfter) -> None:
-        """Keep a message that has failed until its next attempt."""
+    def hold(self, message: Message, failure: RetryAfter, *, ahead_of_all: bool = False) -> None:
+        """Keep a message that has failed until its next attempt. `ahead_of_all`: only timers may overtake it."""
+        if ahead_of_all and self._behind is None:
+            self._behind = deque()
         envelope = message[0]
         sender: str = envelope.source
         out_of_line = sender == OUTSIDE and envelope.attempts >= OUTSIDE_ORDER_ATTEMPTS
@@ -90,12 +97,22 @@ class Retries:
         Messages whose next attempt is due come first, with those that waited behind them. A message at the head whose
         sender still has one waiting here joins the queue behind it.
         """
-        due, held = self._due, self._held
+        due, held, behind = self._due, self._held, self._behind
+        if behind and due[0][0] <= now:
+            mailbox.extendleft(reversed(behind))
+            behind.clear()
         while due and due[0][0] <= now:
             _, sender = heappop(due)
             mailbox.extendleft(reversed(held.pop(sender).messages))
+        while held and behind is not None and mailbox and type(mailbox[0]) is not Fired:
+            behind.append(mailbox.popleft())
         while mailbox and (ahead := held.get(mailbox[0][0].source)) is not None and not _is_timer(mailbox[0]):
             ahead.messages.append(mailbox.popleft())
+
+
+def as_timer(message: Message) -> Message:
+    """A restored message, marked as a timer if it may be one that has failed."""
+    return Fired(*message) if _is_timer(message) else message
 
 
 def _is_timer(message: Message) -> bool:

@@ -2,6 +2,9 @@
 
 It is mapped into memory and never synced: a note costs no system call, and the system keeps it when the process is killed.
 After a power cut the file may be old, empty or damaged. That only delays a verdict.
+
+A file system that copies on write, such as btrfs, needs free space for each change. When it is full, a write to a mapped
+page ends the process with SIGBUS. There each note is written with a system call, which can fail without harm.
 """
 
 from __future__ import annotations
@@ -10,12 +13,15 @@ import logging
 import mmap
 import os
 import struct
+import threading
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from participant.agents.failures.deaths import Mark
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from pathlib import Path
 
 log = logging.getLogger("cleancut.participant.turns")
@@ -30,7 +36,7 @@ _STEPS_AT: Final = 20
 
 
 class Slot:
-    """The place of one mark in the file."""
+    """The place of one mark in a mapped file."""
 
     __slots__ = ("_view",)
 
@@ -50,7 +56,7 @@ class Slot:
         self._view[_STATE_AT] = state
 
     def set_steps(self, steps: int) -> None:
-        """Change `Mark.steps`."""
+        """Change `Mark.steps`. Call `set_state` after it."""
         _STEPS.pack_into(self._view, _STEPS_AT, steps)
 
     def clear(self) -> None:
@@ -62,6 +68,38 @@ class Slot:
         self._view = memoryview(bytearray(_EMPTY))
 
 
+class _WrittenSlot(Slot):
+    """The place of one mark in a file that is not mapped. `write_out` gets its bytes after each change."""
+
+    __slots__ = ("_write_out", "_written")
+
+    def __init__(self, write_out: Callable[[memoryview], None]) -> None:
+        super().__init__(memoryview(bytearray(_EMPTY)))
+        self._write_out = write_out
+        self._written = _EMPTY
+
+    def write(self, mark: Mark) -> None:
+        super().write(mark)
+        self._flush()
+
+    def opened(self, message: bytes) -> None:
+        super().opened(message)
+        self._flush()
+
+    def set_state(self, state: int) -> None:
+        super().set_state(state)
+        self._flush()
+
+    def clear(self) -> None:
+        super().clear()
+        self._flush()
+
+    def _flush(self) -> None:
+        if (data := bytes(self._view)) != self._written:
+            self._written = data
+            self._write_out(self._view)
+
+
 class Marks:
     """The file of this process. It takes the place of the last one's, which a frozen process may still write to."""
 
@@ -71,6 +109,9 @@ class Marks:
         self._free: list[Slot] = []
         self._size = 0
         self._handle: int | None = None
+        self._mapped = True
+        self._writing = threading.RLock()
+        """Threads write one after the other, and none while the handle is closed: another file may get its number."""
         self.left: list[Mark] = []
         """What the process before has left."""
         try:
@@ -80,14 +121,14 @@ class Marks:
                 self.left = [Mark(*each) for each in _LAYOUT.iter_unpack(whole) if any(each[0])]
                 self._path.unlink()
             self._handle = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+            self._mapped = not _copies_on_write(self._handle)
         except OSError as error:
             self._give_up(error)
 
     def take(self) -> Slot:
         """An empty slot."""
         if not self._free:
-            view = memoryview(self._more(max(self._size, mmap.ALLOCATIONGRANULARITY)))
-            self._free = [Slot(view[at : at + _LAYOUT.size]) for at in range(0, len(view), _LAYOUT.size)]
+            self._free = self._more(max(self._size, mmap.ALLOCATIONGRANULARITY))
             self._slots += self._free
         return self._free.pop()
 
@@ -103,12 +144,31 @@ class Marks:
         self._close_handle()
 
     def _close_handle(self) -> None:
-        handle, self._handle = self._handle, None
+        with self._writing:
+            handle, self._handle = self._handle, None
         if handle is not None:
             os.close(handle)
 
-    def _more(self, size: int) -> mmap.mmap:
+    def _more(self, size: int) -> list[Slot]:
         offset, self._size = self._size, self._size + size
+        places = range(0, size, _LAYOUT.size)
+        if not self._mapped:
+            return [_WrittenSlot(partial(self._write_out, offset + at)) for at in reversed(places)]
+        view = memoryview(self._map(offset, size))
+        return [Slot(view[at : at + _LAYOUT.size]) for at in places]
+
+    def _write_out(self, offset: int, data: memoryview) -> None:
+        with self._writing:
+            try:
+                if self._handle is not None:
+                    os.pwrite(self._handle, data, offset)
+            except OSError as error:
+                self._give_up(error)
+                # Its marks stay as they are from now on, so they would blame turns that have long ended.
+                with suppress(OSError):
+                    self._path.unlink()
+
+    def _map(self, offset: int, size: int) -> mmap.mmap:
         if self._handle is not None:
             try:
                 # Write zeros, and leave no hole: on a full disk, the first write to a mapped hole would end the process.
@@ -125,3 +185,8 @@ class Marks:
         log.warning(
             "%s cannot be written, so a message that kills this process may go unnoticed: %s", self._path, error
         )
+
+
+def _copies_on_write(handle: int) -> bool:
+    """Btrfs has no table of inodes, and so reports none. Unlike its name, that also shows through a container's overlay."""
+    return os.fstatvfs(handle).f_files == 0

@@ -13,6 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from protocol.system.descriptors import keep_from_children
+
 log = logging.getLogger("cleancut.participant.turns")
 
 FILE: Final = "crash.txt"
@@ -43,6 +45,7 @@ class CauseOfDeath:
         with suppress(OSError):
             self._handle = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
             os.write(self._handle, f"{counted}\n".encode())
+            keep_from_children(self._handle)  # the crash of a forked child is not this process's
             faulthandler.enable(self._handle)
 
     def close(self) -> None:

@@ -15,6 +15,7 @@ from blake3 import blake3
 from participant.agents.failures.deaths import DEATHS_MAX, NOT_COUNTED, Mark, State, after_death
 from participant.agents.messages import RESERVED_PREFIX
 from participant.runtime.disk.marks import Marks
+from participant.runtime.replay.run import run_of
 from participant.runtime.turns.cause_of_death import CauseOfDeath
 from participant.runtime.turns.watch import Watch
 from protocol.ids import MESSAGE_ID_BYTES
@@ -126,7 +127,11 @@ class Suspects:
             )  # fmt: skip
         if suspect.watch is not None:
             suspect.watch.end()
-        suspect.watch = Watch(suspect.slot, lambda: min(len(host.journals.get(message.id, ())), NOT_COUNTED - 1))
+        suspect.watch = Watch(
+            suspect.slot,
+            lambda: min(len(host.journals.get(message.id, ())), NOT_COUNTED - 1),
+            partial(_only_waits, host),
+        )
         return suspect.watch
 
     def turn_over(self, suspect: Suspect, *, committed: bool) -> None:
@@ -183,6 +188,14 @@ class Suspects:
         if suspect.watch is not None:
             suspect.watch.end()
         return True
+
+
+def _only_waits(host: AgentHost) -> bool:
+    """Whether an agent's turn is in questions, calls or ``ctx.sleep``, and no step of it is at work. Any thread may ask."""
+    turn = host.turn
+    if turn is None or (calls := turn.context.calls) is None or turn.context.run is None:
+        return False
+    return calls.waiting == calls.running and bool(run_of(turn.context).order.calls)
 
 
 def _key(message: Envelope) -> bytes:

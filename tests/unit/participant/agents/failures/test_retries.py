@@ -213,3 +213,41 @@ def test_timers_that_failed_before_a_restore_delay_no_timer_after_it():
     set_timers(world, "later")
     run_all(world)
     assert worker.done == ["mended", "later"]
+
+
+@pytest.mark.parametrize("restored", [False, True])
+def test_in_the_order_of_the_agent_a_failing_timer_holds_up_all_messages_and_no_timer(restored):
+    worker = Strict("main")
+    worker.fails = frozenset({"bad", "worse"})
+    world = AgentWorld(worker)
+    set_timers(world, "bad", "worse")
+    for attempt in range(3):
+        put(world, worker.id, f"own {attempt}")
+        put(world, "agent/a", f"sent {attempt}")
+        set_timers(world, f"timer {attempt}")
+        run_all(world)
+        world.now = world.host.next_wake()
+        if restored:
+            world.host.load({}, mailbox=[data for _, data in world.host.unhandled()])
+            world.host.come_back("cluster", None, ())
+    worker.fails = frozenset({"bad"})
+    before = [] if restored else ["timer 0", "timer 1", "timer 2"]
+    set_timers(world, "later")
+    run_all(world)
+    assert worker.done == [*before, "worse", "later"]
+    worker.fails = frozenset()
+    world.now = world.host.next_wake()
+    run_all(world)
+    assert worker.done[len(before) + 2 :] == ["bad", *(f"{who} {at}" for at in range(3) for who in ("own", "sent"))]
+
+
+def test_in_the_order_of_the_agent_timers_wait_behind_a_failing_message_to_itself():
+    worker = Strict("main")
+    worker.fails = frozenset({"bad"})
+    world = AgentWorld(worker)
+    put(world, worker.id, "bad")
+    for _ in range(3):
+        set_timers(world, "timer")
+        run_all(world)
+        world.now = world.host.next_wake()
+    assert worker.done == []
