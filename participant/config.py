@@ -91,10 +91,12 @@ class ParticipantConfig:
     """File with the cluster's secret. Either this or `secret`."""
     secret: bytes | None = field(default=None, repr=False)
     """The secret itself."""
-    listen: str = "127.0.0.1:0"
-    """``host:port`` where other participants connect, with the transport ``websocket``. Port 0 takes a free one."""
+    listen: str = ""
+    """``host:port`` where other participants connect, with the transport ``websocket``. Without it: a free port at the address
+    from which this machine reaches the coordinators. That is loopback if they are on loopback. Port 0 takes a free one."""
     advertise: str = ""
-    """``host:port`` under which others reach `listen`, if it is another one."""
+    """``host:port`` under which others reach `listen`, if it is another one. In place of ``0.0.0.0``, others are told the address from
+    which this machine reaches the coordinators."""
     targets: Sequence[str] | None = None
     """Participants that agents here send to. Without it: all. Fewer channels make epochs of large clusters cheaper."""
     expire_keys: bool = False

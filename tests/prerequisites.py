@@ -24,6 +24,10 @@ DEBIAN_PACKAGES = {
     "mosquitto_passwd": "mosquitto",
     "mariadbd": "mariadb-server-core",
     "initdb": "postgresql",
+    "ip": "iproute2",
+    "nft": "nftables",
+    "nsenter": "util-linux",
+    "unshare": "util-linux",
 }
 """Program -> package, if their names differ."""
 
@@ -76,6 +80,16 @@ def program(name: str) -> str:
         package = DEBIAN_PACKAGES.get(name, name)
         leave_out(f"{name} is not installed. On Debian or Ubuntu, as root: apt-get install {package}")
     return found
+
+
+def need_namespaces() -> None:
+    """For a test that makes network namespaces and drops packets in them. Only root may; for others the test is left out."""
+    program("ip")
+    program("nsenter")
+    command = [program("unshare"), "--net", program("nft"), "add table ip trial"]
+    tried = subprocess.run(command, capture_output=True, text=True, check=False)
+    if tried.returncode:
+        leave_out(f"this test's network namespaces cannot be made; run it as root: {tried.stderr.splitlines()[0]}")
 
 
 @contextmanager

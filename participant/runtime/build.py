@@ -18,7 +18,8 @@ from participant.runtime.steps.settlement import dry_run_backend, make_backend
 from protocol.errors import ConfigError, StoreError
 from protocol.ids import ClusterIdentity
 from protocol.keys import ClusterKeys, read_secret, trust
-from protocol.system.failpoints import arm_failpoints
+from protocol.settings import read_api_address
+from protocol.system.failpoints import arm_failpoints, armed
 from protocol.system.folder import FORKS_FOLDER
 
 if TYPE_CHECKING:
@@ -236,6 +237,8 @@ def make_wire(config: ParticipantConfig, keys: ClusterKeys) -> Transport:
             keys=keys,
             listen=config.listen,
             advertise=config.advertise,
+            # A process with failpoints stays on loopback.
+            coordinators=() if armed() else [read_api_address("coordinators", each)[0] for each in config.coordinators],
         )
     from participant.runtime.transports.mqtt import MqttSettings, MqttTransport, client_tls
 

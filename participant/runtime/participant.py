@@ -106,7 +106,8 @@ class Participant:
             init``.
         secret_file: File with the cluster's secret.
         secret: The secret itself.
-        listen: ``host:port`` where other participants connect, with the transport ``websocket``.
+        listen: ``host:port`` where other participants connect, with the transport ``websocket``. Without it: a free port at the address
+            from which this machine reaches the coordinators.
         advertise: ``host:port`` under which others reach `listen`, if it is another one.
         targets: Participants that agents here send to.
         expire_keys: Forget the key of a step when its last use is older than the oldest kept epoch.
@@ -149,7 +150,7 @@ class Participant:
         ca_file: str | None = None,
         secret_file: str | None = None,
         secret: bytes | None = None,
-        listen: str = "127.0.0.1:0",
+        listen: str = "",
         advertise: str = "",
         targets: Sequence[str] | None = None,
         expire_keys: bool = False,

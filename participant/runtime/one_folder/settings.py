@@ -73,7 +73,7 @@ class NamedFolder:
         wrong = [name for name in _FOR_CLUSTERS if given[name]]
         if given["transport"] not in {"websocket", "memory"}:
             wrong.append("transport")
-        if given["listen"] != "127.0.0.1:0":
+        if given["listen"] not in {"", "127.0.0.1:0"}:
             wrong.append("listen")
         if wrong:
             way = how_to_grow(self.path) if self._described else "`cleancut keys init` makes the folder of a cluster"

@@ -264,7 +264,7 @@ async def test_a_port_in_use_is_a_configuration_error_that_names_it(sockets: Net
             await sockets.join("a", listen=f"127.0.0.1:{port}")
 
 
-@pytest.mark.parametrize("listen", ["", "127.0.0.1", "http://x:1", "x:y", ":1", "127.0.0.1:1/path", "h:99999"])
+@pytest.mark.parametrize("listen", ["127.0.0.1", "http://x:1", "x:y", ":1", "127.0.0.1:1/path", "h:99999"])
 async def test_what_is_not_host_and_port_is_refused(listen: str) -> None:
     with pytest.raises(ConfigError, match="listen"):
         WebSocketTransport(cluster=CLUSTER, participant=participant_id("a"), keys=KEYS, listen=listen)

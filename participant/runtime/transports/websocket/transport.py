@@ -38,17 +38,21 @@ from participant.runtime.transports.large_frames import (
     keep_buffer_short,
     pieces,
 )
+from participant.runtime.transports.own_address import is_wildcard, own_address
 from participant.runtime.transports.websocket.connection import CLOSE_SECONDS, WebSocket
 from participant.runtime.transports.websocket.framing import ABNORMAL, POLICY_VIOLATION, TRY_AGAIN_LATER, Closed
 from participant.runtime.transports.websocket.opening import NotUpgraded, accept, connect
 from protocol.errors import ConfigError, WireError
 from protocol.ids import ChannelId, ClusterName, ParticipantId
 from protocol.limits import HANDSHAKES_MAX, MIB, PARTICIPANTS_MAX, SEND_BUFFER_BYTES
+from protocol.settings import address_text
 from protocol.system.descriptors import keep_from_children
 from protocol.system.failpoints import is_loopback
 from protocol.system.open_files import Shortage, files_max, is_shortage, raise_limit
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from protocol.keys import ClusterKeys
     from protocol.ports import FrameSink
 
@@ -122,8 +126,9 @@ class WebSocketTransport:
         cluster: ClusterName,
         participant: ParticipantId,
         keys: ClusterKeys,
-        listen: str = "127.0.0.1:0",
+        listen: str = "",
         advertise: str = "",
+        coordinators: Sequence[str] = (),
     ) -> None:
         """Set up. The port is opened by `start`.
 
@@ -131,16 +136,16 @@ class WebSocketTransport:
             cluster: Name of the cluster. Both ends of a connection must have the same.
             participant: This participant.
             keys: The cluster's keys.
-            listen: ``host:port``; port 0 takes a free one.
+            listen: ``host:port``; port 0 takes a free one. Default: loopback if all coordinators are there, else `own_address`.
             advertise: ``host:port`` under which peers reach this participant; default: where it listens.
+            coordinators: Their hosts.
         """
         self._cluster = cluster
         self._me = participant
         self._keys = keys
-        self._host, self._port = _host_port("listen", listen)
-        self._advertise = advertise
-        if advertise:
-            _host_port("advertise", advertise)
+        self._host, self._port = _host_port("listen", listen) if listen else ("", 0)
+        self._advertised = _host_port("advertise", advertise) if advertise else ("", 0)
+        self._coordinators = coordinators
         self._sink: FrameSink | None = None
         self._peers: dict[str, str] = {}
         self._dialing: dict[str, asyncio.Task[Any]] = {}
@@ -156,7 +161,7 @@ class WebSocketTransport:
     @property
     def address(self) -> str:
         """``ws://host:port``."""
-        return f"ws://{self._advertise or f'{_bracket(self._host)}:{self._port}'}"
+        return f"ws://{address_text(*self._advertised)}"
 
     async def start(self, sink: FrameSink) -> None:
         """Bind and listen.
@@ -168,6 +173,9 @@ class WebSocketTransport:
         raise_limit(PARTICIPANTS_MAX + HANDSHAKES_MAX + _FILES_KEPT)
         loop = asyncio.get_running_loop()
         self._shortage = Shortage.of(loop)
+        if not self._host:
+            alone = all(map(is_loopback, self._coordinators))
+            self._host = "127.0.0.1" if alone else await own_address(self._coordinators)
         try:
             self._server = await loop.create_server(self._protocol, self._host, self._port, backlog=128)
         except OSError as error:
@@ -176,10 +184,17 @@ class WebSocketTransport:
         for listening in self._server.sockets:
             keep_from_children(listening.fileno())
         self._port = self._server.sockets[0].getsockname()[1]
+        host, port = self._advertised
+        if not host or is_wildcard(host):
+            host = self._host
+        if is_wildcard(host):
+            host = await own_address(self._coordinators, self._server.sockets[0].family)
+        self._advertised = host, port or self._port
         if not is_loopback(self._host):
             log.warning(
-                "listening on %s: frames are authenticated, not encrypted; whoever can watch this network reads the messages",
-                f"{_bracket(self._host)}:{self._port}",
+                "listening on %s, as %s: frames are authenticated, not encrypted; whoever can watch this network reads the messages",
+                address_text(self._host, self._port),
+                self.address,
             )
 
     def set_peers(self, peers: dict[str, str]) -> None:
@@ -472,10 +487,6 @@ def _host_port(setting: str, text: str) -> tuple[str, int]:
     if not host or port is None or parts.path:
         raise ConfigError(setting, f"{text!r} is not host:port")
     return host, port
-
-
-def _bracket(host: str) -> str:
-    return f"[{host}]" if ":" in host else host
 
 
 def _bind_problem(where: str, error: OSError) -> str:

@@ -1,0 +1,69 @@
+"""Finds an address of this machine that other participants can reach, where the settings name none.
+
+All participants reach the coordinators. So the address from which this machine reaches them is in a network that the others share.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import logging
+import socket
+from typing import TYPE_CHECKING, Final
+
+from participant.runtime.base.threads import in_thread
+from protocol.system.failpoints import is_loopback
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+log = logging.getLogger("cleancut.participant.websocket")
+
+LOOKUP_SECONDS: Final = 2.0
+"""For one name. A participant must be able to start while the name service does not answer."""
+
+
+def is_wildcard(host: str) -> bool:
+    """Whether this means all addresses of a machine, as ``0.0.0.0`` and ``::`` do. Nobody else can connect to it."""
+    try:
+        return ipaddress.ip_address(host).is_unspecified
+    except ValueError:
+        return host == "0"
+
+
+async def own_address(coordinators: Sequence[str], family: int = socket.AF_UNSPEC) -> str:
+    """The address that leads to the first coordinator elsewhere; or else that of this machine's name; or else loopback.
+
+    Args:
+        coordinators: Their hosts. In a container their names may not exist yet.
+        family: Of the address that is wanted.
+    """
+    unknown = []
+    for host in (*coordinators, socket.gethostname()):
+        try:
+            async with asyncio.timeout(LOOKUP_SECONDS):
+                source = await in_thread(_source_towards, host, family)
+        except (OSError, UnicodeError):
+            unknown.append(host)
+            continue
+        if not is_loopback(source):
+            return source
+    if lacking := [host for host in unknown if host in coordinators and not is_loopback(host)]:
+        log.warning(
+            "no route to %s, so only participants on this machine can reach this one; if there are others, set listen= to an address of this machine",
+            ", ".join(lacking),
+        )
+    return "::1" if family == socket.AF_INET6 else "127.0.0.1"
+
+
+def _source_towards(host: str, family: int) -> str:
+    """Connecting a UDP socket sends nothing: the kernel only chooses the route. Blocks."""
+    problem = OSError(f"{host} has no address")
+    for found, kind, _, _, place in socket.getaddrinfo(host, 9, family, socket.SOCK_DGRAM):
+        try:
+            with socket.socket(found, kind) as route:
+                route.connect(place)
+                return str(route.getsockname()[0])
+        except OSError as error:
+            problem = error
+    raise problem
