@@ -27,6 +27,9 @@ class EffectBackend(Protocol):
     - ``is_a_copy()``, called if the participant's folder is an older copy. These three run in a thread, and may block.
     - ``async expire(...)`` and ``async spare(...)``, as in `EffectLedger`. Without them only `prune` deletes entries.
     - ``archived_view()``, for a ledger that keeps old entries out of memory.
+    - ``async perhaps_undone(fence, *, of=None, closed_from=None)``, for a ledger that holds the steps of other participants, too.
+      It returns what `loose` does, and entries that were closed in the epoch ``closed_from`` or later. With ``of``, it returns
+      only those for whose agent ``of(agent)`` is true.
     - ``statistics() -> dict[str, int]``, for `Participant.statistics`.
     """
 

@@ -8,6 +8,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable
 
     from participant.effects.backend import EffectBackend
+    from participant.effects.entries import Entry
     from participant.runtime.steps.view import LedgerView
     from protocol.outputs.output import FencingToken
 
@@ -24,6 +25,8 @@ class BackendExtras:
         self.is_a_copy: Callable[[], None] = getattr(backend, "is_a_copy", _nothing)
         self.covers: Callable[[str], bool] = getattr(backend, "covers", lambda _ledger: True)
         self.archived_view: Callable[[], LedgerView | None] = getattr(backend, "archived_view", _nothing)
+        self.perhaps_undone: Callable[..., Coroutine[None, None, list[Entry]]] | None
+        self.perhaps_undone = getattr(backend, "perhaps_undone", None)
         self.statistics: Callable[[], dict[str, int]] = getattr(backend, "statistics", dict)
         self.expire: Callable[..., Coroutine[None, None, None]] | None = getattr(backend, "expire", None)
         self.spare: Callable[[Iterable[str], FencingToken], Coroutine[None, None, None]] | None

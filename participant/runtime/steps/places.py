@@ -107,7 +107,7 @@ class Places:
             undone: The result of `rolled_back`.
         """
         found: dict[str, list[Entry]] = {}
-        entries, partial = await self._ledger.ask(lambda: self._perhaps_undone(history))
+        entries, partial = await self._ledger.ask(lambda: self._perhaps_undone(history, undone))
         for entry in entries:
             if lost := history.lost(entry):
                 await self._say(entry.token, lost)
@@ -126,14 +126,19 @@ class Places:
                 if not each.empty:
                     self._absent[agent] = each
 
-    async def _perhaps_undone(self, history: History) -> tuple[list[Entry], bool]:
+    async def _perhaps_undone(self, history: History, undone: Expected) -> tuple[list[Entry], bool]:
         # The ledger may know that a turn has ended although the log does not have that turn.
         logged, backend = bool(history.participant), self._ledger.backend
+        closed_from = history.base if history.session else None
+        if (read := self._ledger.extras.perhaps_undone) is not None:
+            here = {host.id for host in undone.hosts}
+            # Turns that the log has lost may be of agents that have gone since, and a renamed agent's steps have its old name.
+            everybody = history.session or history.ancestry.named
+            of = None if everybody else lambda agent: agent in here or agent in undone.shards
+            return await read(self._ledger.fence(), of=of, closed_from=closed_from), False
         if self._ledger.extras.archived_view() is None:
             return await (backend.entries(tuple(State)) if logged else backend.loose()), False
-        entries, partial = await self._ledger.search(
-            lambda view: view.perhaps_undone(history.base if history.session else None)
-        )
+        entries, partial = await self._ledger.search(lambda view: view.perhaps_undone(closed_from))
         return [entry for entry in entries if logged or entry.loose], partial
 
     @property

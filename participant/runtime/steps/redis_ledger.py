@@ -9,11 +9,12 @@ for replicas. `redis_history` notices a loss that happens anyway.
 
 Keys::
 
-    cleancut:{<cluster>}:fence         hash    incarnation, and s:<participant> -> session
+    cleancut:{<cluster>}:fence         hash    incarnation, s:<participant> -> session, and the last reopening
     cleancut:{<cluster>}:e:<token>     hash    one entry
     cleancut:{<cluster>}:all           zset    token by time of its claim
     cleancut:{<cluster>}:open          zset    the same, of those without end
     cleancut:{<cluster>}:closed        zset    token by the newest epoch that can bring its position back
+    cleancut:{<cluster>}:closed:not    set     all other tokens, so that nobody has to read both lists to find them
     cleancut:{<cluster>}:moved         set     tokens that other places have had
     cleancut:{<cluster>}:history       hash    counters and gaps (`redis_history`)
 
@@ -61,23 +62,37 @@ if tonumber(incarnation) > highest then redis.call('HSET', fence, 'incarnation',
 if tonumber(session) > newest then redis.call('HSET', fence, 's:' .. participant, session) end
 if op == 'open' then return {'ok'} end
 
+local unclosed = closed .. ':not'
+if op == 'index' then
+  for index = 5, #ARGV do
+    local belongs = redis.call('ZSCORE', all, ARGV[index]) and not redis.call('ZSCORE', closed, ARGV[index])
+    redis.call(belongs and 'SADD' or 'SREM', unclosed, ARGV[index])
+  end
+  return {'ok'}
+end
 if op == 'close' then
   local after = ARGV[5]
   for index = 6, #ARGV do
     if redis.call('EXISTS', prefix .. ARGV[index]) == 1 then
       redis.call('HSET', prefix .. ARGV[index], 'closed_after', after, 'closed_in', incarnation)
       redis.call('ZADD', closed, after, ARGV[index])
+      redis.call('SREM', unclosed, ARGV[index])
     end
   end
   return {'ok'}
 end
 if op == 'reopen' then
+  -- Each participant that joins asks again. But the fence lets no older incarnation close anything after the first time.
+  local last = redis.call('HMGET', fence, 'reopened_in', 'reopened_from')
+  if last[1] == incarnation and tonumber(last[2]) <= tonumber(ARGV[5]) then return {'ok'} end
   for _, token in ipairs(redis.call('ZRANGEBYSCORE', closed, ARGV[5], '+inf')) do
     if tonumber(redis.call('HGET', prefix .. token, 'closed_in') or '0') < tonumber(incarnation) then
       redis.call('HSET', prefix .. token, 'closed_after', '-1')
       redis.call('ZREM', closed, token)
+      redis.call('SADD', unclosed, token)
     end
   end
+  redis.call('HSET', fence, 'reopened_in', incarnation, 'reopened_from', ARGV[5])
   return {'ok'}
 end
 local spared = closed .. ':spared'
@@ -122,6 +137,7 @@ if op == 'claim' or op == 'put-back' then
   local doubtful = gaps ~= '' and op == 'claim' and redis.call('HGET', key, 'ended_with') ~= all_gaps
   redis.call('DEL', key)
   redis.call('ZREM', closed, token)
+  redis.call('SADD', unclosed, token)
   redis.call('HSET', key, 'state', 'claimed', 'claim_id', claim_id, unpack(ARGV, 10))
   if elsewhere == '1' then redis.call('SADD', moved, token) end
   redis.call('ZADD', all, at, token)
@@ -145,6 +161,7 @@ end
 if op == 'place' then
   redis.call('HSET', key, 'places', ARGV[6], 'closed_after', '-1')
   redis.call('ZREM', closed, token)
+  redis.call('SADD', unclosed, token)
   redis.call('SADD', moved, token)
   return answer('known')
 end
@@ -334,11 +351,48 @@ class RedisEffects:
 
     async def loose(self) -> list[Entry]:
         """See `EffectBackend.loose`."""
+        return await self.perhaps_undone(None)
+
+    async def perhaps_undone(
+        self, fence: FencingToken | None, *, of: Callable[[str], bool] | None = None, closed_from: int | None = None
+    ) -> list[Entry]:
+        """See `EffectBackend`. It costs nothing for the steps of turns that were closed before."""
+        keys = self._keys
+        tokens = await self._unclosed(fence) | set(await self._call(self._redis.smembers(keys[5])))
+        if closed_from is not None:
+            tokens.update(await self._call(self._redis.zrangebyscore(keys[3], closed_from, "+inf")))
+        return await self._read(sorted(tokens) if of is None else await self._of_agents(sorted(tokens), of))
+
+    async def _unclosed(self, fence: FencingToken | None) -> set[bytes]:
+        """Tokens whose turns are not closed. Older builds do not keep their set; with a fence it is mended."""
+        every, closed = self._keys[1], self._keys[3]
+        unclosed = f"{closed}:not"
+        pipe = self._redis.pipeline(transaction=False)
+        pipe.zcard(every)
+        pipe.zcard(closed)
+        pipe.smembers(unclosed)
+        count, closed_count, listed = await self._call(pipe.execute())
+        if len(listed) == count - closed_count:
+            return set(listed)
         # This is not done in a script, since the server would answer nobody else meanwhile.
-        closed = set(await self._call(self._redis.zrange(self._keys[3], 0, -1)))
-        moved = await self._call(self._redis.smembers(self._keys[5]))
-        tokens = await self._call(self._redis.zrange(self._keys[1], 0, -1))
-        return await self._read([token for token in tokens if token not in closed or token in moved])
+        ended = set(await self._call(self._redis.zrange(closed, 0, -1)))
+        found = set(await self._call(self._redis.zrange(every, 0, -1))) - ended
+        if fence is not None:
+            wrong = sorted(found.symmetric_difference(listed))
+            for start in range(0, len(wrong), _READ_AT_ONCE):
+                await self._run("index", fence, *wrong[start : start + _READ_AT_ONCE])
+        return found
+
+    async def _of_agents(self, tokens: list[bytes], wanted: Callable[[str], bool]) -> list[bytes]:
+        found: list[bytes] = []
+        prefix = self._keys[4]
+        for start in range(0, len(tokens), _READ_AT_ONCE):
+            some, pipe = tokens[start : start + _READ_AT_ONCE], self._redis.pipeline(transaction=False)
+            for token in some:
+                pipe.hget(prefix + token.decode(), "agent")
+            agents = await self._call(pipe.execute())
+            found += [token for token, agent in zip(some, agents, strict=True) if agent and wanted(_text(agent))]
+        return found
 
     async def close_turn(self, tokens: Iterable[str], after: int, fence: FencingToken) -> None:
         """See `EffectBackend.close_turn`."""

@@ -3,10 +3,14 @@
 import secrets
 
 import pytest
+import redis
 
 from participant.runtime.steps.redis_ledger import RedisEffects
 from tests.conformance.test_effect_backends import *  # noqa: F403 - all of its tests, with the `reopen` below
+from tests.conformance.test_effect_backends import FENCE, NEWER, entry
+from tests.integration.in_process.test_on_demand import CHARGED, NAMES, Hosts, Note
 from tests.redis_server import RedisServer
+from tests.waiting import until
 
 
 @pytest.fixture(scope="module")
@@ -30,3 +34,78 @@ async def reopen(server):
     yield make
     for backend in made:
         await backend.aclose()
+
+
+@pytest.fixture
+def client(server):
+    with redis.Redis.from_url(server.url) as made:
+        yield made
+
+
+def calls(client, *commands):
+    counted = client.info("commandstats")
+    return sum(counted.get(f"cmdstat_{each}", {}).get("calls", 0) for each in commands)
+
+
+async def steps(effects, agents):
+    """One step of each agent. Those with an even number are closed, in the epoch of that number."""
+    for number, agent in enumerate(agents):
+        made = entry(number)
+        made.agent = agent
+        await effects.claim(made, FENCE)
+        if number % 2 == 0:
+            await effects.close_turn([made.token], number, FENCE)
+
+
+async def test_only_the_steps_of_some_agents_and_of_late_epochs_are_read(effects, client):
+    await steps(effects, ["a/1", "a/1", "a/2", "a/2", "a/1"])
+    client.config_resetstat()
+    assert [each.ordinal for each in await effects.perhaps_undone(FENCE, of="a/1".__eq__)] == [1]
+    assert (calls(client, "hgetall"), calls(client, "zrange")) == (1, 0)
+    assert [each.ordinal for each in await effects.perhaps_undone(FENCE, closed_from=2)] == [1, 2, 3, 4]
+
+
+async def test_the_steps_of_an_older_build_are_found_and_get_into_the_index(effects, client):
+    await steps(effects, ["a/1"] * 4)
+    index = f"{effects._keys[3]}:not"
+    assert client.delete(index) == 1
+    client.sadd(index, entry(0).token)
+    assert [each.ordinal for each in await effects.perhaps_undone(FENCE)] == [1, 3]
+    assert client.smembers(index) == {entry(1).token.encode(), entry(3).token.encode()}
+
+
+async def test_a_rollback_is_told_once_unless_it_goes_further_back(effects, client):
+    await steps(effects, ["a/1"] * 5)
+    await effects.reopen(4, NEWER)
+    client.config_resetstat()
+    await effects.reopen(4, NEWER)
+    assert calls(client, "zrangebyscore") == 0
+    await effects.reopen(2, NEWER)
+    assert [each.ordinal for each in await effects.loose()] == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("durability", ["epoch", "turn"])
+async def test_a_join_and_a_leave_read_no_finished_steps(server, client, tmp_path, durability):
+    CHARGED.clear()
+    client.flushall()
+    async with Hosts("memory", tmp_path) as world:
+        world.durability = durability
+        first = await world.host("a", effects=server.url)
+        for name in NAMES:
+            await first.ingest(name, Note(1, "keyed"))
+        await first.wait_idle()
+        await until(lambda: not client.keys("*:closed:not"))
+        await world.coordinator.epoch()
+        client.config_resetstat()
+        second = await world.host("b", effects=server.url)
+        await world.balanced()
+        await world.leave("a")
+        await world.balanced()
+        await until(
+            lambda: second._driver.steps._places.learning is None or second._driver.steps._places.learning.done()
+        )
+        assert calls(client, "hgetall") < len(NAMES) / 2
+        for name in NAMES:
+            await second.ingest(name, Note(2, "keyed"))
+        await world.have({name: [1, 2] for name in NAMES})
+        assert list(CHARGED.values()) == [1] * len(NAMES)
