@@ -166,6 +166,8 @@ class EffectLedger:
         self.archived = 0
         """See `Archived.generation`. The backend puts an archived entry back before it asks about its token."""
         self._spared: set[str] = set()
+        self._writer: FencingToken | None = None
+        """The token that was admitted last. It comes with each claim and each end, and needs no second check."""
 
     # --- deciding -----------------------------------------------------------------------------------------------------
 
@@ -176,7 +178,9 @@ class EffectLedger:
             FencedError: It is older than what was seen.
         """
         known = (self.fence.incarnation, self.fence.sessions.get(fence.participant, 0))
+        self._writer = None
         self.fence.admit(fence, _WHERE)
+        self._writer = fence
         if known == (fence.incarnation, fence.session):
             return None
         return Fenced(fence.participant, fence.incarnation, fence.session)
@@ -414,6 +418,7 @@ class EffectLedger:
             case Spared(tokens=tokens):
                 self._spared.update(token for token in tokens if token in self.entries)
             case Fenced():
+                self._writer = None
                 self.fence.incarnation = max(self.fence.incarnation, change.incarnation)
                 self.fence.sessions[change.participant] = max(
                     self.fence.sessions.get(change.participant, 0), change.session
@@ -442,7 +447,7 @@ class EffectLedger:
         self.entries[token] = msgspec.structs.replace(self.entries[token], **changes)
 
     def _admitted(self, fence: FencingToken) -> list[Change]:
-        fenced = self.admit(fence)
+        fenced = None if fence is self._writer else self.admit(fence)
         return [] if fenced is None else [fenced]
 
     def _entry(self, token: str) -> Entry:

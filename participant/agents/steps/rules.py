@@ -452,7 +452,7 @@ def step_call(
             if given[option] is not _DEFAULTS[option]
             and len(arguments) <= taken.after
             and not isinstance(given[option], Codec)
-            and goes_to_function(_name_of(function), option, taken)
+            and goes_to_function(signature.name, option, taken)
         }
         if "timeout" in theirs and isinstance(timeout, int | float) and 0 < timeout < _TIMEOUT_SECONDS_MAX:
             # The function's own limit comes first. The default ends a call that does not keep it.
@@ -460,7 +460,7 @@ def step_call(
         keywords = {**keywords, **theirs}
         mine: list[Any] = [_DEFAULTS[option] if option in theirs else given[option] for option in OPTIONS]
         key, timeout, repeatable, codec, name, retry, resolve, idempotent, intent, diverged = mine
-    shown_name = name if name is not None else _name_of(function)
+    shown_name = signature.name if name is None else name
     if not shown_name or len(shown_name) > STEP_NAME_CHARS_MAX or not shown_name.isprintable():
         raise ValueError(f"step: {ascii(shown_name)[:80]} is no name for a step; give one with name=...")
     if diverged not in {"refuse", "replay", "ask"}:
@@ -682,6 +682,7 @@ def is_async(function: Callable[..., Any]) -> bool:
 class _Signature(NamedTuple):
     """What a step's function takes and returns."""
 
+    name: str
     wants_token: bool
     is_async: bool
     result: Schema | str
@@ -723,7 +724,8 @@ def _signature_cached(function: Callable[..., Any]) -> _Signature:
         result: Schema | str = Schema(declared)
     except TypeError as error:
         result = str(error)
-    return _Signature(wants_token, is_async(function), result, owner_of(function), taken_by(parameters, bound))
+    takes = taken_by(parameters, bound)
+    return _Signature(_name_of(function), wants_token, is_async(function), result, owner_of(function), takes)
 
 
 def nanoseconds(timeout: object, what: str) -> int:

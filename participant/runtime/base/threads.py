@@ -9,8 +9,10 @@ that was reported as durable.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import threading
+import weakref
 from concurrent.futures import Executor, Future
 from functools import partial
 from queue import SimpleQueue
@@ -18,6 +20,8 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+    _Work = tuple[asyncio.Future[Any], Callable[..., Any], tuple[Any, ...]]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -71,6 +75,58 @@ class DaemonThreads(Executor):
                     del result
             del future, work
             self._idle.release()
+
+
+class SerialThread(Executor):
+    """One thread for `loop.run_in_executor`, which does its work in order.
+
+    A log hands each batch to its thread. A pool would make a future with a lock for that, and chain it to one of the
+    loop, which takes more CPU than the batch itself. This makes the loop's future alone.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._work: SimpleQueue[_Work | None] = SimpleQueue()
+        self._thread = threading.Thread(target=_serve, args=(self._work,), name=name, daemon=True)
+        self._end = weakref.finalize(self, self._work.put, None)
+
+    def submit(self, fn: Callable[..., T], /, *args: Any) -> asyncio.Future[T]:  # type: ignore[override]  # noqa: ANN401 - asyncio takes its own future as it is
+        """Run a function after all earlier ones. Call this on the event loop."""
+        if not self._end.alive:
+            raise RuntimeError(f"the thread {self._thread.name} has ended")
+        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self._work.put((future, fn, args))
+        if self._thread.ident is None:
+            self._thread.start()
+        return future
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:  # noqa: FBT001, FBT002 - as its base
+        """End the thread once its work is done."""
+        self._end()
+        if wait and self._thread.ident is not None:
+            self._thread.join()
+
+
+def _serve(work: SimpleQueue[_Work | None]) -> None:
+    while (item := work.get()) is not None:
+        _do(*item)
+        del item  # it holds the log, which must be free to go
+
+
+def _do(future: asyncio.Future[Any], function: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
+    if future.cancelled():
+        return
+    end: Callable[[Any], None]
+    try:
+        end, outcome = future.set_result, function(*arguments)
+    except BaseException as error:  # noqa: BLE001 - it is given to whoever waits
+        end, outcome = future.set_exception, error
+    with contextlib.suppress(RuntimeError):  # the loop is closed, so nobody waits
+        future.get_loop().call_soon_threadsafe(_end_if_awaited, future, end, outcome)
+
+
+def _end_if_awaited(future: asyncio.Future[Any], end: Callable[[Any], None], outcome: object) -> None:
+    if not future.done():
+        end(outcome)
 
 
 _threads: Final = DaemonThreads(THREADS_MAX, "participant-store")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING
 
+from participant.runtime.base.threads import SerialThread
 from protocol.errors import FencedError, StoreError
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ class GroupCommit:
         self.log = log
         self._on_durable = on_durable
         self._on_failure = on_failure
-        self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="cleancut log")
+        self._thread = SerialThread("cleancut log")
         self._waiters: list[tuple[int, asyncio.Future[None]]] = []
         """Callers that wait for a record to be durable, ascending by its number."""
         self._task: asyncio.Task[None] | None = None

@@ -49,8 +49,9 @@ def in_own_lane(make: Callable[[], asyncio.Task[Any]], variables: contextvars.Co
         task = make()
     finally:
         LANE.reset(before)
-    for each in filter(None, (asyncio.current_task(), task)):
-        order.add_task(each)
+    if (starter := asyncio.current_task(order.loop)) is not None:
+        order.tasks[starter] = None
+    order.add_task(task)
     return task
 
 

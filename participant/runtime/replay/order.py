@@ -66,10 +66,10 @@ class Order:
     """The order of one run of a turn.
 
     Args:
-        seen: Learns of each new sight.
+        seen: Learns of new sights that could have come otherwise.
     """
 
-    def __init__(self, seen: Callable[[Sight], None]) -> None:
+    def __init__(self, seen: Callable[[list[Sight]], None]) -> None:
         self._seen = seen
         self.loop = asyncio.get_running_loop()
         self.trail: Trail | None = None
@@ -134,13 +134,15 @@ class Order:
     def ready(self, wait: Wait) -> None:
         """A call has ended, or a timer has run out."""
         self._ready[wait.of] = wait
-        self.wake()
+        if not self._looks:
+            self.wake()
 
     def drop(self, wait: Wait) -> None:
         """Nobody waits for it any more."""
+        of = wait.of
         for among in (self.calls, self.timers, self._ready, self._ranked):
-            if among.get(wait.of) is wait:
-                del among[wait.of]
+            if among and among.get(of) is wait:
+                del among[of]
 
     def changed(self) -> None:
         """The turn has made or given up a call or a timer. That matters only if something is held back."""
@@ -182,13 +184,15 @@ class Order:
         self.wake()
 
     def _rests(self) -> bool:
-        looked = list(islice(self.tasks, _TASKS_LOOKED_AT))
-        done = [task for task in looked if task.done()]
-        for task in done:
-            del self.tasks[task]
-        # Nothing public tells whether a task waits. anyio reads this attribute, too.
-        waiters = (getattr(task, "_fut_waiter", None) for task in looked)
-        return not done and all(waiter is not None and not waiter.done() for waiter in waiters)
+        rests = True
+        for task in list(islice(self.tasks, _TASKS_LOOKED_AT)):
+            # Nothing public tells whether a task waits. anyio reads this attribute, too.
+            waiter = getattr(task, "_fut_waiter", None)
+            if waiter is None or waiter.done():
+                rests = False
+                if task.done():
+                    del self.tasks[task]
+        return rests
 
     def _hand_out(self, trail: Trail) -> bool:
         """Let some of the turn go on. Returns False if none of it can yet."""
@@ -299,7 +303,7 @@ class Order:
 
     def _add(self, waits: Iterable[Wait]) -> None:
         assert self.trail is not None, "nothing is handed out before it is read"
-        joins = False
+        joins, raced_sights = False, []
         for wait in waits:
             kind, lane = wait.of[:2]
             if wait.parks:
@@ -317,7 +321,9 @@ class Order:
             self.trail.add(sight)
             joins = True
             if raced:
-                self._seen(sight)
+                raced_sights.append(sight)
+        if raced_sights:
+            self._seen(raced_sights)
 
 
 def _waits_outside(task: asyncio.Task[Any]) -> bool:

@@ -291,9 +291,8 @@ class Run:
 
     def raise_recorded(self, begun: Begun) -> None:
         """Raise the error that an earlier run has seen of this call, if it has seen one."""
-        trail, call = self.trail, begun.call
-        error = trail.errors.get(begun.of) if trail.errors else None
-        if error is None:
+        trail, call = self.order.trail, begun.call
+        if trail is None or (error := trail.errors.get(begun.of)) is None:
             return
         made = None if call is None else self.matcher.earlier.get(call.position)
         if call is None or made is None or made.intent == call.intent or call.diverged == "replay":
@@ -302,8 +301,10 @@ class Run:
 
     async def through(self, begun: Begun, work: Callable[[], Coroutine[Any, Any, Any]]) -> Any:  # noqa: ANN401 - the call's own
         """Do a call, and end as it has ended when its time has come."""
-        order, task = self.order, asyncio.current_task()
-        self._refuse_if_parked()
+        order = self.order
+        task = asyncio.current_task(order.loop)
+        if order.closed:
+            self._refuse_if_parked()
         order.tasks.pop(task, None)  # type: ignore[arg-type]  # None is never there
         lane = LANE.set(NO_LANE)
         value, error = None, None
@@ -374,7 +375,7 @@ class Run:
             begun.give = give
             self.order.ready(begun)
         await future
-        if error is not self.calls.parking:
+        if self.order.closed and error is not self.calls.parking:
             self._refuse_if_parked()
         if self._context.closed:
             raise asyncio.CancelledError
@@ -388,6 +389,7 @@ class Run:
             self.order.close()
 
     def _refuse_if_parked(self) -> None:
+        """The order is closed in both cases, so callers look at that first."""
         if (parking := self.calls.parking) is not None:
             self._swallowed += 1
             raise asyncio.CancelledError if self._swallowed > _SWALLOWED_MAX else parking
@@ -395,7 +397,8 @@ class Run:
             raise asyncio.CancelledError
 
     def _cancel_if_over(self) -> None:
-        self._refuse_if_parked()
+        if self.order.closed:
+            self._refuse_if_parked()
         if self._context.closed:
             raise asyncio.CancelledError
 
@@ -433,10 +436,10 @@ class Run:
             self._ledger.keep_soon(self._context, trail, durable=True)
         return noted
 
-    def _seen(self, sight: Sight) -> None:
+    def _seen(self, sights: list[Sight]) -> None:
         if self._ledger is not None and self.order.trail is not None:
             # The effect ledger has the order of results by their times, so these need no sync of their own.
-            durable = bool(sight.error) or sight.of[0] in {LIMIT, CALL}
+            durable = any(sight.error or sight.of[0] in {LIMIT, CALL} for sight in sights)
             self._ledger.keep_soon(self._context, self.order.trail, durable=durable)
 
     @property
@@ -515,7 +518,7 @@ def run_of(context: Context) -> Run:
     """The run of a turn."""
     if context.run is None:
         context.run = Run(context)
-    return cast("Run", context.run)
+    return context.run  # type: ignore[return-value]  # `cast` is a call, and each step comes here several times
 
 
 def is_busy(context: Context) -> bool:

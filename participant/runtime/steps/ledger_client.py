@@ -84,7 +84,8 @@ class LedgerClient:
         attempt = 0
         while True:
             try:
-                await self._ready()
+                if self._opened is not self.fence():
+                    await self._ready()
                 return await operation()
             except Unreachable as error:
                 attempt += 1

@@ -37,7 +37,7 @@ from protocol.errors import FencedError, StoreError
 from protocol.limits import EFFECTS_LOG_REWRITE_BYTES_MIN
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Sequence
+    from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 
     from participant.effects.entries import Entry, Place
     from participant.effects.ledger import Change, Claimed, Known
@@ -373,7 +373,8 @@ class LocalEffects:
         return self._group
 
     def _open_archiver(self) -> Archiver:
-        self._open_group()
+        if self._archiver is None:
+            self._open_group()
         assert self._archiver is not None, "it is opened with the log"
         return self._archiver
 
@@ -388,7 +389,9 @@ class LocalEffects:
 
     def _with(self, *tokens: str) -> EffectLedger:
         """The ledger, with these entries in memory if they exist."""
-        self._open_archiver().recall(tokens)
+        archiver = self._open_archiver()
+        if archiver.archive is not None:
+            archiver.recall(tokens)
         return self._ledger
 
     def _append(self, changes: Sequence[Change]) -> int:
@@ -397,12 +400,13 @@ class LocalEffects:
             group.append(encode_change(change))
         return group.log.next - 1
 
-    async def _keep(self, changes: Sequence[Change]) -> None:
+    def _keep(self, changes: Sequence[Change]) -> Awaitable[None]:
         """Wait until these changes are durable, and all before them."""
         group = self._open_group()
+        log = group.log
         for change in changes:
-            group.append(encode_change(change))
-        await group.wait_durable(group.log.next - 1)
+            log.append(encode_change(change))
+        return group.wait_durable(log.next - 1)
 
 
 def _recovered(files: Files, identity: LogIdentity, owner: Owner) -> tuple[EffectLedger, DurableLog]:

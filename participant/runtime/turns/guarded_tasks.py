@@ -41,15 +41,17 @@ class _Factory:
     def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:  # noqa: ANN401 - asyncio's own
         context = options.get("context")
         turn = TURN_CONTEXT.get() if context is None else context.get(TURN_CONTEXT)
-        if LANE.get() is NO_LANE and not IN_STEP.get() and WATCH.get() is None:
-            turn = None  # the participant's own task for a step, which sees to exits by itself
-        if turn is not None and asyncio.iscoroutine(coroutine):
+        # The participant's own task for a step sees to exits by itself.
+        if turn is None or (LANE.get() is NO_LANE and not IN_STEP.get() and WATCH.get() is None):
+            return self._make(loop, coroutine, options)
+        if asyncio.iscoroutine(coroutine):
             coroutine = _Guarded(coroutine, WATCH.get() if context is None else context.get(WATCH))
+        return in_own_lane(partial(self._make, loop, coroutine, options), context)
+
+    def _make(self, loop: asyncio.AbstractEventLoop, coroutine: Any, options: dict[str, Any]) -> Any:  # noqa: ANN401 - as above
         if self._before is None:
-            make = partial(asyncio.Task, coroutine, loop=loop, **options)
-        else:
-            make = partial(self._before, loop, coroutine, **options)
-        return make() if turn is None else in_own_lane(make, context)
+            return asyncio.Task(coroutine, loop=loop, **options)
+        return self._before(loop, coroutine, **options)
 
 
 class _Guarded(Coroutine[Any, Any, Any]):
@@ -62,7 +64,13 @@ class _Guarded(Coroutine[Any, Any, Any]):
         self._watch = watch
 
     def send(self, value: object) -> object:
-        return self._resume(self._inner.send, value)
+        if self._watch is not None:
+            return self._resume(self._inner.send, value)
+        # As `_resume`, without its call: a task comes here after each wait.
+        try:
+            return self._inner.send(value)
+        except SystemExit as error:
+            raise contained(error) from error
 
     def throw(self, *error: Any) -> object:  # noqa: ANN401 - in either of its forms
         return self._resume(self._inner.throw, *error)
