@@ -173,6 +173,11 @@ LEASE_NS: Final = 3_000_000_000
 RECONNECT_NS: Final = 5_000_000_000
 """What a new leader adds to the first lease of each participant: 1.5 s until it notices that the old one is gone, and 3 s
 that it may hang at a coordinator that is stopped."""
+EFFECT_LEASE_NS: Final = 3_000_000_000
+"""A step that must not be repeated begins at most so long after its participant last knew that it was not replaced. It is
+long enough for a renewal from a remote store, and short enough to wait for after a takeover."""
+EFFECT_LEASE_MARGIN_NS: Final = 1_000_000_000
+"""A new host waits so much longer, so that a call from the last moment of the old lease reaches its service first."""
 HEARTBEAT_NS: Final = 500_000_000
 EPOCH_DEADLINE_NS: Final = 60_000_000_000
 

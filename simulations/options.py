@@ -186,6 +186,8 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """With `orders`: when the run is over, another cluster of the same name has orders charged at the same bank."""
     refuse: bool = False
     """With `recovery`: if the newest epoch is damaged, a rollback does not go further back by itself. An operator has to name an epoch."""
+    leases: bool = False
+    """With `recovery`: steps wait for effect leases, as in production. Stored runs without them keep their order of events."""
     mutant: str = ""
     """A planted bug (`simulations.mutants.planted`), for judging the harness."""
 

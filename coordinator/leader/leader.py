@@ -24,6 +24,7 @@ from coordinator.leader import blame
 from coordinator.leader.ages import Ages
 from coordinator.leader.collector import Collector, Pace
 from coordinator.leader.context import LeaderContext
+from coordinator.leader.effect_leases import EffectLeases
 from coordinator.leader.epochs import Epochs
 from coordinator.leader.events import (
     AbortRequested,
@@ -96,6 +97,7 @@ from protocol.control.messages import (
     LocalReport,
     Register,
     Release,
+    RenewLease,
     Restored,
     RestoreFailed,
     ResumeReady,
@@ -135,6 +137,7 @@ class Leader:
         ages: Notes of this coordinator's earlier processes.
         settle_ns: A join or leave waits this long for others, so that one topology is enough for all.
         collects: How often the store is cleaned. None: never.
+        effect_leases: Participants need effect leases, because they may be cut off from this coordinator.
     """
 
     def __init__(
@@ -152,10 +155,12 @@ class Leader:
         ages: Ages | None = None,
         settle_ns: int = TOPOLOGY_SETTLE_NS,
         collects: Pace | None = None,
+        effect_leases: bool = True,
     ) -> None:
         self._context = LeaderContext(ledger, client=client, lease_ns=lease_ns, ages=ages)
         self._epochs = Epochs(self._context)
-        self._members = Members(self._context, self._epochs.where, settle_ns)
+        self._effect_leases = EffectLeases(self._context, needed=effect_leases)
+        self._members = Members(self._context, self._epochs.where, settle_ns, self._effect_leases)
         self._rollbacks = Rollbacks(self._context, fences)
         self._handovers = Handovers(self._context)
         self.collector = Collector(self._context, collects, self._epochs.stuck, lambda: self._rollbacks.asked_for)
@@ -520,6 +525,8 @@ class Leader:
                 if MISSING_AGENT in message.alerts.totals:
                     self._handovers.missing(message.alerts, now)
                 self._epochs.heartbeat(lease.session, message.open_epochs)
+            case RenewLease():
+                self._effect_leases.renew(lease, message.asked_at, now)
             case Activity():
                 self.schedule.reported(lease.participant, message)
             case TopologyAccepted():
@@ -652,6 +659,7 @@ class Leader:
                 self._brief(session, now)
         self._members.look_for_silent(now)
         self._members.keep_probing(now)
+        self._effect_leases.keep()
         self._epochs.keep(now)
         self._rollbacks.keep(now)
         self.collector.keep(now)

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from coordinator.ledger import TopologyRecord
+    from protocol.control.lease import LeaseRule
 
 
 @dataclass(slots=True, kw_only=True)
@@ -44,6 +45,8 @@ class Lease:
     """Time on top of the lease, until it is heard."""
     met: bool = False
     """It has registered with this leader."""
+    rule: LeaseRule = "none"
+    """What it was told about its effect lease."""
 
     def heard(self, now: Instant) -> None:
         """A message of it has arrived."""
@@ -58,6 +61,7 @@ class Leases:
         self.lease_ns = lease_ns
         self.next_check = Instant(0)
         """When `silent` wants to be asked next."""
+        self._unsure_until = Instant(0)
         self._by_session: dict[int, Lease] = {}
         self._session_of: dict[int, int | None] = {}
         """Connection -> session; None: not registered yet."""
@@ -137,6 +141,10 @@ class Leases:
         """The live session with this number."""
         return self._by_session.get(session)
 
+    def all(self) -> Iterable[Lease]:
+        """All live sessions."""
+        return self._by_session.values()
+
     def forget(self, session: int) -> int | None:
         """A session has ended; returns its connection."""
         lease = self._by_session.pop(session, None)
@@ -201,6 +209,10 @@ class Leases:
         if lease.newcomer:
             self.topology_since = now
 
+    def was_awake(self, now: Instant) -> bool:
+        """Whether this leader has run for the last lease. One that has slept may not know yet that another one leads."""
+        return self._unsure_until <= now <= self.next_check + self.lease_ns // 2
+
     def silent(self, now: Instant, suspect_ns: int | None = None) -> list[Lease]:
         """Sessions whose lease is over, oldest session first. Ask when `next_check` has come.
 
@@ -213,6 +225,7 @@ class Leases:
         slept_ns = now - self.next_check
         self.next_check = Instant(now + self.lease_ns // LEASE_CHECKS)
         if slept_ns > self.lease_ns // 2:
+            self._unsure_until = Instant(now + self.lease_ns)
             for lease in self._by_session.values():
                 lease.heard_at, lease.grace_ns = now, RECONNECT_NS
                 lease.gone_at = None

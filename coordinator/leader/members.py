@@ -57,6 +57,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from coordinator.leader.context import LeaderContext
+    from coordinator.leader.effect_leases import EffectLeases
     from coordinator.leader.events import Disconnected, Probed, ProcessEnded
     from coordinator.leader.leases import Lease
     from coordinator.ledger import ParticipantRecord, Result
@@ -77,9 +78,11 @@ class Members:
         where: Called with a participant and the present instant. Returns the newest open epoch that the participant is a
             member of (0: none), what members that have not reported wait for, and how many they are.
         settle_ns: A join or leave waits this long for others.
+        effect_leases: Has the rule that a participant is told when it registers.
     """
 
-    def __init__(self, context: LeaderContext, where: Where, settle_ns: int) -> None:
+    def __init__(self, context: LeaderContext, where: Where, settle_ns: int, effect_leases: EffectLeases) -> None:
+        self._effect_leases = effect_leases
         self._context = context
         self._where = where
         self._settle_ns = settle_ns
@@ -336,6 +339,7 @@ class Members:
                 before=before,
                 triggers=context.ledger.policy.triggers,
                 returns=record is not None and record.lost_as_member and not record.line,
+                lease_rule=self._effect_leases.rule_for(session),
             ),
         )
         if self._members.get(participant) == session and context.ledger.state.incarnation_begun:

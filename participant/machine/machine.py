@@ -81,6 +81,7 @@ from protocol.control.messages import (
     EpochSealed,
     Fenced,
     Heartbeat,
+    LeaseRenewed,
     Leave,
     Left,
     Registered,
@@ -502,6 +503,8 @@ class ParticipantMachine:
             case Resume():
                 if message.incarnation == self.incarnation and not self.suspending:
                     self._arrivals.ordered(message, out)
+            case LeaseRenewed():
+                pass  # for `participant.machine.lease`, if its term and session are the current ones
             case Left() if self.suspending:
                 self._handed_over = True
                 out.append(EndSuspended())

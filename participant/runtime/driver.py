@@ -73,6 +73,7 @@ from participant.runtime.hosting.release import ShardRelease
 from participant.runtime.hosting.restorer import Restorer
 from participant.runtime.hosting.sleepers import Sleepers
 from participant.runtime.hosting.waker import Waker
+from participant.runtime.lease import LeaseKeeper
 from participant.runtime.listeners import (
     CallSurroundings,
     DeliveryOutcomes,
@@ -214,6 +215,7 @@ class Driver:
         self._original = None if path is None or observer is not None else Original(path, self.tasks)
         parts = (
             self.membership,  # first, since the agents start when it enters a topology
+            self.lease,
             self.targets,
             self.steps,
             self.restorer,
@@ -247,6 +249,7 @@ class Driver:
     def _make_effects(self, resources: Resources) -> None:
         """The parts through which turns reach the world outside: steps and outputs."""
         core = self.core
+        self.lease = LeaseKeeper(core, control=self.control, store=resources.store)
         self.steps: StepRunner | None = None
         """None: there is no effect ledger."""
         if resources.effects is not None:
@@ -259,6 +262,7 @@ class Driver:
                 clock=self.clock,
                 listener=StepOutcomes(core, settled=self.settled, events=self.events),
                 hooks=self.program.hooks,
+                lease=self.lease,
             )
         self.output_delivery = OutputDelivery(
             resources.sinks,
@@ -272,6 +276,7 @@ class Driver:
             listener=DeliveryOutcomes(core, events=self.events),
             changed=self._outputs_news.set,
             delivered=self._outputs_delivered,
+            lease=self.lease,
         )
 
     def _make_turns(self, resources: Resources, boot_id: str) -> None:
@@ -512,6 +517,7 @@ class Driver:
             requests=requests,
             retention=self.retention,
             activity=self.activity,
+            lease=self.lease,
             departure=self.departure,
             input_log=gate.log,
             turn_log=turn_log,

@@ -17,6 +17,7 @@ import msgspec
 
 from protocol.channels.resumption import Resumption
 from protocol.control.alerts import Alerts
+from protocol.control.lease import LeaseRule
 from protocol.control.operator_requests import ConsultRequest, ReadReply
 from protocol.control.restarts import Restart
 from protocol.control.same_version import PROTOCOL_VERSION
@@ -98,6 +99,14 @@ class Heartbeat(Control, frozen=True, kw_only=True, tag="heartbeat"):
     """For people, as `waiting`."""
     restart: Restart | msgspec.UnsetType = msgspec.UNSET
     """For people. Unset: turns are not logged."""
+
+
+class RenewLease(Control, frozen=True, kw_only=True, tag="renew-lease"):
+    """Asks to renew the effect lease (`protocol.control.lease`). Answered by `LeaseRenewed`, or not at all."""
+
+    session: int
+    asked_at: int
+    """By the participant's clock."""
 
 
 class Activity(Control, frozen=True, kw_only=True, tag="activity"):
@@ -317,6 +326,17 @@ class Registered(Control, frozen=True, kw_only=True, tag="registered"):
     """An earlier process has run the agents. If this one joins without a rollback, they begin again with the same ids."""
     triggers: Triggers | None = None
     """None: the leader wants no `Activity`."""
+    lease_rule: LeaseRule = "none"
+
+
+class LeaseRenewed(Control, frozen=True, kw_only=True, tag="lease-renewed"):
+    """The session is live."""
+
+    term: int
+    session: int
+    asked_at: int | None
+    """From `RenewLease`. None: nobody has asked, and only the rule has changed."""
+    lease_rule: LeaseRule
 
 
 class RegisterRefused(Control, frozen=True, kw_only=True, tag="register-refused"):
@@ -531,6 +551,7 @@ class Fenced(Control, frozen=True, kw_only=True, tag="fenced"):
 ToCoordinator: TypeAlias = (
     Register
     | Heartbeat
+    | RenewLease
     | Activity
     | TopologyAccepted
     | EpochProgress
@@ -548,6 +569,7 @@ ToCoordinator: TypeAlias = (
 ToParticipant: TypeAlias = (
     Registered
     | RegisterRefused
+    | LeaseRenewed
     | TopologyChanged
     | Restore
     | Resume

@@ -218,6 +218,7 @@ class CoordinatorLife(Process):
             identity=cluster.store.identity,
             ages=Ages(cluster.ages.get(name)),
             collects=PACE if options.collects else None,
+            effect_leases=options.leases,
         )
         self.lines: dict[int, ControlLine] = {}
         self.leads_in: int | None = None

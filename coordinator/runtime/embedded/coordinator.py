@@ -94,6 +94,7 @@ class EmbeddedCoordinator(Driver):
             fork=fork,
             ages=ages,
             settle_ns=0,
+            effect_leases=False,
             collects=collects,
         )
         self.clock = Clock()

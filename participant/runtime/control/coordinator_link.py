@@ -15,6 +15,7 @@ from protocol.control.messages import (
     EpochFailed,
     Ingest,
     Inspect,
+    LeaseRenewed,
     Left,
     LocalReport,
     Register,
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
     from participant.runtime.core import Core
     from participant.runtime.event_stream import EventStream
     from participant.runtime.hosting.departure import Departure
+    from participant.runtime.lease import LeaseKeeper
     from participant.runtime.outside.input_log import InputLog
     from participant.runtime.program import Program
     from participant.runtime.turn_log.log import TurnLog
@@ -58,6 +60,7 @@ class CoordinatorLink:
         requests: Requests,
         retention: Retention,
         activity: ActivityReporter,
+        lease: LeaseKeeper,
         departure: Departure,
         input_log: InputLog | None,
         turn_log: TurnLog | None,
@@ -72,6 +75,7 @@ class CoordinatorLink:
         self._requests = requests
         self._retention = retention
         self._activity = activity
+        self._lease = lease
         self._departure = departure
         self._input_log = input_log
         self._turn_log = turn_log
@@ -146,11 +150,14 @@ class CoordinatorLink:
         if isinstance(message, EpochCommitted) and not core.lifetime.closed:
             self._retention.told(message)
         if (
-            isinstance(message, Registered | StartEpoch)
+            isinstance(message, Registered | StartEpoch | LeaseRenewed)
             and (message.term, message.session) == (core.machine.term, core.machine.session)
             and not core.lifetime.closed
         ):
-            self._activity.watch(message.triggers)
+            if not isinstance(message, StartEpoch):
+                self._lease.told(message)
+            if not isinstance(message, LeaseRenewed):
+                self._activity.watch(message.triggers)
 
     def control_disconnected(self, reason: str) -> None:
         """The connection is lost. It comes back by itself."""

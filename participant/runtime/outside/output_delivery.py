@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from participant.machine.outbox import Durability, OutboxEffect, OutboxEvent, Receipt
     from participant.runtime.base.clock import Cancellable, Clock
     from participant.runtime.base.tasks import TaskSet
+    from participant.runtime.lease import LeaseKeeper
     from participant.runtime.roster import Roster
     from participant.sinks.base import Sink
     from protocol.ids import ClusterIdentity
@@ -98,6 +99,7 @@ class OutputDelivery(Part):
         clock: Clock,
         tasks: TaskSet,
         listener: DeliveryListener,
+        lease: LeaseKeeper,
         changed: Callable[[], None] = lambda: None,
         delivered: Callable[[Sequence[bytes]], None] = lambda _: None,
     ) -> None:
@@ -116,6 +118,8 @@ class OutputDelivery(Part):
         """Called when outputs have left."""
         self._delivered = delivered
         """Called with the ids of outputs that sinks have taken."""
+        self._lease = lease if durability == "turn" else None
+        """None: only a commit releases outputs, so a participant that is cut off has no new ones."""
         self._outbox = Outbox(self._sinks, durability=durability)
         self.expiry = TokenExpiry(self._sinks, cluster, tasks)
         self._writer = FencingToken(participant, 0, 0)
@@ -347,6 +351,8 @@ class OutputDelivery(Part):
             if effect.sink not in self._opened:
                 await sink.open(writer)
                 self._opened.add(effect.sink)
+            if self._lease is not None:
+                await self._lease.wait()
             receipts = _checked(effect.sink, await sink.deliver(writer, outputs), len(outputs))
         except FencedError as error:
             self._fenced(effect.sink, effect.batch, error)

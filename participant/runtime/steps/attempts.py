@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from participant.agents.steps.rules import StepCall
     from participant.effects.entries import Entry
     from participant.effects.ledger import Known
+    from participant.runtime.lease import LeaseKeeper
     from participant.runtime.steps.ledger_client import LedgerClient
     from participant.runtime.turns.hooks import Hooks
     from protocol.epochs.journal import FinishedStep
@@ -65,6 +66,10 @@ class NameTaken(Exception):
     """A method of another class has a step with this name and key, such as ``charges.create`` beside ``refunds.create``."""
 
 
+class _NotBegun(Exception):
+    """A function was not called after all: while it waited to begin, the lease ran out or its agent moved."""
+
+
 class StepCaller:
     """Does steps.
 
@@ -72,15 +77,25 @@ class StepCaller:
         ledger: The effect ledger that records them.
         pause: Waits between two attempts. Called with the step's token and nanoseconds.
         hooks: They go around each call of a step's function or resolver.
+        lease: Says when a step that must not be repeated may begin; None: always.
     """
 
-    def __init__(self, ledger: LedgerClient, pause: Callable[[str, int], Awaitable[None]], hooks: Hooks | None) -> None:
+    def __init__(
+        self,
+        ledger: LedgerClient,
+        pause: Callable[[str, int], Awaitable[None]],
+        hooks: Hooks | None,
+        lease: LeaseKeeper | None,
+    ) -> None:
+        self._lease = lease
         self._hooks = hooks if hooks is not None and hooks.of_steps else None
         self._ledger = ledger
         self._pause = pause
         self.counts = dict.fromkeys(("steps_done", "steps_replayed", "steps_in_doubt", "steps_diverged"), 0)
         self.calling: set[str] = set()
         """Tokens of steps whose function is being called."""
+        if lease is not None:
+            lease.calls = self.calling
         self.elsewhere: set[str] = set()
         """Those among them whose agent has moved to another participant. They are not called here again."""
         self._claiming: dict[asyncio.Event, None] = {}
@@ -121,7 +136,10 @@ class StepCaller:
         entry.reason = unclear
         answered = asyncio.Event()
         self._claiming[answered] = None
+        lease = None if call.idempotent else self._lease
         try:
+            if lease is not None and not lease.use() and await self._is_new(token):
+                await lease.wait()  # before the claim, which would leave the step in doubt at the next host
             doubtful = bool(unheard) and not call.idempotent and await self._is_new(token)
             fp("effect.before_claim")
             asked_at = self._ledger.now()
@@ -144,6 +162,9 @@ class StepCaller:
             if call.intent not in {known.intent, known.accepted} and not resolvable and not stands:
                 # The step may have happened with the other arguments. So it must not be tried with these.
                 raise self.diverged(agent, call, token, known.shown)
+            foreign = self._ledger.backend.shared and known.session != entry.session
+            if lease is not None and (unheard or foreign):
+                await lease.outwait_others(moved=bool(unheard) or known.participant != entry.participant)
             found = await self._reconcile(
                 agent, context, call, token, known.claim_id, answer.doubt or "was begun, and no end of it is known"
             )
@@ -157,6 +178,8 @@ class StepCaller:
         elif unclear:
             raise self._unclear(agent, call, token, unclear)
         elif doubtful:
+            if lease is not None:
+                await lease.outwait_others(moved=True)
             what = f"may have been done before: its agent was at {shown(unheard)}"
             found = await self._reconcile(agent, context, call, token, claim_id, what)
             if not isinstance(found, bytes):
@@ -199,7 +222,11 @@ class StepCaller:
         self, agent: str, context: Context, call: StepCall, token: str, claim_id: bytes, asked_at: int
     ) -> FinishedStep:
         attempt = 1
+        lease = None if call.idempotent else self._lease
+        check = None if lease is None else partial(self._check_begin, lease, token)
         while True:
+            if lease is not None and not lease.use():
+                await lease.wait()
             if not call.idempotent:
                 found = await self._confirm(agent, context, call, token, claim_id, asked_at)
                 if not isinstance(found, bytes):
@@ -209,8 +236,12 @@ class StepCaller:
             self.calling.add(token)
             try:
                 with self._hooked(context, call, token, attempt):
-                    value = await self._limited(call, call.function, call.arguments, self._keywords(call, token))
+                    value = await self._limited(call, call.function, call.arguments, self._keywords(call, token), check)
                 fp("effect.called")
+            except _NotBegun:
+                if token in self.elsewhere:
+                    raise asyncio.CancelledError from None  # as `StepRunner.stay` does with a step that has not begun
+                continue
             except StepFailed as error:
                 return await self._end(token, claim_id, State.FAILED, result=encode_error(error), reason=str(error))
             except NotDone as error:
@@ -234,6 +265,11 @@ class StepCaller:
                 if not isinstance(found, bytes):
                     return found
                 claim_id = found
+
+    def _check_begin(self, lease: LeaseKeeper, token: str) -> None:
+        """The last look before a function begins, in its own thread: it may have waited long for one, or for the event loop."""
+        if not lease.holds() or token in self.elsewhere:
+            raise _NotBegun("the participant's lease has run out, or the agent has moved, so the call was not made")
 
     async def _confirm(
         self, agent: str, context: Context, call: StepCall, token: str, claim_id: bytes, asked_at: int
@@ -339,7 +375,12 @@ class StepCaller:
         )
 
     async def _limited(
-        self, call: StepCall, function: Callable[..., Any], arguments: tuple[Any, ...], keywords: dict[str, Any]
+        self,
+        call: StepCall,
+        function: Callable[..., Any],
+        arguments: tuple[Any, ...],
+        keywords: dict[str, Any],
+        check: Callable[[], None] | None = None,
     ) -> Any:  # noqa: ANN401 - the user's own
         """Call a function within the step's time limit.
 
@@ -350,7 +391,7 @@ class StepCaller:
             TimeoutError: The call took longer. A plain function runs on in its thread.
         """
         limit = TimeLimit(call.name, call.default_seconds if call.timeout_ns is None else call.timeout_ns / 1e9)
-        make = partial(self._call, call, function, arguments, keywords, limit)
+        make = partial(self._call, call, function, arguments, keywords, limit, check)
         made = watched(call.name, make, (*arguments, *keywords.values()), in_thread=not call.is_async)
         if call.timeout_ns is None:
             # Most calls have no limit of their own, so they do not pay for a second task.
@@ -373,12 +414,16 @@ class StepCaller:
         arguments: tuple[Any, ...],
         keywords: dict[str, Any],
         limit: TimeLimit,
+        check: Callable[[], None] | None,
     ) -> Any:  # noqa: ANN401 - the user's own
         inside = IN_STEP.set(call.name)
         try:
             if call.is_async if function is call.function else is_async(function):
+                if check is not None:
+                    check()
                 return await function(*arguments, **keywords)
-            found = await limit.in_thread(partial(contextvars.copy_context().run, function, *arguments, **keywords))
+            work = partial(contextvars.copy_context().run, function, *arguments, **keywords)
+            found = await limit.in_thread(work, check)
             return await found if hasattr(found, "__await__") else found
         except SystemExit as error:
             raise contained(error) from error

@@ -54,6 +54,7 @@ if TYPE_CHECKING:
     from participant.effects.entries import Entry
     from participant.effects.ledger import Known
     from participant.runtime.base.clock import Clock
+    from participant.runtime.lease import LeaseKeeper
     from participant.runtime.steps.places import Expected
     from participant.runtime.turns.hooks import Hooks
     from participant.state.encoding.schema import Schema
@@ -95,6 +96,7 @@ class StepRunner(Part):
         clock: The participant's clock.
         listener: Learns of questions and decisions.
         hooks: The program's hooks.
+        lease: Says when a step that must not be repeated may begin; None: always.
     """
 
     def __init__(
@@ -108,6 +110,7 @@ class StepRunner(Part):
         clock: Clock,
         listener: StepListener,
         hooks: Hooks | None = None,
+        lease: LeaseKeeper | None = None,
     ) -> None:
         self.backend = backend
         self._hosts = hosts
@@ -121,7 +124,7 @@ class StepRunner(Part):
         """What only some effect ledgers have."""
         self.search = self._ledger.search
         self._places = Places(self._ledger, hosts)
-        self._caller = StepCaller(self._ledger, self._pause, hooks)
+        self._caller = StepCaller(self._ledger, self._pause, hooks, lease)
         self._left_over = LeftOver(self._ledger, self._token_at)
         self.questions = Questions(self._ledger, hosts, clock, self, listener.question_asked)
         self.trails = Trails(self._ledger, self._places, cluster, self.spawn)

@@ -42,10 +42,12 @@ class TimeLimit:
         self._began: float | None = self._queued_at
         """None: the call waits for a thread."""
 
-    def in_thread(self, work: Callable[[], T]) -> Awaitable[T]:
-        """Make the call in a thread."""
+    def in_thread(self, work: Callable[[], T], check: Callable[[], None] | None = None) -> Awaitable[T]:
+        """Make the call in a thread, unless `check` raises there."""
 
         def begin() -> T:
+            if check is not None:
+                check()
             self._began = self._loop.time()
             return work()
 

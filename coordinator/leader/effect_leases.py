@@ -1,0 +1,68 @@
+"""The leader's part in effect leases (`protocol.control.lease`): it tells participants the rule, and renews their leases."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from protocol.control.messages import LeaseRenewed
+
+if TYPE_CHECKING:
+    from coordinator.leader.context import LeaderContext
+    from coordinator.leader.leases import Lease
+    from protocol.control.lease import LeaseRule
+    from protocol.ids import Instant
+
+
+class EffectLeases:
+    """Part of `Leader`.
+
+    Args:
+        context: Shared with the other parts.
+        needed: Participants may be cut off from this coordinator.
+    """
+
+    def __init__(self, context: LeaderContext, *, needed: bool) -> None:
+        self._context = context
+        self._needed = needed
+        self._takers = -1, False
+        """The ledger's `membership`, and whether a participant took agents of others then."""
+        self._told: LeaseRule = "none"
+
+    @property
+    def rule(self) -> LeaseRule:
+        """The rule that holds now."""
+        state, policy = self._context.ledger.state, self._context.ledger.policy
+        if not self._needed or policy.recovery == "off":
+            return "none"
+        if policy.takeover_after_ns:
+            return "strict"
+        # No time gives agents away, but an operator's restore gives them to whoever takes their kind.
+        if self._takers[0] != state.membership:
+            self._takers = state.membership, any(each.kinds or each.hosts for each in state.participants.values())
+        return "strict" if self._takers[1] else "lenient"
+
+    def rule_for(self, session: int) -> LeaseRule:
+        """The rule, for the answer to a registration."""
+        lease = self._context.leases.lease(session)
+        assert lease is not None, "it is attached"
+        lease.rule = self.rule
+        return lease.rule
+
+    def renew(self, lease: Lease, asked_at: int, now: Instant) -> None:
+        """Answer a live session, unless this leader may have been replaced without knowing it."""
+        if self._context.leases.was_awake(now):
+            self._send(lease.session, asked_at)
+
+    def keep(self) -> None:
+        """Tell all sessions if the rule has changed."""
+        rule = self.rule
+        if rule != self._told:
+            self._told = rule
+            for lease in self._context.leases.all():
+                if lease.rule != rule:
+                    lease.rule = rule
+                    self._send(lease.session, None)
+
+    def _send(self, session: int, asked_at: int | None) -> None:
+        term = self._context.term
+        self._context.send(session, LeaseRenewed(term=term, session=session, asked_at=asked_at, lease_rule=self.rule))

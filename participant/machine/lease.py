@@ -1,0 +1,75 @@
+"""A participant's effect lease (`protocol.control.lease`). Pure.
+
+A renewal counts from the instant at which it was asked for, on this participant's own clock. So an answer that was long on
+its way, or that a frozen process reads late, renews nothing.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from protocol.limits import EFFECT_LEASE_MARGIN_NS, EFFECT_LEASE_NS
+
+if TYPE_CHECKING:
+    from protocol.control.lease import LeaseRule
+
+
+class EffectLease:
+    """Says whether a step may begin, and how long a step that another host may have begun has to wait."""
+
+    __slots__ = ("_others_until", "_superseded", "_until", "rule")
+
+    def __init__(self) -> None:
+        self.rule: LeaseRule = "none"
+        self._until = 0
+        self._superseded = 0
+        """The newest of our incarnations for which the store has shown a later one."""
+        self._others_until = 0
+
+    def holds(self, now: int) -> bool:
+        """Whether something that must not be done twice may begin now."""
+        return now < self._until or self.rule == "none"
+
+    def is_fresh(self, now: int) -> bool:
+        """Whether more than half of it is left, so that it need not be renewed yet."""
+        return self.holds(now + EFFECT_LEASE_NS // 2)
+
+    def is_superseded(self, incarnation: int) -> bool:
+        """Whether the store has shown that a later incarnation has begun."""
+        return incarnation <= self._superseded
+
+    def renewed(self, asked_at: int) -> None:
+        """The leader has answered that this session is live."""
+        self._until = max(self._until, asked_at + EFFECT_LEASE_NS)
+
+    def fence_read(self, asked_at: int, incarnation: int, *, raised: bool) -> None:
+        """The store has answered whether it has a fence above this incarnation."""
+        if raised:
+            self._until, self._superseded = 0, max(self._superseded, incarnation)
+        elif not self.is_superseded(incarnation):
+            self.renewed(asked_at)
+
+    def unanswered(self, now: int, incarnation: int) -> None:
+        """Neither the leader nor the store has answered in time."""
+        if self.rule == "lenient" and not self.is_superseded(incarnation):
+            self.renewed(now)
+
+    def began(self, now: int, incarnation: int) -> None:
+        """This process begins to run agents in an incarnation.
+
+        Its fence is raised by now, and the sessions that have not entered it have ended. So no lease of an earlier
+        incarnation is renewed any more.
+        """
+        if incarnation > 1:
+            self._others_until = now + EFFECT_LEASE_NS + EFFECT_LEASE_MARGIN_NS
+
+    def others_left_ns(self, now: int, *, moved: bool) -> int:
+        """Time until no process of an earlier incarnation can begin a step.
+
+        Args:
+            now: Instant.
+            moved: The agent is known to come from another disk. Otherwise another process has merely claimed its step. Where
+                nobody takes agents over, that process has crashed.
+        """
+        waits = self.rule == "strict" or (self.rule == "lenient" and moved)
+        return max(0, self._others_until - now) if waits else 0

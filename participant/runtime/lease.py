@@ -1,0 +1,208 @@
+"""Renews a participant's effect lease (`participant.machine.lease`), and lets steps and outputs wait for it.
+
+The lease is renewed only while it is used. The leader is asked first. The store is read only if the leader does not answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import logging
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from participant.machine.lease import EffectLease
+from participant.runtime.base.part import Part
+from participant.runtime.base.threads import in_thread
+from protocol.control.messages import LeaseRenewed, RenewLease
+from protocol.epochs.digests import FENCES_PREFIX, fence_key
+from protocol.errors import ObjectMissing, SnapshotError
+from protocol.limits import EFFECT_LEASE_NS, KIB
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sized
+
+    from participant.machine.events import EnterTopology
+    from participant.runtime.control.connection import Control
+    from participant.runtime.core import Core
+    from protocol.control.messages import Registered
+    from protocol.ports import ObjectStore
+
+log = logging.getLogger("cleancut.participant")
+
+_KEEP_SECONDS: Final = 0.55 * EFFECT_LEASE_NS / 1e9
+_LEADER_SECONDS: Final = 0.25
+"""The store is read if the leader has not answered after so long."""
+_STORE_SECONDS: Final = 0.75
+"""Then both are asked again after so long. Together that is less than what is left of a lease at its renewal."""
+
+
+class LeaseKeeper(Part):
+    """See the module."""
+
+    def __init__(self, core: Core, *, control: Control, store: ObjectStore) -> None:
+        self._core = core
+        self._control = control
+        self._store = store
+        self._now = core.clock.now
+        self.lease = EffectLease()
+        self.calls: Sized = ()
+        """Calls of steps that are under way. The lease is kept for them, since some may still wait for a thread."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._news = asyncio.Event()
+        self._renewing = self._reading = False
+        self._waiting = 0
+        self._trouble = ""
+        """Why the store has not renewed the lease."""
+        self._said = ""
+
+    # --- for steps and outputs ----------------------------------------------------------------------------------------
+
+    def holds(self) -> bool:
+        """See `EffectLease.holds`. Any thread may ask."""
+        return self.lease.holds(self._now())
+
+    def use(self) -> bool:
+        """As `holds`. A lease that is half over is renewed meanwhile."""
+        now = self._now()
+        if self.lease.is_fresh(now):
+            return True
+        if not self._renewing:
+            self._renewing = True
+            self._core.tasks.spawn(self._renew(), name="renew the lease", context=contextvars.Context())
+        return self.lease.holds(now)
+
+    async def wait(self) -> None:
+        """Return as soon as the lease holds."""
+        self._waiting += 1
+        try:
+            while not self.use():
+                await self._news.wait()
+        finally:
+            self._waiting -= 1
+
+    async def outwait_others(self, *, moved: bool) -> None:
+        """Wait until a former host cannot begin a step any more. See `EffectLease.others_left_ns`."""
+        if left_ns := self.lease.others_left_ns(self._now(), moved=moved):
+            await asyncio.sleep(left_ns / 1e9)
+
+    # --- from the participant -----------------------------------------------------------------------------------------
+
+    def told(self, message: Registered | LeaseRenewed) -> None:
+        """The current leader has said which rule holds, and perhaps renewed the lease."""
+        self.lease.rule = message.lease_rule
+        if isinstance(message, LeaseRenewed) and message.asked_at is not None:
+            self.lease.renewed(message.asked_at)
+        self._changed()
+
+    def entered(self, effect: EnterTopology) -> None:
+        """See `Part`."""
+        if effect.first:
+            self.lease.began(self._now(), self._core.machine.incarnation)
+
+    def stop(self) -> None:
+        """See `Part`."""
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def statistics(self) -> dict[str, int]:
+        """See `Part`."""
+        return {"lease_waiting": self._waiting}
+
+    # --- renewal ------------------------------------------------------------------------------------------------------
+
+    async def _renew(self) -> None:
+        """Ask until the lease is fresh, or nobody waits for it any more."""
+        core = self._core
+        try:
+            while not core.lifetime.closed:
+                asked = RenewLease(session=core.machine.session, asked_at=self._now())
+                if self._control.send(asked) and await self._until(self._is_fresh, _LEADER_SECONDS):
+                    return
+                if not self._reading and not self._is_superseded():  # one at a time, since the store may hang
+                    self._reading, self._trouble = True, "it does not answer"
+                    core.tasks.spawn(self._read_fence(), name="read the fence")
+                if await self._until(self._has_outcome, _STORE_SECONDS) and self._is_fresh():
+                    return
+                self.lease.unanswered(self._now(), core.machine.incarnation)
+                self._changed()
+                if self._is_fresh() or not self._waiting:
+                    return
+                self._say_why()
+        finally:
+            self._renewing = False
+            self.stop()
+            if not core.lifetime.closed:
+                self._timer = asyncio.get_running_loop().call_later(_KEEP_SECONDS, self._keep_for_calls)
+
+    def _keep_for_calls(self) -> None:
+        if self.calls and not self._core.lifetime.closed:
+            self.use()
+
+    def _is_fresh(self) -> bool:
+        return self.lease.is_fresh(self._now())
+
+    def _is_superseded(self) -> bool:
+        return self.lease.is_superseded(self._core.machine.incarnation)
+
+    def _has_outcome(self) -> bool:
+        """A lenient lease need not wait out the time of a store that has failed."""
+        lenient = self.lease.rule == "lenient" and not self._is_superseded()
+        return self._is_fresh() or (lenient and not self._reading)
+
+    async def _until(self, condition: Callable[[], bool], seconds: float) -> bool:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while not condition():
+                    await self._news.wait()
+        return condition()
+
+    async def _read_fence(self) -> None:
+        asked_at, incarnation = self._now(), self._core.machine.incarnation
+        try:
+            raised = await in_thread(is_fenced, self._store, incarnation)
+        except (SnapshotError, OSError) as error:
+            self._trouble = str(error)
+        else:
+            self.lease.fence_read(asked_at, incarnation, raised=raised)
+        self._reading = False
+        self._changed()
+
+    def _changed(self) -> None:
+        if self._said and self.holds():
+            self._said = ""
+            log.warning("%s has its lease again, so its steps go on", self._core.id)
+        self._news.set()
+        self._news.clear()
+
+    def _say_why(self) -> None:
+        if self._is_superseded():
+            why = "the store shows that the cluster has gone back since, perhaps without this participant"
+        else:
+            why = "the store cannot be read, so its agents may have gone to another participant"
+        if why != self._said:
+            self._said = why
+            log.warning(
+                "%s begins no step that must not be repeated until it reaches the coordinators: %s%s",
+                self._core.id,
+                why,
+                "" if self._is_superseded() else f" ({self._trouble})",
+            )
+
+
+def is_fenced(store: ObjectStore, incarnation: int) -> bool:
+    """Whether the store has the fence of a later incarnation. Blocks.
+
+    Raises:
+        StoreError: The store cannot tell.
+    """
+    # A listing may lag, so the next fence is also asked for by its name. That alone is not enough: a rollback may have been
+    # superseded before it raised its fence, and the collector deletes old fences.
+    own = fence_key(incarnation)
+    if any(len(key) == len(own) and key > own for key in store.list(FENCES_PREFIX)):
+        return True
+    try:
+        store.get(fence_key(incarnation + 1), size_max=4 * KIB)
+    except ObjectMissing:
+        return False
+    return True

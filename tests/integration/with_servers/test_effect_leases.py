@@ -1,0 +1,231 @@
+"""Hosts that are cut off from a real coordinator, and that still reach the bank."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass
+
+import pytest
+
+from participant import Agent, Context, DidNotHappen, Participant, handler
+from participant.hooks import Hook
+from participant.machine import lease
+from participant.runtime.base.clock import LoopClock
+from participant.sinks.memory import MemorySink
+from protocol.errors import FencedError
+from tests.integration.coordinators import CLUSTER, Line, cluster
+from tests.waiting import until
+
+LEASE_NS = 600_000_000
+
+
+@pytest.fixture(autouse=True)
+def short_leases(monkeypatch):
+    monkeypatch.setattr(lease, "EFFECT_LEASE_NS", LEASE_NS)
+    monkeypatch.setattr(lease, "EFFECT_LEASE_MARGIN_NS", LEASE_NS // 3)
+
+
+@dataclass
+class Order:
+    name: str
+    how: str = "async"
+
+
+class Outside:
+    """What one host reaches: the bank of all, and a slow service of its own."""
+
+    def __init__(self, host, book):
+        self.host, self.book = host, book
+        self.answers = asyncio.Event()
+        self.answers.set()
+        self.asked = 0
+        self.found_at = []
+
+    async def look_up(self) -> None:
+        self.asked += 1
+        await self.answers.wait()
+
+    def charge_in_thread(self, order: str, *, token: str) -> str:
+        self.book.append((order, self.host, token))
+        return token
+
+    async def charge(self, order: str, *, token: str) -> str:
+        return self.charge_in_thread(order, token=token)
+
+    async def find(self, token: str) -> str | DidNotHappen:
+        self.found_at.append(time.monotonic())
+        return token if any(token == each[2] for each in self.book) else DidNotHappen()
+
+
+class Desk(Agent, kind="desk"):
+    def __init__(self, name, outside):
+        super().__init__(name)
+        self._outside = outside
+
+    @handler
+    async def on_order(self, ctx: Context, order: Order) -> None:
+        outside = self._outside
+        await ctx.step(outside.look_up, idempotent=True)
+        if order.how == "output":
+            ctx.emit("mails", order.name)
+        else:
+            charge = outside.charge if order.how == "async" else outside.charge_in_thread
+            await ctx.step(charge, order.name, resolve=outside.find)
+
+
+class Host:
+    """A participant with a way to the coordinator that can be cut, and a store that can be unmounted."""
+
+    def __init__(self, made, name, book):
+        self.outside = Outside(name, book)
+        self.line = Line(0, int(made.c1.http.rpartition(":")[2]))
+        self.mount = made.folder / f"mount-{name}"
+        self.mails = MemorySink("mails")
+        self._store = made.store_url
+        self.mount_store()
+
+    def mount_store(self):
+        self.mount.symlink_to(self._store)
+
+    @property
+    def waiting(self):
+        return self.participant.statistics()["lease_waiting"]
+
+
+@asynccontextmanager
+async def hosts(tmp_path, **policy):
+    """Gives the cluster, the bank's book, and a function that starts a host."""
+    book = []
+    async with cluster(tmp_path, extra="lease_ms = 1500", recovery="auto", **policy) as made, AsyncExitStack() as stack:
+
+        async def end(participant):
+            participant._driver.end(FencedError("the test is over"))
+            with suppress(FencedError):
+                await participant.__aexit__(None, None, None)
+
+        async def start(name, *desks, takes=False, folder="", **options):
+            host = Host(made, folder or name, book)
+            await host.line.start()
+            stack.callback(host.line.close)
+            host.participant = Participant(
+                *(Desk(each, host.outside) for each in desks),
+                id=name,
+                cluster=CLUSTER,
+                coordinators=[f"127.0.0.1:{host.line._server.sockets[0].getsockname()[1]}"],
+                store=str(host.mount),
+                secret_file=str(made.secret_file),
+                local=str(tmp_path / f"local-{folder or name}"),
+                takes={"desk": lambda each: Desk(each, host.outside)} if takes else {},
+                sinks=[host.mails],
+                durability=policy.get("durability", "epoch"),
+                **options,
+            )
+            await host.participant.__aenter__()
+            stack.push_async_callback(end, host.participant)
+            await host.participant.wait_member()
+            return host
+
+        yield made, book, start
+
+
+async def cut_off_in_a_turn(made, host, *orders):
+    """The host is cut off while its desks wait for the slow service. An epoch has their orders."""
+    host.outside.answers.clear()
+    for desk, order in orders:
+        await host.participant.ingest(f"desk/{desk}", order)
+    await until(lambda: host.outside.asked == len(orders))
+    assert (await until(lambda: triggered(made)))["epoch"]
+    await made.epoch(1, "committed")
+    host.line.cut()
+
+
+async def triggered(made):
+    status, document, _ = await made.call("POST", "/v1/epochs", {})
+    return status < 300 and document
+
+
+@pytest.mark.parametrize("has_store", [True, False])
+async def test_a_host_that_was_replaced_charges_and_delivers_nothing_more(tmp_path, caplog, has_store):
+    async with hosts(tmp_path, takeover_after_ms=1, durability="turn") as (made, book, start):
+        old, new = await start("old", "a", "b", "c"), await start("new", takes=True)
+        await cut_off_in_a_turn(made, old, ("a", Order("1")), ("b", Order("2", "thread")), ("c", Order("3", "output")))
+        if not has_store:
+            old.mount.unlink()
+        await until(lambda: new.outside.asked == 3)
+        began = time.monotonic()
+        await until(lambda: len(book) == 2 and new.mails.values)
+        old.outside.answers.set()
+        why = "the cluster has gone back" if has_store else "the store cannot be read"
+        await until(lambda: old.waiting == 3 and why in caplog.text)
+        assert sorted(each[:2] for each in book) == [("1", "new"), ("2", "new")]
+        assert old.mails.values == []
+        assert min(new.outside.found_at) - began > LEASE_NS / 2e9
+
+
+async def test_a_host_that_is_replaced_under_its_own_name_stops_where_nobody_takes_over(tmp_path):
+    async with hosts(tmp_path, takeover_after_ms=0) as (made, book, start):
+        old = await start("p", "a")
+        await cut_off_in_a_turn(made, old, ("a", Order("1")))
+        await start("p", "a", folder="another-machine")
+        await until(lambda: book)
+        old.outside.answers.set()
+        await until(lambda: old.participant._driver.lease._said)
+        assert [each[:2] for each in book] == [("1", "another-machine")]
+
+
+@pytest.mark.parametrize("takeover_after_ms", [30_000, 0])
+async def test_steps_go_on_without_the_coordinator_and_without_the_store_only_where_nobody_takes_over(
+    tmp_path, caplog, takeover_after_ms
+):
+    caplog.set_level(logging.WARNING)
+    async with hosts(tmp_path, takeover_after_ms=takeover_after_ms) as (made, book, start):
+        host = await start("p", "a")
+
+        async def order():
+            await until(lambda: not host.participant._driver.lease.holds())
+            await host.participant.ingest("desk/a", Order(str(len(book))))
+
+        host.mount.unlink()
+        await order()
+        await until(lambda: len(book) == 1, "the coordinator renews the lease")
+        await made.c1.end()
+        await order()
+        if takeover_after_ms:
+            await until(lambda: "is its disk mounted?" in caplog.text)
+            assert (len(book), host.waiting) == (1, 1)
+            host.mount_store()
+        await until(lambda: len(book) == 2)
+        assert ("has its lease again" in caplog.text) == bool(takeover_after_ms)
+
+
+class SleepingClock(LoopClock):
+    slept = 0
+
+    def now(self):
+        return super().now() + self.slept
+
+
+@pytest.mark.parametrize("how", ["async", "thread"])
+async def test_a_machine_that_sleeps_between_the_claim_and_the_call_asks_again(tmp_path, how):
+    async with hosts(tmp_path) as (_, book, start):
+        clock = SleepingClock()
+
+        class Sleeps(Hook):
+            @contextmanager
+            def step(self, step):
+                if step.name.startswith("charge") and not clock.slept:
+                    clock.slept = 3600 * 10**9
+                    host.line.cut()
+                    host.mount.unlink()
+                yield
+
+        host = await start("p", "a", clock=clock, hooks=[Sleeps()])
+        await host.participant.ingest("desk/a", Order("1", how))
+        await until(lambda: clock.slept and host.waiting)
+        assert book == []
+        host.mount_store()
+        await until(lambda: host.participant.statistics()["steps_done"] == 2)
+        assert (len(book), host.outside.found_at) == (1, [])
