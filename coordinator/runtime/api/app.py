@@ -24,6 +24,7 @@ from coordinator.runtime.api.agent_messages import add_ingest_routes
 from coordinator.runtime.api.agents import add_agent_routes
 from coordinator.runtime.api.alerts import ClusterAlerts, add_alert_metrics
 from coordinator.runtime.api.dead_letters import add_dead_letter_routes
+from coordinator.runtime.api.elections import elections
 from coordinator.runtime.api.health import (
     add_health_metrics,
     check,
@@ -80,7 +81,7 @@ class Api:
         """The cluster at a glance.
 
         Returns:
-            `views.status`, and ``waiting``: `coordinator.runtime.participants.waiting_agents.WaitingAgents.document`, and ``alerts``: `coordinator.runtime.participants.alerts.alerts`. Both are null if no leader answers. ``restarts``: a list of `coordinator.runtime.api.restarts.restart` for participants that log their turns, the slowest first. ``retention``: `coordinator.runtime.api.retention.retention_status`. ``quorum``: whether most coordinators are reached, and one leads. ``problems``: a list of `coordinator.runtime.api.health.check`, empty if all is well.
+            `views.status`, and ``waiting``: `coordinator.runtime.participants.waiting_agents.WaitingAgents.document`, and ``alerts``: `coordinator.runtime.participants.alerts.alerts`. Both are null if no leader answers. ``restarts``: a list of `coordinator.runtime.api.restarts.restart` for participants that log their turns, the slowest first. ``retention``: `coordinator.runtime.api.retention.retention_status`. ``elections``: `coordinator.runtime.api.elections.elections`, null with one coordinator. ``quorum``: whether most coordinators are reached, and one leads. ``problems``: a list of `coordinator.runtime.api.health.check`, empty if all is well.
         """
         answer = await self._reader.of_leader(request)
         if answer is None:
@@ -98,9 +99,15 @@ class Api:
             leader=service.leader_id,
             version=__version__,
             sealed_for=service.sealed_for,
-        ) | self._alerts.here() | {"retention": retention_status(service)}
+        ) | self._alerts.here() | {"retention": retention_status(service), "elections": self._elections()}
         quorum = has_quorum(document) and document["leader"] is not None
         return {**document, "quorum": quorum, "problems": failed_checks(document)}
+
+    def _elections(self) -> dict[str, Any] | None:
+        """A coordinator that is alone elects itself at each start, which says nothing about a network."""
+        service = self._service
+        alone = len(service.coordinators()) == 1
+        return None if alone else elections(service.events.since(0)[1], time.time_ns() // 1_000_000)
 
     async def incarnations(self, request: web.Request) -> web.Response:
         """Rollbacks, newest first.

@@ -32,13 +32,14 @@ def check(name: str, ok: bool, detail: str, hint: str) -> dict[str, Any]:  # noq
 def cluster_checks(status: dict[str, Any]) -> list[dict[str, Any]]:
     """All checks of the cluster as a whole, causes before their effects."""
     recovery, epochs = _recovery(status["recovery"]), _epochs(status["epochs"])
-    found = [_participants(status), recovery]
+    found = [_participants(status), *_replaced(status.get("participants_replaced") or []), recovery]
     if recovery["ok"] or not epochs["ok"]:  # no epoch is taken while recovery waits
         found.append(epochs)
     if status["participants"]["up"] is None:  # no leader answers, so good news may be old
         found = [each for each in found if not each["ok"]]
     return [
         *group_checks(status),
+        *_elections(status.get("elections")),
         *found,
         *_retention(status.get("retention")),
         *_restart(status.get("restarts") or []),
@@ -79,6 +80,29 @@ def group_checks(status: dict[str, Any]) -> list[dict[str, Any]]:
             "coordinators", not down, reached, "start them again; their logs say why they ended, or that a disk is full"
         ),
     ]
+
+
+def _elections(counts: dict[str, Any] | None) -> list[dict[str, Any]]:
+    if counts is None or not counts["summary"]:
+        return []
+    hint = (
+        "see whether coordinators end, or their network loses packets; "
+        'for machines or disks that stall, set `timing = "slow"` in their settings'
+    )
+    return [check("elections", not counts["frequent"], counts["summary"], hint)]
+
+
+def _replaced(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """A process that has ended is only named. One that fell silent may still run its agents, so somebody has to look."""
+    if not rows:
+        return []
+    rows = sorted(rows, key=lambda row: not row["may_run"])
+    named = [
+        f"{row['id']} at {row['address']} (lost at {_moment(row['lost_at_ms'])}{', may still run' * row['may_run']})"
+        for row in rows[:NAMED_MAX]
+    ]
+    hint = f"mend its network or start it again; if it is gone for good: `cleancut participants forget {rows[0]['id']}`"
+    return [check("replaced", not rows[0]["may_run"], f"the cluster goes on without {_names(named, len(rows))}", hint)]
 
 
 def _participants(status: dict[str, Any]) -> dict[str, Any]:
@@ -186,6 +210,10 @@ def add_health_metrics(out: Exposition, status: dict[str, Any]) -> None:
         "coordinators_up", "Coordinators that are reached.", sum(bool(each["up"]) for each in status["coordinators"])
     )
     out.gauge("participants_expected", "Participants that should be up.", _expected(status))
+    replaced = len(status.get("participants_replaced") or ())
+    out.gauge("participants_replaced", "Participants that are lost, and that the cluster goes on without.", replaced)
+    if elections := status.get("elections"):
+        out.gauge("elections_recent", "Elections in the last ten minutes.", elections["last_ten_minutes"])
     if counts["up"] is not None:
         out.gauge("participants_up", "Participants that are connected to the leader.", counts["up"])
         states = {state: int(state == recovery["state"]) for state in _RECOVERY_STATES}

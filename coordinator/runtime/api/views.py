@@ -412,6 +412,20 @@ def participant_counts(ledger: Ledger, live: LiveView | None) -> dict[str, Any]:
         "participants_down": sorted(expected - up),  # ids of those that are expected and not up
         # ids of all that are lost, also if others have their agents now
         "participants_lost": [record.id for record in lost],
+        # those of them that the cluster goes on without, until they come back or are forgotten
+        "participants_replaced": [_replaced(record) for record in lost if record.id not in expected],
+    }
+
+
+def _replaced(record: ParticipantRecord) -> dict[str, Any]:
+    """A participant that is lost and no longer waited for."""
+    return {
+        "id": record.id,  # of the participant
+        "address": record.address,  # where it was reached
+        "lost_at_ms": milliseconds(record.ended_at),  # by the wall clock
+        "cause": record.cause,  # why it is lost
+        # whether it fell silent while its connection was open, as a host does that is cut off
+        "may_run": record.cause.startswith("silent"),
     }
 
 

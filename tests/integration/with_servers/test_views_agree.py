@@ -69,6 +69,27 @@ async def test_all_views_of_all_coordinators_name_a_lost_participant_and_a_lost_
         assert "cleancut_participants_up" not in text
 
 
+async def test_frequent_elections_are_a_problem_though_a_leader_is_there(tmp_path):
+    async with cluster(tmp_path, 3) as made:
+        leader = await made.leader()
+        assert "elections" not in await problems(made, leader)
+        for _ in range(4):
+            leader = await freeze_until_replaced(made, leader)
+        assert "of them in the last minute" in (await problems(made, leader))["elections"]
+        assert int(re.findall(r"\ncleancut_elections_recent (\d+)", await metrics(made, leader))[0]) >= 5
+        assert re.search(r"\nelections +\d+ in the last ten minutes", (await cleancut(made, leader, "status"))[1])
+
+
+async def freeze_until_replaced(made, leader):
+    other = next(each for each in made.coordinators if each is not leader)
+    leader.process.send_signal(signal.SIGSTOP)
+    try:
+        await until(lambda: re.findall(r"leader-elected leader=(\w+)", other.text())[-1:] not in ([], [leader.name]))
+    finally:
+        leader.process.send_signal(signal.SIGCONT)
+    return await made.leader(other_than=leader.name)
+
+
 async def test_a_coordinator_with_another_secret_ends_whether_it_starts_last_or_first(tmp_path):
     async with cluster(tmp_path, 3) as made:
         odd, *others = made.coordinators

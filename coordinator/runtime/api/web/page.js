@@ -158,6 +158,7 @@ function showSummary(status) {
     ["leader", status.leader ? `${status.leader}, term ${status.term}` : "none"],
     ["epochs", `${epochs.committed} committed, ${epochs.aborted} aborted, ${epochs.open.length} open; ${every}, deadline ${span(policy.deadline_ms)}`],
     ["participants", `${participants.up ?? "not known how many"} of ${status.participants_expected ?? participants.count} up, ${participants.members} in topology ${status.topology}`],
+    ...(status.participants_replaced?.length ? [["replaced", status.participants_replaced.map((each) => each.id).join(", ")]] : []),
     ["alerts", status.alerts ? status.alerts.summary || "none" : "not known"],
     ["incarnation", status.incarnation],
     ["version", status.version],

@@ -1,0 +1,62 @@
+"""Replaced hosts and elections in the verdict."""
+
+import pytest
+
+from coordinator.ledger import ForgetCommand, MarkLostCommand
+from coordinator.runtime.api import health, views
+from coordinator.runtime.api.elections import elections
+from tests.unit.coordinator.ledger.test_rollbacks import fence, recovering, restored, roll_back
+
+
+def check_of(log, name):
+    status = views.status(log.ledger, None, coordinators=[], leader=None, version="", sealed_for=lambda _: 0)
+    status["participants"]["up"] = status["participants"]["count"]
+    return next((each for each in health.cluster_checks(status) if each["name"] == name), None)
+
+
+def replaced(cause):
+    log = recovering("a", "b")
+    log.ledger.state.participants["a"].address = "ws://10.0.0.1:7600"
+    log.do(MarkLostCommand, session=1, cause=cause)
+    assert check_of(log, "replaced") is None, "it is still waited for"
+    assert roll_back(log)["ok"]
+    fence(log)
+    assert restored(log, "b")["state"] == "done"
+    return log
+
+
+@pytest.mark.parametrize("end", ["comes back", "is forgotten"])
+def test_a_host_that_fell_silent_and_was_replaced_is_a_problem_until_it(end):
+    log = replaced("silent for 3.0 s; its lease is 3.0 s")
+    found = check_of(log, "replaced")
+    assert not found["ok"]
+    assert "without a at ws://10.0.0.1:7600 (lost at " in found["detail"]
+    assert "`cleancut participants forget a`" in found["hint"]
+    done = log.register("a", boot="boot-2") if end == "comes back" else log.do(ForgetCommand, participant="a")
+    assert done["ok"]
+    assert check_of(log, "replaced") is None
+
+
+def test_a_process_that_has_ended_and_was_replaced_is_named_and_no_problem():
+    found = check_of(replaced("disconnected (closed), and nothing listens at ws://10.0.0.1:7600 any more"), "replaced")
+    assert found["ok"]
+    assert "without a at ws://10.0.0.1:7600" in found["detail"]
+
+
+@pytest.mark.parametrize(
+    ("seconds_ago", "told", "frequent"),
+    [
+        ([1, 2, 700, 800], False, False),
+        ([1, 2, 3, 4], True, False),
+        ([1, 2, 3, 4, 59], True, True),
+        (range(30, 600, 60), True, True),
+        (range(70, 600, 10), True, False),
+        ([-3_600] * 9, False, False),
+    ],
+)
+def test_elections_are_told_when_there_are_some_and_are_a_problem_while_many_go_on(seconds_ago, told, frequent):
+    events = [
+        {"kind": kind, "at_ms": -1000 * ago} for ago in seconds_ago for kind in ("leader-elected", "epoch-started")
+    ]
+    found = elections(events, 0)
+    assert (bool(found["summary"]), found["frequent"]) == (told, frequent)
