@@ -20,6 +20,7 @@ from participant.effects.parked import Parked
 from participant.events import ParticipantEvent
 from participant.hooks import Hook
 from participant.runtime.base.clock import Clock
+from participant.runtime.base.plain_log import keep_logs_plain
 from participant.runtime.build import open_resources
 from participant.runtime.control.connection import Control
 from participant.runtime.disk.folder import LocalFolder
@@ -258,6 +259,7 @@ class Participant:
         if self._entered:
             raise ConfigError("participant", "one object is one life of a participant; make another")
         self._entered = True
+        keep_logs_plain()
         try:
             await self._start()
         except BaseException:
