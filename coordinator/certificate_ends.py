@@ -6,6 +6,7 @@ import datetime
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from protocol.errors import ConfigError
+from protocol.system.reading import read_small
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -56,7 +57,7 @@ def of_file(setting: str, path: Path, *, authorities: bool = False) -> Validity:
     from cryptography import x509
 
     try:
-        found = x509.load_pem_x509_certificates(path.read_bytes())
+        found = x509.load_pem_x509_certificates(read_small(path))
     except OSError as error:
         raise ConfigError(setting, f"{path} cannot be read: {error.strerror}") from None
     except ValueError:

@@ -22,6 +22,7 @@ from protocol.errors import ConfigError
 from protocol.ids import CoordinatorId, check_name
 from protocol.system.files import write_durably
 from protocol.system.fsync import sync_file
+from protocol.system.reading import read_small
 
 if TYPE_CHECKING:
     from cryptography import x509
@@ -82,7 +83,7 @@ def renew_certificates(folder: Path) -> list[Path]:
     with _signing(folder) as (authority, key, now):
         for path in sorted(folder.glob("*.pem")):
             try:
-                old = x509.load_pem_x509_certificate(path.read_bytes())
+                old = x509.load_pem_x509_certificate(read_small(path))
                 old.verify_directly_issued_by(authority)
             except (ValueError, TypeError, InvalidSignature):
                 raise ConfigError("keys", f"{path} is no certificate that ca.pem has issued; move it away") from None
@@ -145,8 +146,11 @@ def _authority(folder: Path, cluster: str, now: datetime.datetime) -> tuple[x509
     from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 
     if _pair_exists(folder, "ca"):
-        certificate = x509.load_pem_x509_certificate((folder / "ca.pem").read_bytes())
-        key = serialization.load_pem_private_key((folder / "ca.key").read_bytes(), password=None)
+        try:
+            certificate = x509.load_pem_x509_certificate(read_small(folder / "ca.pem"))
+            key = serialization.load_pem_private_key(read_small(folder / "ca.key"), password=None)
+        except (ValueError, TypeError):
+            raise ConfigError("keys", f"ca.pem or ca.key in {folder} is not what this program made") from None
         if not isinstance(key, EllipticCurvePrivateKey):
             raise ConfigError("keys", f"{folder / 'ca.key'} is not a key that this program made")
         return certificate, key

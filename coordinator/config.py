@@ -225,6 +225,9 @@ _TABLES: Final[dict[str, tuple[str, ...]]] = {
     "policy": (*POLICY_DEFAULT.document(), *DEFAULT.document()),
 }
 _CHOICES: Final = {"timing": TIMINGS, "log_level": LOG_LEVELS}
+_DEPTH_MAX: Final = 16
+_DOTS_MAX: Final = 1_000
+"""In one line of a file."""
 _PATHS: Final = ("data_dir", "secret_file")
 
 
@@ -261,14 +264,7 @@ def load_config(
 
 
 def _from_file(path: Path) -> dict[str, Any]:
-    text = read_text_file(path)
-    import tomllib
-
-    try:
-        # Fractions stay text, so that 1.000 is not taken for 1.
-        document = tomllib.loads(text, parse_float=str)
-    except tomllib.TOMLDecodeError as error:
-        raise ConfigError(str(path), f"is not TOML: {error}{_toml_hint(text, str(error))}") from None
+    document = _read_toml(path)
     _check_keys(document, (*_SIMPLE, *_TABLES, "peers", "fences"), str(path), "")
     for name, keys in _TABLES.items():
         if name in document:
@@ -284,6 +280,36 @@ def _from_file(path: Path) -> dict[str, Any]:
                 document[table][name] = read_path(f"{path}: {table}.{name}", value, base=path.parent)
     if document.get("store"):
         document["store"] = read_location(f"{path}: store", document["store"], base=path.parent)
+    return document
+
+
+def _read_toml(path: Path) -> dict[str, Any]:
+    text = read_text_file(path)
+    import tomllib
+
+    too_deep = ConfigError(str(path), f"is nested more than {_DEPTH_MAX} levels deep, and no setting is")
+    too_long = ConfigError(str(path), "has a number of more than 64 bits, and no setting takes one")
+    # The parser needs memory for the square of a dotted key's length.
+    if any(line.count(".") > _DOTS_MAX and not line.lstrip().startswith("#") for line in text.split("\n")):
+        raise too_deep
+    try:
+        # Fractions stay text, so that 1.000 is not taken for 1.
+        document = tomllib.loads(text, parse_float=str)
+    except tomllib.TOMLDecodeError as error:
+        raise ConfigError(str(path), f"is not TOML: {error}{_toml_hint(text, str(error))}") from None
+    except RecursionError:
+        raise too_deep from None
+    except ValueError:
+        raise too_long from None
+    # A value that is deeper or longer could not even be shown in the message that refuses it.
+    level: list[Any] = [document]
+    for _ in range(_DEPTH_MAX + 1):
+        if any(isinstance(value, int) and value.bit_length() > 64 for value in level):
+            raise too_long
+        holders = [each.values() if isinstance(each, dict) else each for each in level if isinstance(each, dict | list)]
+        level = [value for holder in holders for value in holder]
+    if level:
+        raise too_deep
     return document
 
 

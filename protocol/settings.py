@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from protocol.errors import ConfigError
+from protocol.system.reading import read_small
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -265,6 +266,6 @@ def decode_text(name: str, data: bytes) -> str:
 def read_text_file(path: Path) -> str:
     """A file that a person has saved, as `decode_text` reads it."""
     try:
-        return decode_text(str(path), path.read_bytes())
+        return decode_text(str(path), read_small(path))
     except OSError as error:
         raise ConfigError(str(path), f"cannot be read: {error.strerror}") from None

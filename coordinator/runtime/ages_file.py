@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from protocol.system.reading import SMALL_BYTES_MAX, read_small
 from protocol.system.uptime import boot_id
 
 if TYPE_CHECKING:
@@ -38,10 +39,10 @@ class AgesFile:
     def read(self) -> dict[str, int]:
         """The notes of earlier processes since the machine's last start. Blocks."""
         try:
-            kept = msgspec.json.decode(self._path.read_bytes(), type=_Kept)
+            kept = msgspec.json.decode(read_small(self._path), type=_Kept)
         except FileNotFoundError:
             return {}
-        except (OSError, msgspec.MsgspecError, UnicodeError) as error:
+        except (OSError, msgspec.MsgspecError, UnicodeError, RecursionError) as error:
             log.warning(
                 "%s cannot be read (%s): until the next epoch, the age of timers is taken from wall clocks",
                 self._path,
@@ -56,7 +57,8 @@ class AgesFile:
         try:
             # One write in place. A rename or a truncation makes ext4 flush the file, in the way of the epoch's own writes.
             with open(os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o666), "wb", buffering=0) as file:
-                data = data.ljust(os.fstat(file.fileno()).st_size)
+                size = os.fstat(file.fileno()).st_size
+                data = data.ljust(size if size <= SMALL_BYTES_MAX else file.truncate(0))
                 while data:
                     data = data[file.write(data) :]
         except OSError as error:

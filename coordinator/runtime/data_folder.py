@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 from protocol.errors import ConfigError
 from protocol.system.descriptors import keep_from_children
 from protocol.system.files import write_durably
+from protocol.system.reading import read_small
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -61,7 +62,7 @@ class DataDir:
     def _check_identity(self, mine: dict[str, str]) -> None:
         file = self.path / IDENTITY_NAME
         try:
-            found = json.loads(file.read_bytes())
+            found = json.loads(read_small(file))
         except FileNotFoundError:
             try:
                 write_durably(file, json.dumps(mine, sort_keys=True).encode())
@@ -70,7 +71,7 @@ class DataDir:
             return
         except OSError as error:
             raise _unusable(self.path, error) from None
-        except ValueError:
+        except (ValueError, RecursionError):
             raise ConfigError("data_dir", f"{file} is damaged; was this folder made by a coordinator?") from None
         if found != mine:
             was = (

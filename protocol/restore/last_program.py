@@ -9,6 +9,7 @@ import msgspec
 from protocol.restore.plan import AgentCode
 from protocol.system.files import write_durably
 from protocol.system.folder import COORDINATOR_NAME
+from protocol.system.reading import read_large
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -29,8 +30,8 @@ class LastProgram(msgspec.Struct, frozen=True, kw_only=True):
 def read_last_program(folder: Path) -> LastProgram | None:
     """None: there is no description that can be read. The next start writes one."""
     try:
-        return msgspec.json.decode((folder / COORDINATOR_NAME / _NAME).read_bytes(), type=LastProgram)
-    except (FileNotFoundError, msgspec.MsgspecError, UnicodeError):
+        return msgspec.json.decode(read_large(folder / COORDINATOR_NAME / _NAME), type=LastProgram)
+    except (OSError, msgspec.MsgspecError, UnicodeError, RecursionError):
         return None
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from protocol.errors import ConfigError
+from protocol.system.reading import read_small
 
 MACHINE_VARIABLE: Final = "CLEANCUT_STORE_CREDENTIALS"
 _SECRETS: Final = {
@@ -83,7 +84,7 @@ def read_file(variable: str, path: str) -> str:
         ConfigError: It cannot be read.
     """
     try:
-        return Path(path).read_text(encoding="utf-8-sig", errors="replace").strip()
+        return read_small(Path(path)).decode("utf-8-sig", "replace").replace("\r\n", "\n").replace("\r", "\n").strip()
     except OSError as error:
         raise ConfigError(variable, f"its file cannot be read: {error.strerror}") from None
 

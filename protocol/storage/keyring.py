@@ -13,6 +13,7 @@ from blake3 import blake3
 from protocol.errors import ConfigError
 from protocol.system.files import write_durably
 from protocol.system.fsync import sync_file
+from protocol.system.reading import read_small
 
 VARIABLE: Final = "CLEANCUT_KEYRING_FILE"
 ENCRYPTED_LAYOUT: Final = 2
@@ -36,7 +37,7 @@ def read_keyring(path: Path) -> dict[str, bytes]:
     try:
         if path.stat().st_mode & 0o027:
             raise ConfigError("keyring", f"others can read {path}, or its group can change it; run chmod 600 on it")
-        lines = path.read_bytes().removeprefix(b"\xef\xbb\xbf").splitlines()
+        lines = read_small(path).removeprefix(b"\xef\xbb\xbf").splitlines()
     except OSError as error:
         raise ConfigError(
             "keyring",

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, Protocol, Self
 from protocol.system.disk_space import DiskSpace
 from protocol.system.failpoints import fp
 from protocol.system.fsync import sync, sync_data, sync_file
+from protocol.system.reading import read_large
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -115,7 +116,7 @@ class FolderFiles:
 
     def read(self, name: str) -> bytes:
         """See `Files.read`."""
-        return (self._folder / name).read_bytes()
+        return read_large(self._folder / name)
 
     def create(self, name: str, data: bytes) -> None:
         """See `Files.create`."""

@@ -13,6 +13,7 @@ from protocol.settings import bare, decode_text, read_location, read_path
 from protocol.system.descriptors import keep_from_children
 from protocol.system.files import write_durably
 from protocol.system.fsync import sync
+from protocol.system.reading import read_small
 
 DESCRIPTION_NAME: Final = "cleancut.json"
 """Has ``cluster``, ``secret_file``, ``store``, and either ``coordinators`` or ``embedded``."""
@@ -42,7 +43,7 @@ def read_description(setting: str, folder: Path) -> dict[str, Any]:
     """
     path = folder / DESCRIPTION_NAME
     try:
-        document = json.loads(decode_text(f"{setting}: {path}", path.read_bytes()))
+        document = json.loads(decode_text(f"{setting}: {path}", read_small(path)))
     except OSError as error:
         raise ConfigError(
             setting,
@@ -137,7 +138,8 @@ class FolderLock:
     @property
     def holder(self) -> str:
         """The process that took the lock last, in words."""
-        number = self._path.read_bytes().strip()
+        with self._path.open("rb") as file:
+            number = file.read(20).strip()
         return f"process {int(number)}" if number.isdigit() else "another process"
 
     def release(self) -> None:

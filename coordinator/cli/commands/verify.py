@@ -13,6 +13,7 @@ from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.output import moment, print_json, say
 from coordinator.cli.settings import looks_at_cluster
 from protocol.errors import ObjectCorrupt
+from protocol.system.reading import read_small
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -34,7 +35,7 @@ def public(session: Session, *, out: Path | None) -> None:
         raise click.UsageError("no secret is named: use --secret-file or --dir")
     text = public_pem(session.keys)
     if out is not None:
-        if out.exists() and out.read_bytes() != text.encode():
+        if out.exists() and read_small(out) != text.encode():
             raise Failure(Exit.REFUSED, f"{out} is there already", "name a new file", code="exists")
         out.write_text(text, encoding="ascii")
     if session.as_json:

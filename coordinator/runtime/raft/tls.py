@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from protocol.errors import ConfigError, RemoteProtocolError
 from protocol.keys import demand_private
+from protocol.system.reading import read_small
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -107,7 +108,7 @@ def own_name(files: TlsFiles) -> str:
     from cryptography.x509.oid import NameOID
 
     try:
-        certificate = x509.load_pem_x509_certificate(files.certificate.read_bytes())
+        certificate = x509.load_pem_x509_certificate(read_small(files.certificate))
     except (OSError, ValueError) as error:
         raise ConfigError("tls.cert", f"{files.certificate} is unreadable: {error}") from error
     names = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)

@@ -21,6 +21,7 @@ from protocol.errors import FencedError, StoreError
 from protocol.system.disk_space import DiskSpace
 from protocol.system.files import FolderFiles, make_folder, write_durably
 from protocol.system.fsync import sync
+from protocol.system.reading import read_large, read_small
 from protocol.system.temp_files import remove_old
 
 if TYPE_CHECKING:
@@ -88,7 +89,7 @@ class LocalFolder:
             StoreError: The system's error.
         """
         try:
-            return (self.path / name).read_bytes()
+            return read_large(self.path / name)
         except FileNotFoundError:
             return None
         except OSError as error:
@@ -142,13 +143,13 @@ class LocalFolder:
         """
         path = self.path / OWNER_NAME
         try:
-            found = json.loads(path.read_bytes())
+            found = json.loads(read_small(path))
             return Life(int(found["incarnation"]), int(found["session"]))
         except FileNotFoundError:
             return None
         except OSError as error:
             raise store_error("get", str(path), error) from error
-        except (ValueError, KeyError, TypeError) as error:
+        except (ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
             raise CorruptLog(str(path), 0, f"not what it must be: {error}") from None
 
     def take_over(self, life: Life) -> None:

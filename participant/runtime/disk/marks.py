@@ -19,6 +19,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from participant.agents.failures.deaths import Mark
+from protocol.system.reading import read_large
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -116,7 +117,7 @@ class Marks:
         """What the process before has left."""
         try:
             with suppress(FileNotFoundError):
-                data = self._path.read_bytes()
+                data = read_large(self._path)
                 whole = data[: len(data) - len(data) % _LAYOUT.size]
                 self.left = [Mark(*each) for each in _LAYOUT.iter_unpack(whole) if any(each[0])]
                 self._path.unlink()

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final
 
 from participant.runtime.base.part import Part
 from protocol.system.folder import ORIGINAL_NAME
+from protocol.system.reading import read_small
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -45,7 +46,7 @@ class Original(Part):
     def begin(self) -> None:
         """Warn if the folder is a copy. From now on it is the original. Blocks."""
         with suppress(OSError):
-            written, found = self._path.read_bytes().split(), self._path.stat()
+            written, found = read_small(self._path).split(), self._path.stat()
             if _is_copy(written, found):
                 self._warn(found)
         with suppress(OSError):

@@ -21,6 +21,7 @@ from participant.runtime.lifetime import Lifetime
 from participant.runtime.roster import Roster
 from participant.runtime.turn_log.base import BASE_NAME, decode_base
 from protocol.system.folder import local_root
+from protocol.system.reading import read_large
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection
@@ -90,7 +91,7 @@ def _has_log(config: ParticipantConfig) -> bool:
         return False
     file = local_root(Path(config.local), config.cluster) / config.id / BASE_NAME
     try:
-        return not decode_base(file.read_bytes(), str(file)).left
+        return not decode_base(read_large(file), str(file)).left
     except (FileNotFoundError, CorruptLog):
         return False  # the start that follows names the damage
 

@@ -24,6 +24,7 @@ from participant.runtime.turn_log.file import LOG_NAME as TURNS
 from protocol.control.operator_requests import Page, cursor_of, page_of
 from protocol.errors import ObjectCorrupt, StoreError
 from protocol.limits import LOG_HEADER_BYTES_MAX
+from protocol.system.reading import read_large
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -58,7 +59,7 @@ class FilesToRead:
 
     def read(self, name: str) -> bytes:
         """A whole file."""
-        return (self._folder / name).read_bytes()
+        return read_large(self._folder / name)
 
 
 def participants_in(folder: Path) -> list[Path]:

@@ -9,6 +9,7 @@ from participant.runtime.operators.failure_answers import letters_page
 from participant.runtime.operators.folder_reader import records_after
 from participant.runtime.turn_log.base import BASE_NAME, decode_base
 from protocol.offline.reader import EpochReader
+from protocol.system.reading import read_large
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 def logged_since_base(local: Path, incarnation: int) -> list[Record]:
     """The records, but for turns, that the next process in this incarnation would replay."""
     file = local / BASE_NAME
-    base = decode_base(file.read_bytes(), str(file)) if file.exists() else None
+    base = decode_base(read_large(file), str(file)) if file.exists() else None
     return [] if base is None or base.left or base.incarnation != incarnation else records_after(local, base.position)
 
 

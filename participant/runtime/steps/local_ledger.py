@@ -156,7 +156,7 @@ class LocalEffects:
             found = _decode_named(files.read(NAME_FILE))
         except OSError as error:
             raise store_error("open", files.where, error) from error
-        except msgspec.MsgspecError as error:
+        except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
             raise CorruptLog(f"{files.where}/{NAME_FILE}", 0, f"not what it must be: {error}") from None
         copy = self._folder.get(COPY_FILE)
         self._id = found.id

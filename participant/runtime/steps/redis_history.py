@@ -20,6 +20,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from protocol.system.reading import read_small
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
@@ -131,7 +133,7 @@ class History:
         if self._file is None:
             return {}
         try:
-            return msgspec.json.decode(self._file.read_bytes(), type=dict[str, dict[str, int]]).get(key, {})
+            return msgspec.json.decode(read_small(self._file), type=dict[str, dict[str, int]]).get(key, {})
         except (OSError, ValueError, msgspec.MsgspecError):
             return {}  # the first start, or the power failed
 

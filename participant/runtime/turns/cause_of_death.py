@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from protocol.system.descriptors import keep_from_children
+from protocol.system.reading import read_small
 
 log = logging.getLogger("cleancut.participant.turns")
 
@@ -31,7 +32,7 @@ class CauseOfDeath:
         self.killed = False
         """The process before is known to have died by a signal from outside, if it has not sent that itself."""
         with suppress(OSError):
-            counted, _, words = self._path.read_text(errors="replace").partition("\n")
+            counted, _, words = read_small(self._path).decode(errors="replace").partition("\n")
             self._path.unlink()
             self.killed = not words and counted == _memory_kills()
             if words:
