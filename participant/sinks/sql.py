@@ -16,7 +16,8 @@ or neither. The sink makes two tables of its own beside the user's (`participant
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Sequence
+import re
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from participant.machine.outbox import Outcome, Receipt
@@ -36,12 +37,37 @@ _T = TypeVar("_T")
 
 _ROWS_FAULT: Final = frozenset({"IntegrityError", "DataError"})
 """Names of DB-API's errors that mean a wrong row, not a failing database."""
-_MYSQL_ROWS_FAULT: Final = ((1292,), (3819,), (4025,))
-"""Codes for a wrong date and a failed CHECK, which drivers of MySQL and MariaDB raise as `OperationalError`."""
+_MYSQL_ROWS_FAULT: Final = ((1241,), (1292,), (1644,), (1690,), (3819,), (4025,), (4078,))
+"""Codes that drivers of MySQL and MariaDB raise as `OperationalError`: a list for one value (the first and the last), a wrong date,
+a trigger's SIGNAL, a number out of range, a failed CHECK."""
+_SQLSTATE_ROWS_FAULT: Final = frozenset({"42804", "44000", "54000", "P0001"})
+"""PostgreSQL's for a value of another type, a view's CHECK OPTION, a value too large for an index, and a trigger's RAISE."""
+_UNFIT_VALUE: Final = re.compile(
+    r"Error binding parameter|malformed JSON|can(not|'t) (adapt type|dump lists)|cannot contain NUL|can not be used (as parameter|with MySQL)"
+)
+"""What sqlite3, psycopg and PyMySQL say of a value that they cannot take. A wrong statement raises the same classes, and must
+lose no output, so only the words tell them apart."""
 
 
 class RowRefused(Exception):
     """A row that the database, or the function that makes it, will never take."""
+
+
+@contextlib.contextmanager
+def _refusing_wrong_rows() -> Iterator[None]:
+    """Raise `RowRefused` for an error that comes from a row's values. All others may pass, or can be mended."""
+    try:
+        yield
+    except Exception as error:
+        if (
+            isinstance(error, OverflowError | UnicodeEncodeError)
+            or any(base.__name__ in _ROWS_FAULT for base in type(error).__mro__)
+            or error.args[:1] in _MYSQL_ROWS_FAULT
+            or (getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)) in _SQLSTATE_ROWS_FAULT
+            or _UNFIT_VALUE.search(str(error))
+        ):
+            raise RowRefused(f"{type(error).__name__}: {error}") from error
+        raise
 
 
 class SqlSink:
@@ -140,26 +166,22 @@ class SqlSink:
             self._tables.make_room(self._connection, outputs)
             return self._tables.take(cursor, self.name, writer, outputs, self._write)
 
-        return self._transact(take)
+        return self._transact(take, with_rows=True)
 
     def _write(self, cursor: Cursor, outputs: list[SinkOutput]) -> None:
         try:
             rows = [tuple(self._row(output.value)) for output in outputs]
         except Exception as error:
             raise RowRefused(f"no row can be made of it: {type(error).__name__}: {error}") from error
-        try:
+        with _refusing_wrong_rows():
             cursor.executemany(self._statement, rows)
-        except Exception as error:
-            if error.args[:1] in _MYSQL_ROWS_FAULT or any(base.__name__ in _ROWS_FAULT for base in type(error).__mro__):
-                raise RowRefused(f"{type(error).__name__}: {error}") from error
-            raise
 
-    def _transact(self, work: Callable[[Cursor], _T]) -> _T:
-        """One transaction.
+    def _transact(self, work: Callable[[Cursor], _T], *, with_rows: bool = False) -> _T:
+        """One transaction. One `with_rows` may be refused at its commit, where deferred constraints are checked.
 
         Raises:
             FencedError: From `work`.
-            RowRefused: From `work`.
+            RowRefused: From `work`, or from the commit.
             SinkError: Anything else went wrong. The next call makes a new connection.
         """
         try:
@@ -167,7 +189,8 @@ class SqlSink:
             cursor = connection.cursor()
             result = work(cursor)
             fp("sink.before_commit")
-            connection.commit()
+            with _refusing_wrong_rows() if with_rows else contextlib.nullcontext():
+                connection.commit()
             fp("sink.after_commit")
         except (FencedError, RowRefused):
             self._roll_back()

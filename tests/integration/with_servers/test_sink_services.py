@@ -86,6 +86,61 @@ async def test_rows_are_written_once_wrong_ones_are_refused_and_old_writers_too(
     assert sorted(sql(database, "SELECT cents FROM sales")) == [1, 2]
 
 
+async def assert_only_wrong_rows_are_refused(connect, wrong, mark):
+    """The table `sales` has one column, and takes 1 and 2."""
+    values = {1: 1, 2: 2} | dict(enumerate(wrong, 100))
+    style = {"?": "qmark", "%s": "format"}[mark]
+    sink = SqlSink("sales", connect, f"INSERT INTO sales VALUES ({mark})", row=lambda n: (values[n],), paramstyle=style)
+    try:
+        for number in range(100, 100 + len(wrong)):
+            assert await outcomes(sink, number) == [Outcome.REFUSED], values[number]
+        found = await outcomes(sink, 1, *range(100, 100 + len(wrong)), 2)
+    finally:
+        await sink.close()
+    assert found == [Outcome.DELIVERED, *[Outcome.REFUSED] * len(wrong), Outcome.DELIVERED]
+    assert sorted(sql(connect, "SELECT cents FROM sales")) == [1, 2]
+    for statement in (
+        f"INSERT INTO missing VALUES ({mark})",
+        f"INSERT INTO sales (missing) VALUES ({mark})",
+        f"INSERT INTO sales VALUES ({mark}, {mark})",
+        f"INSRET INTO sales VALUES ({mark})",
+    ):
+        sink = SqlSink("sales", connect, statement, row=lambda n: (n,), paramstyle=style)
+        with pytest.raises(SinkError):
+            await outcomes(sink, 3)
+        await sink.close()
+
+
+async def test_a_row_that_a_server_will_never_take_blocks_no_other_and_a_wrong_statement_loses_none(database, sinks):
+    wrong = [7, 2**63, 2**200, [1, 2], {"a": 1}, float("inf"), "text", "a\0b"]
+    if "psycopg" in repr(database):
+        wrong += [8, [1, "a"], True, b"bytes"]
+        for statement in (
+            "CREATE TABLE IF NOT EXISTS known AS SELECT unnest(ARRAY[1, 2, 7]) AS id",
+            "CREATE UNIQUE INDEX ON known (id)",
+            "ALTER TABLE sales ADD FOREIGN KEY (cents) REFERENCES known (id) DEFERRABLE INITIALLY DEFERRED",
+            "CREATE FUNCTION no() RETURNS trigger AS 'BEGIN RAISE EXCEPTION ''no''; END' LANGUAGE plpgsql",
+            "CREATE TRIGGER no BEFORE INSERT ON sales FOR EACH ROW WHEN (NEW.cents = 7) EXECUTE FUNCTION no()",
+        ):
+            sql(database, statement)
+    else:
+        rejects = "IF NEW.cents = 7 THEN SIGNAL SQLSTATE '45000'; END IF"
+        sql(database, f"CREATE TRIGGER rejects BEFORE INSERT ON sales FOR EACH ROW {rejects}")
+    await assert_only_wrong_rows_are_refused(database, wrong, "%s")
+
+
+async def test_a_row_that_sqlite_will_never_take_blocks_no_other_and_a_wrong_statement_loses_none(tmp_path):
+    def connect():
+        connection = sqlite3.connect(tmp_path / "shop.db")
+        connection.execute("PRAGMA foreign_keys = ON")
+        return connection
+
+    sql(connect, "CREATE TABLE known (id PRIMARY KEY)")
+    sql(connect, "INSERT INTO known VALUES (1), (2)")
+    sql(connect, "CREATE TABLE sales (cents CHECK (json(cents) <> '') REFERENCES known DEFERRABLE INITIALLY DEFERRED)")
+    await assert_only_wrong_rows_are_refused(connect, [8, 2**63, [1], {"a": 1}, "\ud800", "{no json"], "?")
+
+
 async def test_writers_that_race_write_each_row_once(database, sinks):
     await sinks[0].open(WRITER)
     for number in range(20, 40):
