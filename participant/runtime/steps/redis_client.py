@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import os
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qsl, urlencode, urlsplit, urlunsplit
@@ -22,7 +23,18 @@ WAIT_MS: Final = 3_000
 _FOR_NOW: Final = ("MISCONF", "BUSY", "NOREPLICAS", "UNBLOCKED")
 """Errors that mean that Redis cannot write at the moment, and for which the client has no class."""
 _DURABLE: Final = {"appendonly": "yes", "appendfsync": "always", "no-appendfsync-on-rewrite": "no"}
+_WRONG_SETTINGS: Final = {
+    "CERTIFICATE_VERIFY_FAILED": "name the authority of its certificate in the URL, with ?ssl_ca_certs=FILE",
+    "ALERT_CERTIFICATE_REQUIRED": "name this client's certificate in the URL, with ?ssl_certfile=FILE&ssl_keyfile=FILE",
+    "ALERT_UNKNOWN_CA": "the server does not trust the certificate in ssl_certfile",
+    "DB index is out of range": "check the number at the end of the URL's path",
+}
+"""Words in an error that no waiting mends -> the way out."""
 _RELAX: Final = "or say ?fsync=relaxed and lose claims with its power"
+
+
+class _WrongSetting(Unreachable):
+    """The server and the URL do not fit together. A start fails. Later on steps wait, because the server may be mended."""
 
 
 @cache
@@ -68,6 +80,9 @@ class RedisClient:
         """So many replicas must confirm each write; None: those that are connected."""
         self.shown = f"{parts.scheme}://{parts.hostname}:{parts.port or 6379}{parts.path}"
         """The URL without its password, for messages."""
+        for name in ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile"):
+            if name in options and not os.access(options[name], os.R_OK):
+                raise ConfigError("effects", f"{self.shown}: {name}={options[name]!a} cannot be read")
         try:
             self.redis = Redis.from_url(
                 urlunsplit((parts.scheme, parts.netloc, parts.path, urlencode(options), "")),
@@ -183,10 +198,14 @@ class RedisClient:
             return await operation
         except Unreachable:
             raise
-        except (errors.ConnectionError, errors.TimeoutError, OSError) as error:
-            raise Unreachable(f"{self.shown} does not answer: {printable(error)}") from error
-        except errors.RedisError as error:
+        except (errors.RedisError, OSError) as error:
             text = str(error)
+            hint = next((hint for words, hint in _WRONG_SETTINGS.items() if words in text), "")
+            if hint or isinstance(error, errors.AuthenticationError):
+                hint = hint or "check the user and the password in the URL"
+                raise _WrongSetting(f"{self.shown} cannot be used: {printable(text).rstrip('.')}; {hint}") from error
+            if isinstance(error, errors.ConnectionError | errors.TimeoutError | OSError):
+                raise Unreachable(f"{self.shown} does not answer: {printable(text)}") from error
             passing = errors.ReadOnlyError, errors.OutOfMemoryError, errors.MasterDownError
             if isinstance(error, passing) or text.startswith(_FOR_NOW):
                 raise Unreachable(f"{self.shown} cannot write at the moment: {printable(text)}") from error
@@ -200,6 +219,8 @@ async def check_at_start(url: str) -> None:
     client = RedisClient(url, "")
     try:
         await client.check()
+    except _WrongSetting as error:
+        raise ConfigError("effects", str(error)) from None
     except Unreachable as error:
         log.warning("steps wait for the effect ledger: %s", error)
     finally:

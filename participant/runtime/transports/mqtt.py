@@ -12,6 +12,9 @@ queue is lost with the connection. Protocol 5 is no default and must be set.
 
 A connection to the broker says nothing about a peer. So an empty payload on a channel's topic is a greeting: "I am
 (back) on the broker". The peer then sends again what is not acknowledged, instead of waiting for its timeout.
+
+A broker's access rules close no connection. A refused subscription is told in the SUBACK. A refused message is told only in a
+PUBACK, so greetings have QoS 1. A refused delivery is not told at all, so each participant also greets itself.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ import math
 import socket
 import ssl
 from collections import defaultdict, deque
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import SplitResult, unquote, urlsplit
 
@@ -132,16 +136,40 @@ def client_tls(*, ca_file: str | None, cert_file: str | None, key_file: str | No
     return context
 
 
+class _NotSubscribed(aiomqtt.MqttError):
+    """The broker has refused the subscription, and has kept the connection."""
+
+
 class _Client(aiomqtt.Client):
-    """Reads many packets at once, and shows two things that aiomqtt does not."""
+    """Reads many packets at once, and shows some things that aiomqtt does not."""
 
     packet_bytes: int | None = None
     """The Maximum Packet Size in the broker's CONNACK."""
+    _greeting_qos = 1
 
     def _on_connect(self, *arguments: Any, **more: Any) -> None:  # noqa: ANN401 - as paho's
         self.packet_bytes = getattr(arguments[-1], "MaximumPacketSize", None)
+        # Paho keeps to neither of these limits by itself, and a broker disconnects whoever goes beyond them.
+        self._greeting_qos = getattr(arguments[-1], "MaximumQoS", 1)
+        self._client._max_inflight_messages = getattr(arguments[-1], "ReceiveMaximum", 20)  # noqa: SLF001 - its setter refuses now
         self._client.loop_read = self._read_many  # type: ignore[method-assign]  # aiomqtt calls it for a readable socket
         super()._on_connect(*arguments, **more)
+
+    @cached_property
+    def _greetings(self) -> dict[int, str]:
+        """Packet id -> topic, until the PUBACK comes."""
+        return {}
+
+    def greet(self, topic: str) -> None:
+        """Publish an empty payload, and log it if the broker refuses that."""
+        self._greetings[self._client.publish(topic, b"", qos=self._greeting_qos).mid] = topic
+
+    def _on_publish(self, client: Any, userdata: Any, mid: int, reason_code: Any, properties: Any) -> None:  # noqa: ANN401 - as paho's
+        if (topic := self._greetings.pop(mid, None)) and reason_code.is_failure:
+            log.warning(
+                "the MQTT broker refuses our messages to %s (%s); allow them in its access rules", topic, reason_code
+            )
+        super()._on_publish(client, userdata, mid, reason_code, properties)
 
     def _read_many(self, max_packets: int = 1) -> Any:  # noqa: ANN401 - as paho's
         code = None
@@ -176,7 +204,7 @@ class MqttTransport:
         self._wake = asyncio.Event()
         self._drained = asyncio.Event()
         self._drained.set()
-        self._client: aiomqtt.Client | None = None
+        self._client: _Client | None = None
         self._started: asyncio.Future[None] | None = None
         self._greeted_at: dict[str, float] = {}
         self._size = PacketSize(f"{settings.host}:{settings.port}")
@@ -184,6 +212,8 @@ class MqttTransport:
         self._repeats: defaultdict[str, Repeats] = defaultdict(Repeats)
         self._written = self._confirmed = 0
         """Bytes of large frames on this connection, and how many of them came before a ping that was answered."""
+        self._may_be_deaf = False
+        """Nothing has arrived on this connection, and that has not been logged."""
         self._problem = ""
         """Why the broker was not reached the last time."""
         self._tasks = TaskSet(self._task_failed)
@@ -271,7 +301,7 @@ class MqttTransport:
             began = math.inf
             try:
                 async with self._make_client() as client:
-                    await client.subscribe(f"{self._root}/+/{self._me}", qos=0)
+                    await self._subscribe(client)
                     began = clock()
                     await self._carry(client)
             except aiomqtt.MqttError as error:
@@ -296,6 +326,12 @@ class MqttTransport:
                     said = str(error)
                     log.warning("MQTT broker %s:%s: %s; trying on", self._settings.host, self._settings.port, error)
             await asyncio.sleep(backoff.next())
+
+    async def _subscribe(self, client: _Client) -> None:
+        topic = f"{self._root}/+/{self._me}"
+        for code in await client.subscribe(topic, qos=0):
+            if getattr(code, "is_failure", False):
+                raise _NotSubscribed(f"no subscription to {topic} ({code}); allow it in the broker's access rules")
 
     def _make_client(self) -> _Client:
         settings = self._settings
@@ -325,6 +361,8 @@ class MqttTransport:
         self._counts["connections"] += 1
         if self._started is not None and not self._started.done():
             self._started.set_result(None)
+        self._may_be_deaf = True
+        self._greet(self._me)
         for peer in self._peers:
             self._greet(peer)
             if self._sink is not None:
@@ -359,6 +397,13 @@ class MqttTransport:
         # The client has no call for MQTT's own ping. Every broker answers this request, and it changes nothing.
         await client.unsubscribe(f"{self._root}/{self._me}/{self._me}", timeout=math.inf)
         pings.heard, self._confirmed = True, written
+        if self._may_be_deaf:
+            self._may_be_deaf = False
+            log.warning(
+                "the MQTT broker has delivered nothing, not even our own message; its access rules must let us read %s, and write %s",
+                f"{self._root}/+/{self._me}",
+                f"{self._root}/{self._me}/+",
+            )
 
     async def _fail_when_silent(self, client: _Client, pings: Pings) -> None:
         clock = asyncio.get_running_loop().time
@@ -414,7 +459,7 @@ class MqttTransport:
         )
 
     def _arrived(self, message: aiomqtt.Message) -> None:
-        payload = message.payload
+        payload, self._may_be_deaf = message.payload, False
         if self._sink is None:
             return
         if len(payload) > FRAME_BYTES_MAX:
@@ -442,7 +487,8 @@ class MqttTransport:
                 self._sink.peer_connected(source)
 
     def _greet(self, peer: str) -> None:
-        self._put(peer, b"")
+        assert self._client is not None, "greets only while it is connected"
+        self._client.greet(f"{self._root}/{self._me}/{peer}")
 
     def _put(self, peer: str, frame: bytes) -> None:
         self._outbox.append((peer, frame))
@@ -458,4 +504,6 @@ def _refused(error: aiomqtt.MqttError) -> bool:
     """Whether the broker refused us (codes from 128 on). Otherwise it did not answer."""
     code = getattr(error, "rc", None)
     value = getattr(code, "value", code)
+    if isinstance(error, _NotSubscribed):
+        return True
     return isinstance(error, aiomqtt.MqttCodeError) and isinstance(value, int) and value >= 128

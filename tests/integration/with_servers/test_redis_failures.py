@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import pytest
 import redis
 
+from coordinator.certificates import make_certificates
 from participant import Agent, Context, DidNotHappen, handler, value
 from participant.effects.entries import State
 from participant.effects.ledger import Claimed, Known
@@ -14,6 +15,7 @@ from participant.runtime.steps import redis_client
 from participant.runtime.steps.redis_ledger import RedisEffects
 from participant.testing import Cluster
 from protocol.errors import ConfigError, Unreachable
+from protocol.ids import coordinator_id
 from protocol.outputs.output import FencingToken
 from simulations.real.demo.ports import free_ports
 from tests.conformance.test_effect_backends import FENCE, LATER, entry
@@ -94,6 +96,32 @@ async def test_what_would_lose_claims_is_refused_by_name(start, connect, options
     server = start(*options, "--cluster-port", str(free_ports(1)[0]))
     with pytest.raises(ConfigError, match=said):
         await connect(server.url + query)
+
+
+async def test_a_wrong_password_or_certificate_fails_the_start_and_later_makes_steps_wait(start, connect, tmp_path):
+    make_certificates(tmp_path, {coordinator_id("redis"): ["127.0.0.1"]})
+    ca, pem, key = (tmp_path / name for name in ("ca.pem", "redis.pem", "redis.key"))
+    [port] = free_ports(1)
+    tls = f"--tls-port {port} --tls-cert-file {pem} --tls-key-file {key} --tls-ca-cert-file {ca}"
+    server = start(*tls.split())
+    effects = await connect(server.url)
+    tell(server, "CONFIG", "SET", "requirepass", "right")
+    plain, secure = f"127.0.0.1:{server.port}", f"rediss://:right@127.0.0.1:{port}"
+    for url, said in [
+        (f"redis://:mistaken@{plain}", "the password in the URL"),
+        (f"redis://{plain}", "the password in the URL"),
+        (f"redis://nobody:right@{plain}", "the password in the URL"),
+        (f"redis://:right@{plain}/99?fsync=relaxed", "the number at the end"),
+        (secure, "ssl_ca_certs=FILE"),
+        (f"{secure}?ssl_ca_certs={ca}.missing", "missing' cannot be read"),
+    ]:
+        with pytest.raises(ConfigError, match=said) as caught:
+            await redis_client.check_at_start(url)
+        assert "mistaken" not in str(caught.value)
+    await connect(f"{secure}?ssl_ca_certs={ca}&ssl_certfile={pem}&ssl_keyfile={key}")
+    await effects._client.redis.connection_pool.disconnect()
+    with pytest.raises(Unreachable, match="the password in the URL"):
+        await effects.claim(entry(), FENCE)
 
 
 async def test_a_server_that_is_full_or_read_only_is_asked_again(start, connect):

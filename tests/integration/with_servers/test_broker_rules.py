@@ -1,0 +1,74 @@
+"""A mosquitto whose access rules keep a participant from subscribing, reading or writing. None of that stays silent."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from participant.runtime.transports import mqtt
+from protocol.errors import ConfigError
+from tests.integration.broker import Broker
+from tests.integration.with_servers.test_transports import Network
+from tests.prerequisites import leave_out
+from tests.waiting import until
+
+PLUGINS = sorted(Path("/usr/lib").glob("*/mosquitto_dynamic_security.so"))
+
+
+@pytest.fixture
+async def network(tmp_path):
+    made = Network("mqtt", tmp_path)
+    async with made.stack:
+        yield made
+    made.broker.kill()
+
+
+async def test_a_refused_subscription_fails_the_start_and_is_logged_and_tried_again_later(network, tmp_path, caplog):
+    if not PLUGINS:
+        leave_out("mosquitto's plugin for dynamic security is not installed")
+    rules = tmp_path / "rules.json"
+    network.broker = Broker(tmp_path, limit=f"plugin {PLUGINS[0]}\nplugin_opt_config_file {rules}")
+
+    async def restart(*, subscribe):
+        network.broker.kill()
+        rights = {"publishClientSend": True, "publishClientReceive": True, "subscribe": subscribe, "unsubscribe": True}
+        rules.write_text(
+            json.dumps({"defaultACLAccess": rights, "groups": [{"groupname": "g"}], "anonymousGroup": "g"})
+        )
+        await network.broker.start()
+
+    await restart(subscribe=False)
+    with pytest.raises(ConfigError, match=r"no subscription to cleancut/shop/ch/\+/a \(Not authorized\)"):
+        await network.join("a")
+    await restart(subscribe=True)
+    a, _, _, b_sink = await network.pair()
+    await restart(subscribe=False)
+    await until(lambda: "no subscription to cleancut/shop/ch/+/a" in caplog.text)
+    assert not a.send("b", b"frame")
+    await restart(subscribe=True)
+    await until(lambda: a.send("b", b"frame") and b_sink.frames)
+
+
+async def test_a_file_of_rules_refuses_no_subscription_but_the_log_names_them(network, tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr(mqtt, "PING_SECONDS", 0.5)
+    rights = ["read cleancut/shop/ch/+/a", "write cleancut/shop/ch/a/+", "write cleancut/shop/ch/b/b"]
+    (tmp_path / "rules").write_text("".join(f"topic {each}\n" for each in rights))
+    network.broker = Broker(tmp_path, limit=f"acl_file {tmp_path}/rules")
+    await network.broker.start()
+    await network.pair()
+    await until(lambda: "refuses our messages to cleancut/shop/ch/b/a (Not authorized)" in caplog.text)
+    await until(lambda: "must let us read cleancut/shop/ch/+/b" in caplog.text)
+    assert "ch/a/" not in caplog.text
+    assert "ch/+/a" not in caplog.text
+
+
+@pytest.mark.parametrize("limit", ["max_qos 0", "max_inflight_messages 1"])
+async def test_greetings_keep_to_the_limits_that_the_broker_names(network, tmp_path, limit):
+    network.broker = Broker(tmp_path, limit=limit)
+    await network.broker.start()
+    b, b_sink = await network.join("b")
+    b.set_peers({"a": b.address})
+    a, _ = await network.join("a")
+    a.set_peers(dict.fromkeys([*(f"p{n}" for n in range(40)), "b"], a.address))
+    await b_sink.wait(lambda: b_sink.up["a"] == 2)
+    assert a.statistics()["disconnections"] == 0
