@@ -392,12 +392,12 @@ def _error_of(place: Place, status: int, answer: bytes) -> Failure:
         error = json.loads(answer)["error"]
         code, message, hint = str(error["code"]), str(error["message"]), str(error.get("hint") or "")
     except (ValueError, RecursionError, KeyError, TypeError, AttributeError):
-        return from_http(
-            status,
-            f"http-{status}",
-            f"{place} answers with HTTP status {status}",
-            "is this address a coordinator's API?",
+        hint = (
+            "a proxy on the way limits the size of a request"
+            if status == 413
+            else "is this address a coordinator's API?"
         )
+        return from_http(status, f"http-{status}", f"{place} answers with HTTP status {status}", hint)
     if status == 401 and not hint:
         hint = "name the cluster's secret with --secret-file, a token with --token, or a demo's folder with --dir"
     return from_http(status, code, message, hint)

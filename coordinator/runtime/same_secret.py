@@ -1,7 +1,7 @@
 """Finds out at its start whether a coordinator has the secret of the others.
 
 Raft needs only certificates. So a coordinator with another secret could lead, and would then refuse every participant. It asks the
-API of each other one with its own viewer's token.
+API of each other one with a request that is signed with its own viewer's token.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import aiohttp
 
+from coordinator.runtime.http.signed_requests import signer
 from protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -64,10 +65,10 @@ class SecretComparison:
 
     async def _same(self, session: aiohttp.ClientSession, url: str) -> bool | None:
         """None: it does not say."""
-        headers = {"Authorization": f"Bearer {self._keys.token('viewer')}"}
+        sign = signer(self._keys.token("viewer"))
         try:
             async with session.get(
-                f"{url}/v1/policy", headers=headers, ssl=self._tls or True, allow_redirects=False
+                f"{url}/v1/policy", middlewares=(sign,), ssl=self._tls or True, allow_redirects=False
             ) as answer:
                 # 503: it has taken the token, and has not caught up yet.
                 return (

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from coordinator.runtime.api.replies import GRACE_SECONDS, ReplyRequests, wait_wanted
-from coordinator.runtime.http.errors import BODY_BYTES_MAX, BODY_SECONDS_MAX, ApiError, json_answer
+from coordinator.runtime.http.errors import BODY_BYTES_MAX, BODY_SECONDS_MAX, ApiError, as_signed, json_answer
 from coordinator.runtime.http.leader_client import was_passed_on
 from coordinator.runtime.participants.inputs import ANSWER_SECONDS_MAX, TRY_AGAIN
 from protocol.control.messages import Ingest
@@ -103,7 +103,7 @@ class AgentMessages:
                     limit.reschedule(began + BODY_SECONDS_MAX + seconds_for(len(data)))
         except TimeoutError:
             raise ApiError(408, "too-slow", f"the body comes too slowly: {len(data)} bytes so far") from None
-        return bytes(data)
+        return as_signed(request, bytes(data))
 
     async def _take(self, request: web.Request, agent: AgentId, wait: float | None) -> web.Response:
         """What became of a message, once its participant has answered.

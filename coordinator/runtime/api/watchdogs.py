@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -17,9 +18,12 @@ if TYPE_CHECKING:
 
     from coordinator.runtime.api.running import RunningCoordinator
 
+PASS_ON_SECONDS_MAX: Final = 0.5
+"""The watchdog says nothing new to this coordinator while it waits for the answer."""
+
 
 def add_watchdog_route(app: web.Application, service: RunningCoordinator) -> None:
-    """Add ``POST /v1/participant``. Its answer names the leader, if that is another coordinator."""
+    """Add ``POST /v1/participant``. A follower passes it on, since a watchdog may know only a proxy's address."""
 
     async def busy(request: web.Request) -> web.Response:
         try:
@@ -32,7 +36,10 @@ def add_watchdog_route(app: web.Application, service: RunningCoordinator) -> Non
         if service.leads and record is not None and record.live and record.boot_id == message.boot_id:
             service.driver.hub.busy(record.session, message)
             service.driver.feed(ParticipantBusy(session=record.session))
-        return json_answer({"leader": service.leader_url})
+        elif service.leader_url is not None:
+            with suppress(ApiError):  # the watchdog says it again in a moment
+                await service.forward.pass_on(request, seconds_max=PASS_ON_SECONDS_MAX)
+        return json_answer({})
 
     service.driver.hub.still_sending = lambda session: service.driver.feed(ParticipantBusy(session=session))
     app.router.add_post("/v1/participant", busy)

@@ -3,11 +3,11 @@
 Each role has rights of its own. A participant's token opens the control connection and sends messages to agents, and does nothing else.
 A viewer reads. An operator reads and writes. A participant's token may be bound to one id; the role's own token registers any free id.
 Tokens are taken from the ``Authorization`` header alone. A request with a token in its URL is refused, because URLs end up in logs and
-histories (T15).
+histories (T15). Another coordinator proves a token instead of sending it (`signed_requests`).
 
 A web page in somebody's browser must not reach a coordinator on loopback (T18). So a ``Host`` with a name that this coordinator does not
-have is refused, which prevents DNS rebinding. Addresses are accepted, because rebinding needs a name. An ``Origin`` must be the host that
-was asked.
+have is refused, which prevents DNS rebinding. Addresses are accepted, because rebinding needs a name. So is a request without
+``Host``, such as HAProxy's health check, because a browser always sends one. An ``Origin`` must be the host that was asked.
 """
 
 from __future__ import annotations
@@ -19,11 +19,12 @@ from typing import TYPE_CHECKING, Any, Final
 from aiohttp import web
 
 from coordinator.runtime.http.errors import ApiError
+from coordinator.runtime.http.signed_requests import bearer_token, proved_token
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
 
-    from protocol.keys import ClusterKeys, Role
+    from protocol.keys import ClusterKeys
 
 READ: Final = frozenset({"viewer", "operator"})
 WRITE: Final = frozenset({"operator"})
@@ -83,6 +84,8 @@ def access_middleware(keys: ClusterKeys, hosts: Iterable[str], counts: AccessCou
 
     def refuse(status: int, code: str, message: str, hint: str = "", **headers: str) -> ApiError:
         counts.refused[code] += 1
+        # A participant reads only the head of a refused upgrade, and must tell our refusal from a proxy's.
+        headers["Cleancut_Refusal"] = f"{code}: {message}" + (f"; {hint}" if hint else "")
         return ApiError(status, code, message, hint, headers={k.replace("_", "-"): v for k, v in headers.items()})
 
     @web.middleware
@@ -90,7 +93,7 @@ def access_middleware(keys: ClusterKeys, hosts: Iterable[str], counts: AccessCou
         request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
     ) -> web.StreamResponse:
         host = request.headers.get("Host", "")
-        if not _is_ours(host, names):
+        if "Host" in request.headers and not _is_ours(host, names):
             raise refuse(
                 403, "foreign-host", f"this coordinator is not {host[:80]!a}", "add the name to `hosts` in its settings"
             )
@@ -103,25 +106,17 @@ def access_middleware(keys: ClusterKeys, hosts: Iterable[str], counts: AccessCou
             )
         roles = allowed_roles(request)
         if roles:
-            role = _checked_role(request, keys, roles, refuse)
-            if role == "participant":
-                request[PARTICIPANT_KEY] = keys.participant_of(_token_of(request))
+            _check_token(request, keys, roles, refuse)
         return await handler(request)
 
     return check_access
 
 
-def _token_of(request: web.Request) -> str:
-    """The bearer token; "" without one."""
-    scheme, _, token = request.headers.get("Authorization", "").partition(" ")
-    return token.strip() if scheme.lower() == "bearer" else ""
-
-
-def _checked_role(
+def _check_token(
     request: web.Request, keys: ClusterKeys, roles: frozenset[str], refuse: Callable[..., ApiError]
-) -> Role:
-    token = _token_of(request)
-    if not token:
+) -> None:
+    token = bearer_token(request) or proved_token(request, keys)
+    if token is None:
         raise refuse(
             401,
             "no-token",
@@ -141,7 +136,8 @@ def _checked_role(
     request[ROLE_KEY] = role
     if role not in roles:
         raise refuse(403, "wrong-role", f"role {role} may not do this", f"it takes {' or '.join(sorted(roles))}")
-    return role
+    if role == "participant":
+        request[PARTICIPANT_KEY] = keys.participant_of(token)
 
 
 def _is_ours(host: str, names: frozenset[str]) -> bool:

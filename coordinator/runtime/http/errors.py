@@ -10,6 +10,7 @@ import asyncio
 import json
 from typing import TYPE_CHECKING, Any, Final
 
+from coordinator.runtime.http.signed_requests import has_signed_body
 from protocol.errors import (
     ConfigError,
     LimitExceeded,
@@ -146,6 +147,13 @@ def errors_middleware(log: Logger) -> Any:  # noqa: ANN401 (aiohttp's middleware
     return answer_errors
 
 
+def as_signed(request: web.Request, body: bytes) -> bytes:
+    """The body that was just read. Raises `ApiError` if a coordinator has signed this request with another one."""
+    if not has_signed_body(request, body):
+        raise ApiError(401, "wrong-token", "the body is not the one that was signed")
+    return body
+
+
 async def read_body(request: web.Request) -> bytes:
     """The request's body, of at most `BODY_BYTES_MAX` (the application's limit).
 
@@ -154,7 +162,7 @@ async def read_body(request: web.Request) -> bytes:
     """
     try:
         async with asyncio.timeout(BODY_SECONDS_MAX):
-            return await request.read()
+            return as_signed(request, await request.read())
     except TimeoutError:
         raise ApiError(408, "too-slow", f"the body did not come within {BODY_SECONDS_MAX:.0f} s") from None
 
@@ -193,7 +201,7 @@ async def read_large_object(request: web.Request, known: dict[str, type], bytes_
                     raise ApiError(413, "too-large", f"a body has at most {bytes_max} bytes here")
     except TimeoutError:
         raise ApiError(408, "too-slow", f"the body did not come within {BODY_SECONDS_MAX:.0f} s") from None
-    return _checked_object(bytes(data), known, exact_json.loads)
+    return _checked_object(as_signed(request, bytes(data)), known, exact_json.loads)
 
 
 def _checked_object(body: bytes, known: dict[str, type], loads: Callable[[bytes], Any]) -> dict[str, Any]:

@@ -89,14 +89,14 @@ class EventLog:
         """Serve `GET /v1/events`, from the header ``Last-Event-ID`` or from ``since`` on.
 
         Query:
-            since: Events with a higher number. Without it and without the header: from now on.
+            since: Events with a higher number. The header goes before it, because a client that reconnects keeps its URL. Without both: from now on.
         """
         if self.readers >= READERS_MAX:
             raise ApiError(429, "too-many-readers", f"{READERS_MAX} event streams are open already")
         last = request.headers.get("Last-Event-ID", "")
-        default = int(last) if last.isascii() and last.isdigit() and len(last) < 19 else self.newest
-        default = min(default, self.newest)  # an earlier process may have had larger numbers
-        seq = query_number(request, "since", default, self.newest)
+        seq = query_number(request, "since", self.newest, self.newest)
+        if last.isascii() and last.isdigit() and len(last) < 19:
+            seq = min(int(last), self.newest)  # an earlier process may have had larger numbers
         response = web.StreamResponse(
             headers={"Content-Type": "text/event-stream", "Cache-Control": "no-store", "X-Accel-Buffering": "no"}
         )

@@ -2,7 +2,7 @@
 
 Every coordinator takes every request. One that does not lead sends it to the leader as it came, and returns the leader's answer. The header
 `FORWARDED` marks a request that was passed on. A coordinator that gets one and does not lead answers 503. So two coordinators with old
-news never pass a request back and forth.
+news never pass a request back and forth. The client's token stays here: the request is signed with it.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import io
 from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.runtime.http.errors import ApiError, read_body
+from coordinator.runtime.http.signed_requests import bearer_token, signer
 from protocol.lazy import LazyModule
 from protocol.values import exact_json
 
@@ -81,11 +82,11 @@ class LeaderClient:
             ApiError: No leader known, passed on already, or the leader does not answer (503 with code
                 ``leader-unreachable``: it may have acted).
         """
-        url = self._leader_url()
-        if was_passed_on(request) or url is None:
+        url, token = self._leader_url(), bearer_token(request)
+        if was_passed_on(request) or url is None or not token:
             raise no_leader()
         data = await read_body(request) if body is None else exact_json.dumps(body)
-        headers = {"Authorization": request.headers.get("Authorization", ""), FORWARDED: self._me}
+        headers = {FORWARDED: self._me}
         if "Content-Type" in request.headers:
             headers["Content-Type"] = request.headers["Content-Type"]
         self.forwarded += 1
@@ -96,6 +97,7 @@ class LeaderClient:
                 f"{url}{path or request.rel_url.raw_path_qs}",
                 data=io.BytesIO(data) if data else data,
                 headers=headers,
+                middlewares=(signer(token, data),),
                 allow_redirects=False,
                 timeout=aiohttp.ClientTimeout(total=seconds, connect=min(seconds, CONNECT_SECONDS_MAX)),
             ) as response:

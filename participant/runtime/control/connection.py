@@ -4,6 +4,10 @@ It tries the coordinators in turn, and follows their hints to the leader (``not-
 tries again, with random delays that double. The delays grow longer when all coordinators have been gone for long, and
 are short again as soon as one of them answers.
 
+A participant that was given an ``https://`` address follows no hint to a plain one, unless it was given that, too. Behind a
+proxy that adds TLS the hint names the leader's own port, and the token must not travel there. It looks for the leader
+among its addresses instead.
+
 A message is sent on the current connection, or it is lost. The machine decides what must be sent again: after each
 `Registered`, it repeats what has no answer.
 
@@ -36,7 +40,7 @@ from protocol.control.messages import (
     encode_control,
 )
 from protocol.control.same_version import WAY_OUT
-from protocol.errors import ConfigError, FencedError, MalformedFrame, Refused, SnapshotError
+from protocol.errors import ConfigError, FencedError, MalformedFrame, Refused, SnapshotError, printable
 from protocol.limits import CONTROL_BYTES_MAX, CONTROL_WAITING_MAX, HEARTBEAT_NS, LEASE_NS, RECONNECT_NS
 from protocol.system.failpoints import armed, fp
 from protocol.system.slow_links import seconds_for
@@ -63,6 +67,14 @@ ALERTS_SECONDS: Final = 1.0
 ID_TAKEN_SECONDS: Final = (1.5 * LEASE_NS + RECONNECT_NS) / 1e9
 """So long is ``id-taken`` tried again: the id may belong to a process that was killed, until its lease ends. After
 that, another process really uses the id."""
+SEARCH_TRIES: Final = 30
+"""So many followers in a row are passed quickly and in silence, if their hints cannot be followed. A load balancer needs a few
+tries to lead to the leader."""
+_PROXY_HINTS: Final = {
+    400: "a proxy must pass the headers Upgrade and Connection, over HTTP/1.1",
+    401: "a proxy on the way asks for a login, or drops the header Authorization",
+    403: "a proxy on the way refuses us",
+}
 _NANOSECONDS: Final = 1_000_000_000
 
 
@@ -178,10 +190,14 @@ class WebSocketDialer:
                 f"{url}/v1/participant", bytes_max=CONTROL_BYTES_MAX, token=self._token, tls=self._tls
             )
         except NotUpgraded as error:
-            if error.status in {401, 403}:
+            code, _, sentence = error.headers.get("cleancut-refusal", "").partition(": ")
+            if code in {"wrong-token", "wrong-role"}:
                 raise Refused(
                     "wrong-token", f"{url} refuses our token: is secret_file the one of this cluster? ({error.status})"
                 ) from None
+            # All else can be mended at the proxy or at the coordinator, while the agents work on.
+            if hint := printable(sentence) if code == "foreign-host" else _PROXY_HINTS.get(error.status):
+                raise ConnectionRefusedError(f"{error}: {hint}") from None
             raise
         self._tasks.spawn(self._cut_when_silent(socket), name="control pings")
         return socket
@@ -267,7 +283,7 @@ class ControlClient:
     async def _stay_connected(self) -> None:
         backoff = Backoff(first=0.05, most=1.0, later=LATER_SECONDS)
         turn, count = 0, len(self.urls)
-        unanswered = 0
+        unanswered = searched = 0
         pointed = ""
         said: dict[int, tuple[str, str]] = {}
         async with self._dialer:
@@ -289,7 +305,18 @@ class ControlClient:
                     return
                 if self._counts["connections"] > connections:
                     backoff.reset()
+                    searched = 0
                     self._lost(problem)
+                if pointed and not self._may_follow(pointed):
+                    problem = (
+                        f"not the leader, and the leader's own address {pointed} has no TLS; "
+                        "give `coordinators` an https:// address that leads to the leader, too"
+                    )
+                    pointed, searched = "", searched + 1
+                    if searched <= SEARCH_TRIES:
+                        turn += 1
+                        await asyncio.sleep(0.02)
+                        continue
                 if pointed and pointed != url:
                     # Go there at once. The hint is usually right, and after an election every moment counts.
                     await asyncio.sleep(0.01)
@@ -305,6 +332,9 @@ class ControlClient:
                     turn += 1  # Not the same one again: a stopped process takes connections and never answers.
                 if turn // count > rounds:
                     await asyncio.sleep(backoff.next())
+
+    def _may_follow(self, hint: str) -> bool:
+        return hint.startswith("https://") or hint in self.urls or all(url.startswith("http://") for url in self.urls)
 
     async def _talk(self, url: str) -> str:
         """Connect to a coordinator, and exchange messages until the connection ends.

@@ -57,8 +57,8 @@ def is_stopped(pid: int) -> bool:
     return state.strip()[:1] in {b"", b"T", b"t", b"Z", b"X"}
 
 
-def tell(url: str, report: Report) -> str:
-    """Tell one coordinator. Returns the leader's URL if it names another one."""
+def tell(url: str, report: Report) -> None:
+    """Tell one coordinator, which tells the leader."""
     import http.client
     import ssl
 
@@ -74,11 +74,11 @@ def tell(url: str, report: Report) -> str:
             connection = http.client.HTTPConnection(address, timeout=REQUEST_SECONDS)
         try:
             connection.request("POST", "/v1/participant", json.dumps(report["message"]).encode(), headers)
-            return str(json.load(connection.getresponse()).get("leader") or "").rstrip("/")
+            connection.getresponse().read()
         finally:
             connection.close()
     except (OSError, ValueError, http.client.HTTPException):
-        return ""  # It is asked again in a moment. The participant itself logs coordinators that it cannot reach.
+        return  # It is asked again in a moment. The participant itself logs coordinators that it cannot reach.
 
 
 class Watchdog:
@@ -92,8 +92,6 @@ class Watchdog:
         self._parent = parent
         self._tellers: dict[str, threading.Thread] = {}
         """One thread for each coordinator, so that one that hangs does not delay the others."""
-        self._leaders: dict[str, str] = {}
-        """Coordinator -> the leader that it named last. A participant's settings need not name all coordinators."""
 
     def run(self) -> None:
         """Watch until the parent ends or closes the pipe."""
@@ -121,8 +119,7 @@ class Watchdog:
         for report in busy:
             if silent > NAMED_SECONDS and not report["message"]["sentence"]:
                 report["message"]["sentence"] = GIL_HELD
-            urls = report["coordinators"]
-            for url in {*urls, *(self._leaders.get(url, url) for url in urls)}:
+            for url in report["coordinators"]:
                 by_url.setdefault(url, []).append(report)
         for url, told in by_url.items():
             if url not in self._tellers or not self._tellers[url].is_alive():
@@ -131,8 +128,7 @@ class Watchdog:
 
     def _tell_all(self, url: str, reports: list[Report]) -> None:
         for report in reports:
-            if leader := tell(url, report):
-                self._leaders[url] = leader
+            tell(url, report)
 
 
 if __name__ == "__main__":

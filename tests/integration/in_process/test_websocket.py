@@ -141,6 +141,9 @@ BAD_FRAMES = {
     "fragment of a ping": (b"\x09\x80mask", 1002),
     "long ping": (b"\x89\xfe\x00\x7e", 1002),
     "half a close code": (b"\x88\x81mask.", 1002),
+    "close code 0": (b"\x88\x82\0\0\0\0\0\0", 1002),
+    **{f"close code {n}": (encode(0x88, n.to_bytes(2), b"mask"), 1002) for n in (999, 1005, 1006, 1015, 2999, 5000)},
+    "close reason that is no text": (encode(0x88, b"\x03\xe8\xff", b"mask"), 1007),
     "text": (b"\x81\x80mask", 1003),
     "endless": (b"\x82" + b"\xff" * 9, 1009),
     "too long in sum": (b"\x02\x81mask.\x80\xff" + LIMIT.to_bytes(8), 1009),
@@ -192,6 +195,33 @@ async def test_another_answer_is_named(answer, words):
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
         with pytest.raises(ConnectionError, match=words):
             await connect(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", bytes_max=1)
+
+
+@pytest.mark.parametrize("header", ["Sec-WebSocket-Extensions", "Sec-WebSocket-Protocol"])
+async def test_an_answer_with_what_was_not_asked_for_is_refused(stack, header):
+    async def serve(request):
+        socket = web.WebSocketResponse()
+        socket.headers[header] = "other"
+        await socket.prepare(request)
+        await socket.receive()
+        return socket
+
+    with pytest.raises(ConnectionError, match="not asked for"):
+        await dial(stack, await theirs(stack, serve))
+
+
+async def test_a_redirect_never_leaves_tls(stack, tmp_path):
+    make_certificates(tmp_path, {coordinator_id("c1"): ["127.0.0.1"]})
+    serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    serving.load_cert_chain(tmp_path / "c1.pem", tmp_path / "c1.key")
+    plain = await theirs(stack, echo)
+
+    async def redirect(_):
+        return web.Response(status=307, headers={"Location": plain})
+
+    trust = ssl.create_default_context(cafile=tmp_path / "ca.pem")
+    with pytest.raises(ConnectionError, match="which has no TLS"):
+        await dial(stack, await theirs(stack, redirect, serving), tls=trust)
 
 
 async def test_a_peer_that_does_not_read_holds_up_the_sender_and_gets_one_pong(stack):

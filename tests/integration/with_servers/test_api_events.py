@@ -48,7 +48,7 @@ async def test_events_come_as_they_happen_and_from_where_a_reader_left_off():
             log.record("epoch-aborted", 3, epoch=1, cause="a\nb\r\nid: 99\u2028</script>")
             assert await reader.next() == {"seq": 2, "kind": "epoch-started", "at_ms": 2, "epoch": 1}
             assert (await reader.next())["cause"] == "a\nb\r\nid: 99\u2028</script>"
-        async with session.get(f"{url}/v1/events", headers={"Last-Event-ID": "2"}) as response:
+        async with session.get(f"{url}/v1/events?since=0", headers={"Last-Event-ID": "2"}) as response:
             reader = Reader(response)
             await reader.next()
             assert (await reader.next())["seq"] == 3

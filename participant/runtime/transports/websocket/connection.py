@@ -16,7 +16,6 @@ from participant.runtime.transports.websocket.framing import (
     CLOSE,
     CONTINUATION,
     FINAL,
-    NO_STATUS,
     NORMAL,
     PING,
     PONG,
@@ -24,6 +23,7 @@ from participant.runtime.transports.websocket.framing import (
     Closed,
     Parser,
     encode,
+    read_close,
 )
 from protocol.limits import HTTP_HEAD_BYTES_MAX, KIB, MIB
 from protocol.system.slow_links import PIECE_BYTES_MIN, TELL_SECONDS
@@ -250,10 +250,10 @@ class WebSocket(asyncio.BufferedProtocol):
             self._say_close(error.code, error.reason)
 
     def _close_arrived(self, payload: bytes) -> None:
+        code, reason = read_close(payload)
         self._reads = False
         self._control(CLOSE, NORMAL.to_bytes(2))
-        reason = payload[2:].decode(errors="replace")
-        self._ended(int.from_bytes(payload[:2]) or NO_STATUS, reason if reason.isprintable() else repr(reason))
+        self._ended(code, reason if reason.isprintable() else repr(reason))
         if self.stream is not None:
             self.stream.close()
 

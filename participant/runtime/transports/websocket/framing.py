@@ -22,6 +22,7 @@ PROTOCOL_ERROR: Final = 1002
 UNSUPPORTED_DATA: Final = 1003
 NO_STATUS: Final = 1005
 ABNORMAL: Final = 1006
+INVALID_DATA: Final = 1007
 POLICY_VIOLATION: Final = 1008
 TOO_BIG: Final = 1009
 TRY_AGAIN_LATER: Final = 1013
@@ -57,6 +58,21 @@ def encode(first: int, payload: bytes, mask: bytes) -> bytes:
     else:
         head = _LONG(first, flag | _LENGTH_64, size)
     return head + mask + (_masked(payload, mask) if mask and mask != ZERO_MASK else payload)
+
+
+def read_close(payload: bytes) -> tuple[int, str]:
+    """The code and the reason in a close frame.
+
+    Raises:
+        Closed: No frame may carry this code, or the reason is not UTF-8.
+    """
+    code = int.from_bytes(payload[:2])
+    if payload and not (NORMAL <= code <= UNSUPPORTED_DATA or INVALID_DATA <= code <= 1014 or 3000 <= code <= 4999):
+        raise Closed(PROTOCOL_ERROR, f"the illegal close code {code}")
+    try:
+        return code or NO_STATUS, payload[2:].decode()
+    except UnicodeDecodeError:
+        raise Closed(INVALID_DATA, "a close reason that is not UTF-8") from None
 
 
 def _masked(data: bytes, mask: bytes) -> bytes:

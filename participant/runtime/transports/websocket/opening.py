@@ -25,10 +25,12 @@ _SECURE: Final = {"http": False, "ws": False, "https": True, "wss": True}
 class NotUpgraded(ConnectionError):
     """The server has answered with another HTTP status than that of a WebSocket."""
 
-    def __init__(self, status: int, location: str) -> None:
+    def __init__(self, status: int, headers: dict[str, str]) -> None:
         super().__init__(f"it answers with HTTP status {status} instead of a WebSocket")
         self.status = status
-        self.location = location
+        self.headers = headers
+        """By their names in lower case."""
+        self.location = headers.get("location", "")
 
 
 class _Origin(NamedTuple):
@@ -40,7 +42,7 @@ class _Origin(NamedTuple):
 async def connect(
     url: str, *, bytes_max: int, token: str = "", tls: ssl.SSLContext | None = None, scramble: bool = True
 ) -> WebSocket:
-    """Open a WebSocket, and follow redirects.
+    """Open a WebSocket, and follow redirects, but none that leaves TLS.
 
     Args:
         url: ``http``, ``https``, ``ws`` or ``wss``.
@@ -65,6 +67,8 @@ async def connect(
                 raise
             before = origin
             url, origin, target = _locate(url, error.location)
+            if before.secure and not origin.secure:
+                raise ConnectionError(f"it redirects to {url!r:.200}, which has no TLS") from None
             token = token if origin == before else ""
         else:
             return socket
@@ -123,9 +127,11 @@ async def _request(socket: WebSocket, origin: _Origin, target: str, token: str) 
         if not status.startswith("1") or int(status) == _SWITCHING:
             break
     if int(status) != _SWITCHING:
-        raise NotUpgraded(int(status), headers.get("location", ""))
+        raise NotUpgraded(int(status), headers)
     if not _upgrades(headers) or headers.get("sec-websocket-accept") != _answer_to(key):
         raise ConnectionError("its answer is not that of a WebSocket")
+    if headers.get("sec-websocket-extensions") or headers.get("sec-websocket-protocol"):
+        raise ConnectionError("its answer names an extension or a subprotocol that was not asked for")
     socket.begin()
 
 

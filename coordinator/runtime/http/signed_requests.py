@@ -1,0 +1,72 @@
+"""Requests from one coordinator to another. They prove a token and do not carry it.
+
+Behind a proxy that adds TLS, the coordinators speak plain HTTP with each other. A client's token must not travel on that way. So
+the sender uses the token as the key of a MAC over method, path and body. The receiver derives the same token from the secret.
+Whoever reads such a request can send it again, but cannot make another one.
+"""
+
+from __future__ import annotations
+
+import hmac
+from typing import TYPE_CHECKING, Final
+
+from blake3 import blake3
+
+from protocol.ids import ParticipantId
+from protocol.keys import ROLES
+
+if TYPE_CHECKING:
+    from aiohttp import ClientHandlerType, ClientMiddlewareType, ClientRequest, ClientResponse, web
+
+    from protocol.keys import ClusterKeys
+
+_SCHEME: Final = "Cleancut-Signed"
+
+
+def signer(token: str, body: bytes = b"") -> ClientMiddlewareType:
+    """A middleware for one request of aiohttp's client. Only there the path is known as it will be sent."""
+
+    async def sign(request: ClientRequest, send: ClientHandlerType) -> ClientResponse:
+        # A token is its version, its owner and its secret part, with dots between them.
+        owner, digest = token.partition(".")[2].rpartition(".")[0], blake3(body).hexdigest()
+        mac = _mac(token, request.method, request.url.raw_path_qs, digest)
+        request.headers["Authorization"] = f"{_SCHEME} {owner} {digest} {mac}"
+        return await send(request)
+
+    return sign
+
+
+def bearer_token(request: web.Request) -> str:
+    """The token that a request carries; "" without one."""
+    scheme, _, token = request.headers.get("Authorization", "").partition(" ")
+    return token.strip() if scheme.lower() == "bearer" else ""
+
+
+def proved_token(request: web.Request, keys: ClusterKeys) -> str | None:
+    """The token with which a request is signed; "": the signature is wrong; None: there is none.
+
+    The body has not been read yet. Whoever reads it calls `has_signed_body`.
+    """
+    if (parts := _signature(request)) is None:
+        return None
+    owner, digest, mac = parts
+    role, _, participant = owner.partition(".")
+    if role not in ROLES or not "".join(parts).isascii():
+        return ""
+    token = keys.participant_token(ParticipantId(participant)) if participant else keys.token(role)
+    return token if hmac.compare_digest(mac, _mac(token, request.method, request.raw_path, digest)) else ""
+
+
+def has_signed_body(request: web.Request, body: bytes) -> bool:
+    """Whether this is the body that was signed. True for a request that is not signed."""
+    parts = _signature(request)
+    return parts is None or parts[1] == blake3(body).hexdigest()
+
+
+def _signature(request: web.Request) -> list[str] | None:
+    scheme, *parts = request.headers.get("Authorization", "").split(" ")
+    return parts if scheme == _SCHEME and len(parts) == 3 else None
+
+
+def _mac(token: str, method: str, path: str, digest: str) -> str:
+    return hmac.digest(token.encode(), ascii((method, path, digest)).encode(), "sha256").hex()
