@@ -283,6 +283,10 @@ CONSULT_ROWS_MAX: Final = 1_000
 """Rows of one page."""
 WAITING_LISTED_MAX: Final = 20
 """Agents that a heartbeat names as waiting for somebody's decision; the rest is a count."""
+ANSWERED_CALLS_MAX: Final = 100_000
+"""Answered calls since the newest epoch that a process notes, to name them if a rollback undoes them: about 40 MB."""
+UNDONE_CALLS_ALERT_NS: Final = 3_600_000_000_000
+"""The alert about them lasts so long: enough to call somebody. The log keeps their tokens."""
 ALERTS_LISTED_MAX: Final = 20
 """Alerts of one kind that a heartbeat names; the rest is a count."""
 ALERT_DETAIL_CHARS_MAX: Final = 400

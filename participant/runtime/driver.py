@@ -498,6 +498,7 @@ class Driver:
             alerts=self.alerts,
             scrubber=self.scrubber,
             retention=self.retention,
+            replies=self.replies,
             checkpoints=self.checkpoints,
         )
         requests = Requests(

@@ -32,6 +32,8 @@ MISSING_AGENT: Final = "missing-agent"
 """Messages wait for an agent that nobody hosts."""
 OUTPUT_IN_DOUBT: Final = "output-in-doubt"
 """An output was put aside lately, and its sink cannot tell whether it had an effect."""
+UNDONE_CALLS: Final = "undone-calls"
+"""A rollback has undone calls lately whose callers had their replies."""
 RETRYING: Final = "retrying"
 """Messages have failed, and wait for their next attempt."""
 SUSPENDED: Final = "suspended"
@@ -45,6 +47,7 @@ KINDS: Final = (
     STOPPED,
     DEAD_LETTERS,
     OUTPUT_IN_DOUBT,
+    UNDONE_CALLS,
     DEADLOCK,
     SUSPENDED,
     MISSING_AGENT,

@@ -143,6 +143,8 @@ class ReadReply(msgspec.Struct, frozen=True, kw_only=True, tag="read-reply"):
     wait_ms: int = 0
     raw: bool = False
     """The reply is wanted with its type, not as JSON."""
+    called: str = ""
+    """The call's token, if the caller has told it; for people."""
     token: str = ""
     """In place of all that: which agent has the call with this token?"""
 

@@ -66,6 +66,7 @@ def status(session: Session, *, fresh: bool, incarnations: bool) -> None:
         ("incarnation", field(document, "incarnation")),
         ("recovery", recovery),
         ("restart", next(map(in_words, items(document, "restarts")), None)),
+        ("takeover", _takeover_line(field(document, "takeover"))),
         ("topology", field(document, "topology")),
         ("participants", _participants_line(counts, field(document, "participants_expected"))),
         ("replaced", listed([field(each, "id") for each in items(document, "participants_replaced")]) or None),
@@ -194,6 +195,15 @@ def topology(session: Session, *, fresh: bool) -> None:
         numbers=("SESSION",),
         spare=("ADDRESS", "SESSION"),
     )
+
+
+def _takeover_line(takeover: object) -> str | None:
+    if not isinstance(takeover, dict):
+        return None
+    since = f"epoch {takeover['epoch']}" if takeover["epoch"] else "the start"
+    shares = listed([f"{count} at {name}" for name, count in takeover["participants"].items()], 4)
+    calls = plural(takeover["answered_calls"], "answered call") + (f" ({shares})" if takeover["participants"] else "")
+    return f"would undo everybody's turns since {since}, with {calls}"
 
 
 def _hosted(participant: object) -> str:

@@ -9,9 +9,13 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
+import msgspec
+
 from coordinator.runtime.api.operator_requests import checked_agent
+from coordinator.runtime.api.takeover import answered_calls
 from coordinator.runtime.http.errors import ApiError, json_answer
 from protocol.calls import ANSWERED, ELSEWHERE, FAILED, NO_REPLY, NO_REPLY_REASON, PENDING
+from protocol.control.answered import AnsweredCall
 from protocol.control.messages import Consult, Consulted
 from protocol.control.operator_requests import ReadReply
 from protocol.limits import REPLY_WAIT_SECONDS_MAX, REPLY_WAITING_MAX
@@ -93,6 +97,7 @@ class ReplyRequests:
 
         Query:
             raw: 1: the reply as participants read it, in base64.
+            called: The call's token. An alert names it if a rollback undoes the call.
 
         Returns:
             200, or 202 if there is none yet: `ReplyRequests.reply`.
@@ -107,24 +112,37 @@ class ReplyRequests:
             if not self._session_of(agent) and self._all_are_there():
                 raise ApiError(404, "no-agent", f"no participant hosts {agent}")
             end = asyncio.get_running_loop().time() + seconds
-            return await self.reply(agent, message, end, raw=request.query.get("raw") == "1")
+            raw, called = request.query.get("raw") == "1", request.query.get("called", "")
+            return await self.reply(agent, message, end, raw=raw, called=called)
 
     async def _passed_on(self, request: web.Request, seconds: float) -> web.Response:
         return await self._service.forward.pass_on(request, seconds_max=seconds + ASK_SECONDS, lasting=True)
 
     async def reply(
-        self, agent: str, message: str, end: float, *, token: str = "", raw: bool = False, ignored: tuple[str, ...] = ()
+        self,
+        agent: str,
+        message: str,
+        end: float,
+        *,
+        token: str = "",
+        called: str = "",
+        raw: bool = False,
+        ignored: tuple[str, ...] = (),
     ) -> web.Response:
         """How a call stands, once it has ended or the time is up."""
         loop = asyncio.get_running_loop()
         while True:
             began = loop.time()
             wait_ms = round(1000 * max(0, min(ASK_SECONDS, end - began)))
-            what = ReadReply(agent=agent, message=bytes.fromhex(message), wait_ms=wait_ms, raw=raw)
+            what = ReadReply(
+                agent=agent, message=bytes.fromhex(message), wait_ms=wait_ms, raw=raw, called=token or called
+            )
             found = await self._ask(self._session_of(agent), what)
             if found["state"] not in {PENDING, ELSEWHERE} or loop.time() >= end or not self._service.leads:
                 break
             await asyncio.sleep(min(end, began + PAUSE_SECONDS) - loop.time())
+        if "unsaved" in found:
+            answered_calls(self._service).add(what.message, msgspec.convert(found["unsaved"], AnsweredCall))
         if found["state"] == FAILED:
             raise ApiError(422, "call-failed", found["reason"], "after the retry, ask again with the same token")
         if found["state"] == NO_REPLY:

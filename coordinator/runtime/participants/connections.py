@@ -26,6 +26,7 @@ from coordinator.runtime.participants.orders import OrderEncoder
 from coordinator.runtime.participants.requests import ParticipantRequests
 from coordinator.runtime.participants.waiting_agents import WaitingAgents
 from protocol.control.alerts import BLOCKED_LOOP, Alert, Alerts
+from protocol.control.answered import AnsweredCalls
 from protocol.control.messages import (
     Consulted,
     Heartbeat,
@@ -211,6 +212,8 @@ class ParticipantHub:
         """Outside input on its way to participants."""
         self.waiting = WaitingAgents()
         """Agents that wait for somebody's decision."""
+        self.answered = AnsweredCalls()
+        """Calls whose replies have passed through here, and that no epoch has."""
         self.alerts_changed: Callable[[str, Alerts], None] = lambda _participant, _alerts: None
         """Learns of a participant's alerts when they differ from those before."""
         self.still_sending: Callable[[int], object] = lambda _session: None

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from participant.runtime.control.retention import Retention
     from participant.runtime.core import Core
     from participant.runtime.epochs.scrubber import Scrubber
+    from participant.runtime.outside.replies import Replies
     from participant.runtime.turn_log.own_checkpoints import OwnCheckpoints
     from participant.runtime.turns.scheduler import TurnScheduler
     from protocol.control.messages import Heartbeat
@@ -32,6 +33,7 @@ class Heartbeats:
         alerts: AlertCollector,
         scrubber: Scrubber,
         retention: Retention,
+        replies: Replies,
         checkpoints: OwnCheckpoints | None,
     ) -> None:
         self._core = core
@@ -40,6 +42,7 @@ class Heartbeats:
         self._alerts = alerts
         self._scrubber = scrubber
         self._retention = retention
+        self._replies = replies
         self._checkpoints = checkpoints
 
     def message(self) -> Heartbeat | None:
@@ -55,7 +58,8 @@ class Heartbeats:
             return None
         alerts = self._alerts.collect()
         if self._checkpoints is not None:
-            beat = msgspec.structs.replace(beat, restart=self._checkpoints.restart())
+            restart = msgspec.structs.replace(self._checkpoints.restart(), answered=len(self._replies.answered.unsaved))
+            beat = msgspec.structs.replace(beat, restart=restart)
         return msgspec.structs.replace(
             beat, waiting=listed, waiting_count=count, questions=questions, alerts=alerts, base=self._retention.base
         )

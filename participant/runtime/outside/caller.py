@@ -75,8 +75,10 @@ class OutsideCaller(Part):
                 outcome = Outcome(PENDING)
                 taken = await self._gate.take(agent, message, token, call=True)
                 while outcome.state == PENDING and not core.lifetime.ended.is_set():
-                    found = await self._replies.wait(agent, taken.id, _WAIT_SECONDS, new=not taken.duplicate)
-                    outcome = await self._fetch(agent, taken.id) if found.state == ELSEWHERE else found
+                    found = await self._replies.wait(
+                        agent, taken.id, _WAIT_SECONDS, new=not taken.duplicate, token=token
+                    )
+                    outcome = await self._fetch(agent, taken.id, token) if found.state == ELSEWHERE else found
         except TimeoutError:
             why = outcome.reason or "`cleancut status` says what holds it up"
             raise CallTimeout(f"{agent} has not answered within {seconds:g} s: {why}. {again}") from None
@@ -92,7 +94,7 @@ class OutsideCaller(Part):
         if not isinstance(self._control, ControlClient) and not here:
             raise Refused("no-agent", f"{self._core.id} does not host {agent!r:.200}, and can call only its own agents")
 
-    async def _fetch(self, agent: str, request: bytes) -> Outcome:
+    async def _fetch(self, agent: str, request: bytes, token: str) -> Outcome:
         """Ask one coordinator. If that does not help, the outcome is pending, with the reason."""
         import aiohttp
 
@@ -111,7 +113,7 @@ class OutsideCaller(Part):
         scheme = "https" if address.scheme in {"https", "wss"} else "http"
         url = f"{scheme}://{address.netloc}/v1/agents/{quote(agent, safe='')}/replies/{request.hex()}"
         try:
-            query = {"wait": f"{_WAIT_SECONDS}s", "raw": "1"}
+            query = {"wait": f"{_WAIT_SECONDS}s", "raw": "1", "called": token}
             async with self._session.get(url, params=query, allow_redirects=False) as response:
                 document = await response.json()
         except (TimeoutError, aiohttp.ClientError, ValueError) as error:

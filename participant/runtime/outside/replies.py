@@ -1,13 +1,15 @@
 """Gives the replies of the agents here to callers outside.
 
 A reply leaves only when no crash can undo its turn, as an output does. Otherwise the turn could run again with another
-result, and the same token would get two replies.
+result, and the same token would get two replies. The log of turns does not outlast a takeover, so the calls that only it
+has are noted (`protocol.control.answered`).
 """
 
 from __future__ import annotations
 
 import asyncio
 import base64
+import logging
 from collections import OrderedDict
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -22,10 +24,11 @@ from participant.runtime.base.part import Part
 from participant.runtime.outside.stored_replies import StoredReplies
 from participant.state.encoding.protobuf import is_protobuf, protobuf_to_json
 from protocol.calls import ANSWERED, ELSEWHERE, FAILED, NO_REPLY, NO_REPLY_REASON, PENDING, encode
+from protocol.control.answered import AnsweredCall, AnsweredCalls, undone_alerts, undone_lines
 from protocol.control.messages import Consulted
 from protocol.epochs.contents import decode_value
 from protocol.errors import SnapshotError
-from protocol.limits import FORGOTTEN_REPLY_NS, REPLIES_MAX
+from protocol.limits import ANSWERED_CALLS_MAX, FORGOTTEN_REPLY_NS, REPLIES_MAX
 from protocol.offline.reader import shown
 
 if TYPE_CHECKING:
@@ -40,9 +43,12 @@ if TYPE_CHECKING:
     from participant.runtime.turn_log.log import TurnLog
     from participant.runtime.turns.scheduler import TurnScheduler
     from protocol.calls import Answer
+    from protocol.control.alerts import Alert
     from protocol.control.messages import Consult
     from protocol.control.operator_requests import ReadReply
     from protocol.ports import ObjectStore
+
+log = logging.getLogger("cleancut.participant")
 
 _ASK_AGAIN_SECONDS: Final = 1.0
 """A wish for an epoch is lost with a connection or a leader."""
@@ -97,12 +103,16 @@ class Replies(Part):
         self._cuts: dict[int, int] = {}
         """Open epoch -> number of calls that had ended at its cut."""
         self._ask_at = 0.0
+        self._cut = 0
+        self._logged: dict[bytes, int] = {}
+        """Calls whose end only the log of turns has, each with the newest cut before it."""
+        self.answered = AnsweredCalls()
         self._stored = StoredReplies(core, sleepers, store)
         self._left: OrderedDict[bytes, _Left] = OrderedDict()
         self._waking: dict[str, dict[bytes, None]] = {}
         """Agent -> calls whose callers wait until it is awake."""
 
-    async def wait(self, agent: str, request: bytes, seconds: float, *, new: bool = False) -> Outcome:
+    async def wait(self, agent: str, request: bytes, seconds: float, *, new: bool = False, token: str = "") -> Outcome:
         """Wait for the end of a call.
 
         Args:
@@ -110,6 +120,7 @@ class Replies(Part):
             request: The id of its message.
             seconds: After so long it is `PENDING`.
             new: It was taken just now, so there is no need to search the mailbox for it.
+            token: Its token, for an alert.
 
         Raises:
             SnapshotError: The log of turns does not work.
@@ -127,6 +138,7 @@ class Replies(Part):
                     return outcome
                 if outcome.state != PENDING:
                     if await self._is_safe(request):
+                        self._note_answered(agent, request, token)
                         return outcome
                     until = min(end, loop.time() + _ASK_AGAIN_SECONDS)
                 elif agent in self._waking:
@@ -184,6 +196,12 @@ class Replies(Part):
             self._core.feed(EpochWanted(reason="a caller waits for a reply"))
         return not number
 
+    def _note_answered(self, agent: str, request: bytes, token: str) -> None:
+        if (after := self._logged.get(request)) is not None:
+            core, name = self._core, token or request.hex()
+            call = AnsweredCall(core.id, core.machine.session, core.machine.incarnation, after, agent, name)
+            self.answered.add(request, call)
+
     # --- over the coordinators' API -----------------------------------------------------------------------------------
 
     async def read(self, asked: Consult, what: ReadReply) -> Consulted:
@@ -192,6 +210,8 @@ class Replies(Part):
             document = await self._find(what.token) if what.token else await self._read(what)
         except SnapshotError:
             document = {"state": PENDING}  # the participant ends with this error, and the next one is asked
+        if document["state"] in {ANSWERED, FAILED} and what.message in self.answered.unsaved:
+            document["unsaved"] = tuple(self.answered.unsaved[what.message])
         return Consulted(session=asked.session, request=asked.request, body=msgspec.json.encode(document))
 
     async def _find(self, token: str, *, may_read: bool = True) -> dict[str, Any]:
@@ -217,7 +237,7 @@ class Replies(Part):
         return {"state": PENDING if agent is None else NO_REPLY}
 
     async def _read(self, what: ReadReply) -> dict[str, Any]:
-        state, answer, reason = await self.wait(what.agent, what.message, what.wait_ms / 1000)
+        state, answer, reason = await self.wait(what.agent, what.message, what.wait_ms / 1000, token=what.called)
         host, left = self._core.roster.get(what.agent), self._left.get(what.message)
         cls = type(host.agent) if host is not None else None if left is None else left.cls
         if answer is None or cls is None:
@@ -231,6 +251,8 @@ class Replies(Part):
         if self._turn_log is None:
             self._ended += 1
             self._unsaved[request] = self._ended
+        elif len(self._logged) < ANSWERED_CALLS_MAX:
+            self._logged[request] = self._cut
         self._wake((request,))
 
     def look_again(self, agent: str) -> None:
@@ -266,7 +288,8 @@ class Replies(Part):
 
     def entered(self, effect: EnterTopology) -> None:
         """See `Part`."""
-        del effect
+        if effect.first:
+            self._cut = self._core.machine.newest_epoch
         self._running = True
         self._waking.clear()
         self._wake(self._waiting)
@@ -274,6 +297,7 @@ class Replies(Part):
     def cut(self, epoch: int) -> None:
         """See `Part`."""
         self._cuts[epoch], self._ask_at = self._ended, 0.0
+        self._cut = epoch
 
     def committed(self, epoch: int) -> None:
         """See `Part`."""
@@ -281,6 +305,17 @@ class Replies(Part):
         saved = self._cuts.pop(epoch, 0)
         self._wake(self._unsaved)
         self._unsaved = {request: number for request, number in self._unsaved.items() if number > saved}
+        self._logged = {request: after for request, after in self._logged.items() if after >= epoch}
+        self._settle(epoch)
+
+    def _settle(self, committed: int) -> None:
+        if (ancestry := self._core.machine.ancestry) is not None:
+            for line in undone_lines(self.answered.settle(ancestry, committed, self._core.clock.now())):
+                log.warning("%s", line)
+
+    def alerts(self) -> list[Alert]:
+        """See `Part`."""
+        return undone_alerts(self.answered.undone(self._core.clock.now()))
 
     def dropped(self, epoch: int) -> None:
         """See `Part`."""
@@ -293,6 +328,8 @@ class Replies(Part):
         self._unsaved.clear()
         self._left.clear()
         self._cuts.clear()
+        self._logged.clear()
+        self._settle(0)
 
     def stop(self) -> None:
         """See `Part`."""

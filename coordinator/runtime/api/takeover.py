@@ -1,0 +1,56 @@
+"""What a takeover would undo, and what rollbacks have undone at processes that are gone (`protocol.control.answered`)."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from typing import TYPE_CHECKING, Any, Final
+
+from protocol.control.answered import undone_alerts, undone_lines
+
+if TYPE_CHECKING:
+    from coordinator.runtime.api.running import RunningCoordinator
+    from protocol.control.alerts import Alert
+    from protocol.control.answered import AnsweredCall, AnsweredCalls
+
+log = logging.getLogger("cleancut.coordinator")
+
+LISTED_MAX: Final = 100
+
+
+def answered_calls(service: RunningCoordinator) -> AnsweredCalls:
+    """The calls that were answered through this coordinator, brought up to date with the ledger."""
+    calls, lineage = service.driver.hub.answered, service.ledger.lineage
+    for line in undone_lines(calls.settle(lineage.ancestry, lineage.recovery_epoch, service.clock.now())):
+        log.warning("%s", line)
+    return calls
+
+
+def undone_at_the_gone(service: RunningCoordinator) -> dict[str, list[Alert]]:
+    """Participant -> alerts about its processes that have ended. One that runs reports its own."""
+    live = {record.session for record in service.ledger.state.participants.values() if record.live}
+    found: dict[str, list[AnsweredCall]] = {}
+    for call in answered_calls(service).undone(service.clock.now()):
+        if call.session not in live:
+            found.setdefault(call.participant, []).append(call)
+    return {participant: undone_alerts(calls) for participant, calls in found.items()}
+
+
+def takeover(service: RunningCoordinator) -> dict[str, Any] | None:
+    """What a takeover, or the loss of a disk, would undo now."""
+    ledger = service.ledger
+    members = ledger.state.topology.members
+    if ledger.policy.durability != "turn" or ledger.policy.recovery == "off" or len(members) < 2:
+        return None
+    by_session = Counter((call.participant, call.session) for call in answered_calls(service).unsaved.values())
+    for member in members:
+        if (reported := service.driver.hub.restart_of(member.session)) is not None:
+            by_session[member.id, member.session] = max(by_session[member.id, member.session], reported.answered)
+    counts = Counter[str]()
+    for (participant, _), count in by_session.items():
+        counts[participant] += count
+    return {
+        "epoch": ledger.lineage.recovery_epoch,  # to which everybody would go back; 0: the start
+        "answered_calls": counts.total(),  # that would be handled again, and might get another reply
+        "participants": dict((+counts).most_common(LISTED_MAX)),  # participant -> its share of these calls
+    }
