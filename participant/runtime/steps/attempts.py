@@ -98,12 +98,15 @@ class StepCaller:
             lease.calls = self.calling
         self.elsewhere: set[str] = set()
         """Those among them whose agent has moved to another participant. They are not called here again."""
-        self._claiming: dict[asyncio.Event, None] = {}
+        self._claiming: dict[bytes, asyncio.Event | None] = {}
+        """Claims without an answer, by their ids. An event is made only if somebody waits."""
 
     async def wait_claimed(self) -> None:
         """Wait until the ledger has the claims that are under way now."""
-        for answered in list(self._claiming):
-            await answered.wait()
+        for claim in list(self._claiming):
+            if claim in self._claiming:
+                answered = self._claiming[claim] = self._claiming[claim] or asyncio.Event()
+                await answered.wait()
 
     async def perform(
         self,
@@ -134,8 +137,7 @@ class StepCaller:
         """
         entry = self._ledger.new_entry(agent, context, call, token)
         entry.reason = unclear
-        answered = asyncio.Event()
-        self._claiming[answered] = None
+        self._claiming[entry.claim_id] = None
         lease = None if call.idempotent else self._lease
         try:
             if lease is not None and not lease.use() and await self._is_new(token):
@@ -145,8 +147,8 @@ class StepCaller:
             asked_at = self._ledger.now()
             answer = await self._ledger.ask(lambda: self._ledger.backend.claim(entry, self._ledger.fence()))
         finally:
-            del self._claiming[answered]
-            answered.set()
+            if (answered := self._claiming.pop(entry.claim_id)) is not None:
+                answered.set()
         fp("effect.claimed")
         claim_id = entry.claim_id
         if not isinstance(answer, Claimed):

@@ -440,8 +440,10 @@ class StepRunner(Part):
             if finished is not None:
                 self._caller.counts["steps_replayed"] += 1
             while finished is None:
-                token, unclear = await self._places.token(host, context, call)
-                calls.come_to(call.place, token)
+                token, unclear = call.place, ""
+                if host.undone is not None:
+                    token, unclear = await self._places.token(host, context, call)
+                    calls.come_to(call.place, token)
                 run.raise_recorded(begun)
                 if calls.recorded:
                     finished = await self._keyed_otherwise(host, context, calls, call, token)
@@ -454,7 +456,7 @@ class StepRunner(Part):
                 except NameTaken:
                     self._take_longer_name(host, context, calls, call, token)
                     continue
-                if await self._begun_anew(host, context, calls, call, finished):
+                if finished.state != State.DONE and await self._begun_anew(host, context, calls, call, finished):
                     finished = None
             if finished.intent != call.intent:
                 await self._accept_divergence(context, calls, call, token, finished.shown)
@@ -755,11 +757,14 @@ class StepRunner(Part):
         if not calls.asked:
             for position, each in host.journals.get(context.message_id, {}).items():
                 calls.recorded.setdefault((each.kind, each.name, each.intent, bool(each.key)), []).append(position)
-        call.place = self._place(host, context, call)
+        position = call.position
+        number = round_of(host.journals.get(context.message_id, {}), position)
+        call.place = self._token_at(host, context, position, number)
         calls.tokens[call.place] = None
-        calls.asked.add(call.position)
+        calls.asked.add(position)
         calls.running += 1
-        self.note_waiting(context, calls)
+        if self._waiting:
+            self.note_waiting(context, calls)
         return host
 
     def _place(self, host: AgentHost, context: Context, call: Call, ahead: int = 0) -> str:
@@ -806,7 +811,8 @@ class StepRunner(Part):
 
     def _leave(self, context: Context, calls: TurnSteps) -> None:
         calls.running -= 1
-        self.note_waiting(context, calls)
+        if calls.waiting or self._waiting:
+            self.note_waiting(context, calls)
 
     def note_waiting(self, context: Context, calls: TurnSteps) -> None:
         """Update which turns only wait."""
@@ -817,13 +823,15 @@ class StepRunner(Part):
 
     def _keep(self, host: AgentHost, context: Context, call: Call, finished: FinishedStep) -> None:
         """Add a finished step to the journal of its turn, which cuts save."""
-        if (finished.message_id, finished.position) != (context.message_id, call.position):
+        position = finished.position
+        if (finished.message_id, position) != (context.message_id, call.position):
             # Another turn has done this step.
             finished = msgspec.structs.replace(
                 finished, message_id=context.message_id, ordinal=call.ordinal, key=call.key
             )
+            position = finished.position
         if not context.closed:
-            host.journals.setdefault(context.message_id, {})[finished.position] = finished
+            host.journals.setdefault(context.message_id, {})[position] = finished
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
         """Do something in the background that no turn waits for."""
