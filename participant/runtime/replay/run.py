@@ -12,13 +12,14 @@ from zlib import crc32
 import msgspec
 
 from participant.agents.calls.errors import CallFailed
+from participant.agents.failures.failed_steps import round_of
 from participant.agents.lanes import LANE, NO_LANE
 from participant.agents.steps.errors import decode_error, encode_error
 from participant.agents.steps.matching import Matcher
 from participant.agents.steps.owners import is_gone
 from participant.agents.steps.rules import Parking, QuestionExpired, StepFailed, TurnSteps
 from participant.agents.trail import LIMIT, PAUSE, Made, Page, Trail, Traits, decode_page, decode_traits
-from participant.effects.entries import Kind, State
+from participant.effects.entries import WITHDRAWN, Kind, State
 from participant.runtime.replay.order import Order, Wait
 from protocol.calls import CALL
 from protocol.epochs.journal import TRAIL
@@ -169,7 +170,9 @@ class Run:
         for entry in sorted(own, key=lambda each: each.ended_at):
             position = entry.kind.value, entry.name, entry.ordinal, entry.key
             self.tokens[position] = entry.token
-            if entry.state is State.DONE:
+            # A failure is an end, too, unless somebody has had the step tried again since.
+            stands = entry.ended and entry.reason != WITHDRAWN and not round_of(journal, position)
+            if entry.state is State.DONE or stands:
                 ends.setdefault(position, entry.intent)
             if not entry.traits:
                 by_order = by_order or position not in known

@@ -215,7 +215,9 @@ class SameWay(WorkloadWithoutTotal):
         self.switch.on = False
 
         def at_work() -> list[str]:
-            return [host.id for life in cluster.lives.values() for host in life.hosts if host.mailbox or host.timers]
+            return [
+                host.id for life in cluster.lives.values() for host in life.hosts if host.unhandled() or host.timers
+            ]
 
         if not cluster.world.run(cluster.world.now + _DONE_NS, until=lambda: not at_work() and cluster.idle()):
             raise LivenessViolation("P11", f"turns of {at_work()} do not end: {self.judged.newest()}")

@@ -22,6 +22,7 @@ from cleancut import (
     Refused,
     Retry,
     State,
+    StepFailed,
     TakeRecorded,
     handler,
     value,
@@ -480,6 +481,36 @@ async def test_that_holds_however_often_and_however_far_the_cluster_goes_back(tm
             await cluster.idle()
             assert [turn.step for turn in parked(cluster)] == ["pay"]
     assert World.done == ["o1"]
+
+
+async def decline(what: str) -> str:
+    raise StepFailed(f"{what} is declined")
+
+
+@pytest.mark.parametrize("first", [lambda ctx: ctx.step(decline, "o1"), lambda ctx: ctx.step(pay, "o1")])
+async def test_no_time_limit_runs_out_while_a_slow_ledger_is_asked_for_a_recorded_end(tmp_path, monkeypatch, first):
+    limits = []
+
+    async def body(_agent, ctx, _go):
+        try:
+            async with asyncio.timeout(0.01 if limits else 60) as limit:
+                limits.append(limit)
+                World.seen.append(await first(ctx))
+        except (StepFailed, TimeoutError) as error:
+            World.seen.append(repr(error))
+        return await ctx.ask("Ship?")
+
+    async with waiting_turn(tmp_path, body, "from before the turn") as (cluster, again):
+        claim = cluster.effects.claim
+
+        async def slow(*arguments):
+            await until(lambda: asyncio.get_running_loop().time() > limits[-1].when() + 0.05)
+            return await claim(*arguments)
+
+        monkeypatch.setattr(cluster.effects, "claim", slow)
+        await again()
+        await until(lambda: len(World.seen) == 2)
+    assert World.seen[0] == World.seen[1]
 
 
 async def test_no_epoch_commits_while_the_effect_ledger_knows_nothing_of_the_last_rollback(tmp_path, monkeypatch):
