@@ -128,3 +128,17 @@ def standby_in_words(missing: Mapping[str, tuple[str, ...]], live: Iterable[Part
             how = "after takeover_after, or at once with `cleancut epoch restore latest`"
             return f"; {record.id} declares {min(found)}, and gets it {how}"
     return ""
+
+
+def renamed_in_words(missing: Mapping[str, tuple[str, ...]], live: Iterable[ParticipantRecord]) -> str:
+    """Who is back without a kind that it had, and that nobody else has, and the way out; "" if nobody is."""
+    present = {record.id: record for record in live}
+    known = {name.partition("/")[0] for each in present.values() for name in (*each.kinds, *each.hosts, *each.declared)}
+    for name in sorted(missing.keys() & present.keys()):
+        for agent in missing[name]:
+            if (kind := agent.partition("/")[0]) not in known:
+                return (
+                    f"; {name} is back without the kind {kind}. If you have renamed it, give its class "
+                    f"renamed_from=({kind!r},), and keep the ids of its agents ({agent})"
+                )
+    return ""

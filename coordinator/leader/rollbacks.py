@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 from coordinator.leader import crash_loops
 from coordinator.leader.ages import Spacing, rollback_begun
-from coordinator.leader.placement import missing_in_words, place, standby_in_words
+from coordinator.leader.placement import missing_in_words, place, renamed_in_words, standby_in_words
 from coordinator.leader.restore_points import CAUSE_CHARS, RestorePoints
 from coordinator.leader.restoring import Restoring
 from coordinator.ledger import (
@@ -292,7 +292,7 @@ class Rollbacks:
         awaited = self._awaited(now)
         if placement.missing or awaited or not live:
             self._not_placed(missing_in_words(placement.missing) or awaited or "any participant")
-            self.waiting += standby_in_words(placement.missing, live)
+            self.waiting += standby_in_words(placement.missing, live) + renamed_in_words(placement.missing, live)
             return
         moves = {} if self._request is None else dict(self._request.moves)
         present = frozenset(record.id for record in live)

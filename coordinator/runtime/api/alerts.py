@@ -10,6 +10,7 @@ import json
 import time
 from typing import TYPE_CHECKING, Any, Final
 
+from coordinator.leader.placement import renamed_in_words
 from coordinator.runtime.api.restarts import restarts
 from coordinator.runtime.http.errors import ApiError
 from coordinator.runtime.participants.alerts import AlertEvents, alerts, counted, not_known
@@ -19,6 +20,7 @@ from protocol.shards import whole_kind
 if TYPE_CHECKING:
     from aiohttp import web
 
+    from coordinator.ledger import ParticipantRecord
     from coordinator.runtime.api.metrics import Exposition
     from coordinator.runtime.api.running import RunningCoordinator
     from protocol.epochs.suspension import SuspendedPart
@@ -67,7 +69,7 @@ class ClusterAlerts:
             if (live.heartbeat_age_ms(record.session) or 0) > SILENT_MS_MAX:
                 unknown[record.id] = "silent"
         for part in service.ledger.state.suspended:
-            suspended = _suspended(part, live.resume_trouble(part))
+            suspended = _suspended(part, live.resume_trouble(part), records)
             known[part.participant] = known.get(part.participant, Alerts()).plus([suspended])
         return {
             "waiting": hub.waiting.document(records),
@@ -95,15 +97,16 @@ class ClusterAlerts:
                 await asyncio.sleep(FOLLOW_SECONDS)
 
 
-def _suspended(part: SuspendedPart, trouble: str) -> Alert:
+def _suspended(part: SuspendedPart, trouble: str, live: list[ParticipantRecord]) -> Alert:
     agents = part.agents
+    renamed = renamed_in_words({part.participant: (*agents, *map(whole_kind, part.shards.kinds))}, live)
     if part.shards and not agents:
         detail = trouble or f"{part.participant} has left {part.shards} in epoch {part.epoch}"
-        if not trouble and part.shards & part.bound:
+        if not trouble and not renamed and part.shards & part.bound:
             detail += "; those that need its effect ledger go elsewhere only after takeover_after"
-        return Alert(kind=SUSPENDED, agent=whole_kind(part.shards.kinds[0]), detail=detail)
+        return Alert(kind=SUSPENDED, agent=whole_kind(part.shards.kinds[0]), detail=detail + renamed)
     what = f"{len(agents)} agents" if len(agents) > 1 else "it" if agents else "messages for other agents"
-    detail = trouble or f"{part.participant} has left {what} in epoch {part.epoch}"
+    detail = trouble or f"{part.participant} has left {what} in epoch {part.epoch}{renamed}"
     return Alert(kind=SUSPENDED, agent=agents[0] if agents else "", count=max(1, len(agents)), detail=detail)
 
 

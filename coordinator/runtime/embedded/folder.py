@@ -140,8 +140,7 @@ class FolderCoordinator:
             told = self._missing()
             if told:
                 log.error(
-                    "%s waits: %s. Put them back into the program (a class whose kind you have renamed needs renamed_from=), "
-                    "or give them up now: "
+                    "%s waits: %s. Put them back into the program, or give them up now: "
                     "cleancut epoch restore latest --allow-unclaimed --yes --dir %s",
                     self._folder, told, shlex.quote(str(self._folder)),
                 )  # fmt: skip

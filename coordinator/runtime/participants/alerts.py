@@ -79,7 +79,7 @@ _WORDS: Final = {
     SUSPENDED: Words(
         "suspended agent",
         "suspended agents",
-        "start {participant} again, or another participant whose code fits; "
+        "start {participant} again, or another participant whose code fits (a renamed kind needs `renamed_from=`); "
         "`cleancut epoch restore latest --allow-unclaimed` gives them up",
     ),
     MISSING_AGENT: Words(

@@ -2,7 +2,9 @@
 
 import asyncio
 
-from participant import Participant
+import pytest
+
+from participant import Agent, Participant, handler, value
 from tests.integration import coordinators
 from tests.integration.in_process.test_handover import Book, Note, WithoutMigration
 from tests.waiting import until
@@ -41,3 +43,34 @@ async def test_operators_see_suspended_agents_and_posted_input_waits_for_them(tm
                 assert (second.agents[0].notes, stays.incarnation) == ([1, 2], 1)
             status, _, _ = await made.call("POST", "/v1/epochs/latest/restore", {"allow_unclaimed": True, "wait": True})
             assert (status < 300, await alerts()) == (True, [])
+
+
+@pytest.mark.parametrize("on_demand", [False, True])
+async def test_the_alert_of_a_renamed_kind_names_the_way_out_and_that_way_works(on_demand, tmp_path):
+    async with coordinators.cluster(tmp_path) as made:
+
+        async def count(agent, **names):
+            class Counter(Agent, **names):
+                count = value(int, default=0)
+
+                @handler
+                def on_note(self, ctx, note: Note) -> int:
+                    self.count += 1
+                    return self.count
+
+            agents, hosts = ((), [Counter]) if on_demand else ((Counter(agent),), [])
+            where = {"coordinators": [made.c1.http], "store": made.store_url, "secret_file": str(made.secret_file)}
+            async with Participant(
+                *agents, hosts=hosts, id="a", cluster=coordinators.CLUSTER, local=str(tmp_path / "local"), **where
+            ) as team:
+                counted = await team.call(agent, Note(1), timeout=30)
+                listed = (await made.get("/v1/status"))["alerts"]["listed"]
+                await team.leave()
+            return counted, "".join(each["detail"] for each in listed)
+
+        assert await count("old/a", kind="old") == (1, "")
+        counted, said = await count("new/a", kind="new")
+        assert counted == 1
+        assert "a is back without the kind old. If you have renamed it, give its class renamed_from=('old',)" in said
+        counted, said = await count("old/a", kind="new", renamed_from=("old",))
+        assert (counted, "without the kind old" in said) == (2, False)
