@@ -1,22 +1,43 @@
 """Records an error that a handler has seen, and makes it again for a later run. Pure.
 
 It comes back as its own class if the program has imported that, else as its nearest base. Nothing is imported by a stored
-name, and no constructor of the user's runs. It has its text, and those arguments and attributes that are plain data.
+name, and no constructor of the error runs. It has its text, its cause, and those arguments and attributes that can be saved.
+No type is declared for these, so each is recorded with the name of its class.
 """
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import sys
+from functools import partial
 from pathlib import PurePath
-from typing import Any, Final
+from types import MemberDescriptorType
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 import msgspec
+
+from participant.state.encoding.schema import Schema
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+_Room: TypeAlias = "Iterator[int]"
+"""Counts the parts that were looked at, since errors may refer to each other."""
 
 _TEXT_CHARS_MAX: Final = 16_384
 _VALUE_BYTES_MAX: Final = 65_536
 _DEPTH_MAX: Final = 8
 _MEMBERS_MAX: Final = 256
+_PARTS_MAX: Final = 4_096
+_PLAIN: Final = frozenset({type(None), bool, int, float, str, bytes})
+_COLLECTIONS: Final[dict[str, type]] = {cls.__name__: cls for cls in (tuple, set, frozenset, dict)}
+_TAGGED: Final = 1
+"""Code of the msgpack extension that holds a tag and a value. The tag names a class, or is one of the next two."""
+_ERROR: Final = "error"
+_NUMBERS: Final = "numbers"
+_LOST: Final = object()
+_SHOWS_INPUT: Final = "input_value="
 
 
 class _Recorded(msgspec.Struct, array_like=True, frozen=True):
@@ -24,10 +45,11 @@ class _Recorded(msgspec.Struct, array_like=True, frozen=True):
     """Its own first, then its bases."""
     text: str
     arguments: list[Any] | None
-    """None: they are no plain data."""
+    """None: one of them cannot be saved."""
     attributes: dict[str, Any]
     members: list[_Recorded]
     """Of an exception group."""
+    cause: Any = None
 
 
 _decode: Final = msgspec.msgpack.Decoder(_Recorded).decode
@@ -35,7 +57,7 @@ _decode: Final = msgspec.msgpack.Decoder(_Recorded).decode
 
 def encode_error(error: BaseException) -> bytes:
     """The error as it is recorded."""
-    return msgspec.msgpack.encode(_recorded(error, _DEPTH_MAX))
+    return msgspec.msgpack.encode(_recorded(error, itertools.count(), _DEPTH_MAX))
 
 
 def decode_error(data: bytes) -> Exception:
@@ -68,27 +90,162 @@ def classes_named(name: str, base: type) -> list[type]:
     return found
 
 
-def _recorded(error: BaseException, depth: int) -> _Recorded:
+def _recorded(error: BaseException, room: _Room, depth: int) -> _Recorded:
+    def kept(value: object) -> object:
+        return _kept(value, room, depth)
+
     members = error.exceptions[:_MEMBERS_MAX] if isinstance(error, BaseExceptionGroup) and depth else ()
-    attributes = dict(vars(error))
-    if isinstance(error, OSError) and error.filename is not None:
-        attributes["filename"] = error.filename
     text = error.message if isinstance(error, BaseExceptionGroup) else _text(error) or ""
+    arguments = _LOST if members else kept(list(error.args))
+    attributes = {}
+    for name, value in _attributes(error).items():
+        if (saved := kept(value)) is not _LOST:
+            attributes[name] = saved
+        elif hasattr(value, "__dict__") and not name.startswith("_"):
+            # Only numbers, since the texts of a request or a response may be secrets.
+            numbers = {key: each for key, each in vars(value).items() if not key.startswith("_") and _is_number(each)}
+            if (saved := kept(numbers)) is not _LOST:
+                attributes[name] = _tagged(_NUMBERS, [type(value).__qualname__, saved])
+    if _is_validation_error(type(error)):
+        attributes = {"title": cast("Any", error).title, "lines": [_line(each, text, kept) for each in _lines(error)]}
+    cause = kept(error.__cause__)
     return _Recorded(
         [class_name(cls) for cls in type(error).__mro__ if issubclass(cls, Exception)],
         text[:_TEXT_CHARS_MAX].encode(errors="backslashreplace").decode(),
-        list(error.args) if _is_plain(list(error.args)) else None,
-        {name: value for name, value in attributes.items() if _is_plain(value)},
-        [_recorded(each, depth - 1) for each in members],
+        None if arguments is _LOST else cast("list[Any]", arguments),
+        attributes,
+        [_recorded(each, room, depth - 1) for each in members],
+        None if cause is _LOST else cause,
     )
 
 
-def _is_plain(value: object) -> bool:
+def _attributes(error: BaseException) -> dict[str, object]:
+    """Also those in slots, where the built-in classes have theirs. ``obj`` is whatever has lacked an attribute."""
+    slots = (
+        name for cls in type(error).__mro__ for name, each in vars(cls).items() if type(each) is MemberDescriptorType
+    )
+    found = {
+        name: getattr(error, name, None) for name in slots if name not in {"obj", "exceptions"} and name[:2] != "__"
+    }
+    return {name: value for name, value in found.items() if value is not None or _has_slot(error, name)} | vars(error)
+
+
+def _has_slot(error: BaseException, name: str) -> bool:
+    """Whether a slot that a class in Python declares is filled. The built-in ones read as None when they are empty."""
+    return hasattr(error, name) and any(name in vars(cls).get("__slots__", ()) for cls in type(error).__mro__)
+
+
+def _is_number(value: object) -> bool:
+    return isinstance(value, float) or (isinstance(value, int) and abs(value) < 1 << 63)
+
+
+# --- values -----------------------------------------------------------------------------------------------------------
+
+
+def _kept(value: object, room: _Room, depth: int) -> Any:  # noqa: ANN401 - what msgpack takes
+    """A value in the form in which it is recorded; `_LOST`: it cannot be saved, or is too large."""
     try:
-        data = msgspec.msgpack.encode(value)
-        return len(data) <= _VALUE_BYTES_MAX and bool(msgspec.msgpack.decode(data) == value)
-    except Exception:  # noqa: BLE001 - any value, with any __eq__
-        return False
+        saved = _packed(value, room, depth)
+        size = len(msgspec.msgpack.encode(saved))
+    except Exception:  # noqa: BLE001 - any value, with any code of its own
+        return _LOST
+    return saved if size <= _VALUE_BYTES_MAX else _LOST
+
+
+def _packed(value: Any, room: _Room, depth: int) -> Any:  # noqa: ANN401 - as above
+    cls = type(value)
+    if cls in _PLAIN:
+        return value
+    if next(room) > _PARTS_MAX or depth <= 0:
+        raise OverflowError
+    if cls is _Numbers:
+        raise TypeError  # it is recorded by its numbers again
+    if cls in _COLLECTIONS.values() or cls is list:
+        items = [_packed(each, room, depth - 1) for each in (value.items() if cls is dict else value)]
+        return items if cls is list else _tagged(cls.__name__, items)
+    if isinstance(value, Exception):
+        return _tagged(_ERROR, msgspec.msgpack.encode(_recorded(value, room, depth - 1)))
+    data = str(value) if isinstance(value, PurePath) else Schema(cls).encode(value, "", "")
+    return _tagged(class_name(cls), data)
+
+
+def _tagged(tag: str, data: object) -> msgspec.msgpack.Ext:
+    return msgspec.msgpack.Ext(_TAGGED, msgspec.msgpack.encode((tag, data)))
+
+
+def _unpacked(saved: Any) -> Any:  # noqa: ANN401 - any value
+    """Raises if the program does not have the value's class, or that has changed."""
+    if type(saved) is list:
+        return list(map(_unpacked, saved))
+    if type(saved) is not msgspec.msgpack.Ext:
+        return saved
+    tag, data = msgspec.msgpack.decode(saved.data)
+    if tag in _COLLECTIONS:
+        return _COLLECTIONS[tag](_unpacked(data))
+    if tag == _ERROR:
+        return decode_error(data)
+    if tag == _NUMBERS:
+        return _Numbers(data[0], _unpacked(data[1]))
+    module, _, name = tag.partition(":")
+    # To search all classes takes milliseconds, so the usual place comes first.
+    cls: Any = getattr(sys.modules.get(module), "__dict__", {}).get(name)
+    if not isinstance(cls, type):
+        cls = classes_named(tag, object)[0]
+    return cls(data) if issubclass(cls, PurePath) else Schema(cls).decode(data)
+
+
+def _back(saved: object) -> Any:  # noqa: ANN401 - any value
+    try:
+        return _unpacked(saved)
+    except Exception:  # noqa: BLE001 - a class's own code may raise anything
+        return _LOST
+
+
+class _Numbers:
+    """Stands for an attribute that cannot be saved, such as a response. It has that object's numbers, such as a status."""
+
+    def __init__(self, of: str, numbers: dict[str, object]) -> None:
+        vars(self).update(numbers, _of=of)
+
+    def __getattr__(self, name: str) -> object:
+        raise AttributeError(
+            f"the turn runs again, and this error was recorded with only the numbers of its {vars(self).get('_of')}, not "
+            f"with {name}. Catch it inside the step's function, and return or raise what the handler needs"
+        )
+
+
+# --- pydantic's ValidationError, which has no constructor and no subclasses -------------------------------------------
+
+
+def _is_validation_error(cls: type) -> bool:
+    return cls is getattr(sys.modules.get("pydantic_core"), "ValidationError", None)
+
+
+def _lines(error: Any) -> list[dict[str, Any]]:  # noqa: ANN401 - pydantic's
+    return cast("list[dict[str, Any]]", error.errors(include_url=False)[:_MEMBERS_MAX])
+
+
+def _line(line: dict[str, Any], text: str, kept: Callable[[object], Any]) -> list[object]:
+    shown = line["input"] if _SHOWS_INPUT in text else None  # a model may hide its input
+    parts = map(kept, (line["type"], line["loc"], line["msg"], shown, line.get("ctx")))
+    return [None if each is _LOST else each for each in parts]
+
+
+def _validation_error(cls: Any, recorded: _Recorded) -> Exception:  # noqa: ANN401 - pydantic's
+    lines = [[None if each is _LOST else each for each in map(_back, line)] for line in recorded.attributes["lines"]]
+    make = partial(cls.from_exception_data, recorded.attributes["title"], hide_input=_SHOWS_INPUT not in recorded.text)
+    known = [{"type": kind, "loc": at, "input": given, "ctx": more or {}} for kind, at, _, given, more in lines]
+    for source in ("python", "json"):
+        with contextlib.suppress(Exception):
+            error: Exception = make(known, input_type=source)
+            if str(error) == recorded.text:
+                return error
+    custom = sys.modules["pydantic_core"].PydanticCustomError
+    own = [{"type": custom(kind, said), "loc": at, "input": given} for kind, at, said, given, _ in lines]
+    return cast("Exception", make(own))
+
+
+# --- making it again --------------------------------------------------------------------------------------------------
 
 
 def _text(error: BaseException) -> str | None:
@@ -101,10 +258,13 @@ def _text(error: BaseException) -> str | None:
 def _made(recorded: _Recorded) -> Exception:
     for name in recorded.classes:
         for cls in classes_named(name, Exception):
-            # Some classes cannot be made like this, such as pydantic's. Their base is taken.
+            # Some classes cannot be made like this. Their base is taken.
             with contextlib.suppress(Exception):
                 if "_stands_in" not in vars(cls):
-                    return _as(cls, recorded)
+                    error = (_validation_error if _is_validation_error(cls) else _as)(cls, recorded)
+                    if isinstance(cause := _back(recorded.cause), Exception):
+                        object.__setattr__(error, "__cause__", cause)
+                    return error
     return Exception(recorded.text)
 
 
@@ -118,12 +278,16 @@ def _as(cls: Any, recorded: _Recorded) -> Exception:  # noqa: ANN401 - any class
 
 
 def _filled(cls: Any, recorded: _Recorded) -> Exception:  # noqa: ANN401 - as above
-    arguments = [recorded.text] if recorded.arguments is None else recorded.arguments
+    arguments = _back(recorded.arguments)
+    if arguments is None or arguments is _LOST:
+        arguments = [recorded.text]
     if recorded.members:
         arguments = [recorded.text, [_made(each) for each in recorded.members]]
     builtin = next(base for base in cls.__mro__ if base.__module__ == "builtins")
     error: Exception = builtin.__new__(cls, *arguments)
     builtin.__init__(error, *arguments)
-    for name, value in recorded.attributes.items():
-        object.__setattr__(error, name, value)
+    for name, saved in recorded.attributes.items():
+        if (value := _back(saved)) is not _LOST:
+            with contextlib.suppress(AttributeError):  # a slot that can only be read
+                object.__setattr__(error, name, value)
     return error

@@ -1,12 +1,20 @@
 """An error that a handler has seen comes back as it was."""
 
+import dataclasses
+import datetime
+import decimal
+import enum
 import errno
 import gc
+import http
 import json
+import pathlib
 import sys
 import types
+import uuid
 
 import pydantic
+import pydantic_core
 import pytest
 
 from participant.agents.steps.errors import decode_error, encode_error
@@ -59,12 +67,108 @@ def test_a_class_that_is_gone_comes_back_as_its_nearest_base_and_nothing_is_impo
     assert "this" not in sys.modules
 
 
-def test_a_class_that_cannot_be_made_comes_back_as_its_base():
-    with pytest.raises(pydantic.ValidationError) as raised:
-        pydantic.TypeAdapter(int).validate_python("many")
-    again = decode_error(encode_error(raised.value))
-    assert isinstance(again, ValueError)
-    assert str(again) == str(raised.value)
+class Plan(pydantic.BaseModel):
+    steps: list[int] = pydantic.Field(max_length=2)
+    name: str = ""
+
+    @pydantic.field_validator("name")
+    @classmethod
+    def _check(cls, name):
+        if name == "own":
+            raise pydantic_core.PydanticCustomError("own", "not {name}", {"name": name})
+        raise ValueError("no such plan")
+
+
+class Login(pydantic.BaseModel, hide_input_in_errors=True):
+    pin: int
+
+
+def raised_by(function):
+    with pytest.raises(Exception) as raised:  # noqa: PT011 - any
+        function()
+    return raised.value
+
+
+@pytest.mark.parametrize(
+    "check",
+    [
+        lambda: Plan(steps=["many", 2]),
+        lambda: Plan(steps=[1, 2, 3], name="x"),
+        lambda: Plan(steps=[], name="own"),
+        lambda: Plan.model_validate_json('{"steps": 1}'),
+        lambda: Plan.model_validate_json("Sure! Here is"),
+        lambda: Login(pin="hunter2"),
+    ],
+)
+def test_a_validation_error_of_pydantic_comes_back_as_one(check):
+    error = raised_by(check)
+    data = encode_error(error)
+    again = decode_error(data)
+    assert (type(again), str(again)) == (pydantic.ValidationError, str(error))
+    assert [each["loc"] for each in again.errors()] == [each["loc"] for each in error.errors()]
+    assert b"hunter2" not in data
+
+
+class Reason(enum.Enum):
+    FUNDS = "funds"
+
+
+@dataclasses.dataclass
+class Limit:
+    cents: int
+
+
+@dataclasses.dataclass(slots=True)
+class InSlots(Exception):
+    detail: object
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        *(Reason.FUNDS, http.HTTPStatus.NOT_FOUND, decimal.Decimal("1.50"), uuid.UUID(int=1), pathlib.Path("/a")),
+        *(datetime.timedelta(seconds=3), datetime.datetime(2030, 1, 1, tzinfo=datetime.UTC), float("nan"), None),
+        *(("ann", 1), {1}, {("a", 1): [Reason.FUNDS]}, Limit(5), Login(pin=1), ConnectionRefusedError(111, "refused")),
+    ],
+    ids=repr,
+)
+def test_arguments_and_attributes_that_can_be_saved_keep_their_types(value):
+    assert repr(decode_error(encode_error(KeyError(value))).args) == repr((value,))
+    assert repr(decode_error(encode_error(InSlots(detail=value))).detail) == repr(value)
+    assert repr(decode_error(encode_error(Refusal(response=value, status=1))).response) == repr(value)
+
+
+@pytest.mark.parametrize(
+    ("function", "name"),
+    [
+        (lambda: __import__("no_such_module"), "name"),
+        (lambda: compile("1 +", "tool.py", "exec"), "lineno"),
+        (lambda: pathlib.Path("/no/such/file").rename("/no/such/place"), "filename2"),
+    ],
+)
+def test_built_in_errors_keep_their_details(function, name):
+    error = raised_by(function)
+    again = decode_error(encode_error(error))
+    assert (type(again), str(again), getattr(again, name)) == (type(error), str(error), getattr(error, name))
+
+
+def test_of_a_response_the_numbers_stay_and_no_text():
+    response = types.SimpleNamespace(status_code=429, key="secret", lock=object())
+    data = encode_error(Refusal(response=response, status=1))
+    again = decode_error(encode_error(decode_error(data)))
+    assert (again.response.status_code, b"secret" in data) == (429, False)
+    with pytest.raises(AttributeError, match=r"not with key\. Catch it inside the step's function"):
+        again.response.key  # noqa: B018 - it raises
+
+
+def test_the_cause_stays_also_if_errors_refer_to_each_other():
+    error, cause = RuntimeError("wrapped"), ConnectionResetError(errno.ECONNRESET, "reset")
+    error.__cause__, cause.__cause__ = cause, error
+    vars(error).update({f"again{number}": error for number in range(20)})
+    data = encode_error(error)
+    assert len(data) < 500_000
+    error.__dict__.clear()
+    assert repr(decode_error(encode_error(error)).__cause__) == repr(cause)
 
 
 def test_a_group_keeps_its_members():
