@@ -35,6 +35,7 @@ from collections.abc import Callable, Mapping
 from functools import lru_cache, wraps
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar, get_args, get_origin, overload
 
+from participant.agents import defined_again
 from participant.agents.context import Context
 from participant.agents.failures.policies import PATIENT, DeadLetter, Retry, Stop
 from participant.agents.message_types import shown_type
@@ -197,6 +198,7 @@ class Agent:
         cls.__cleancut_handlers__ = _handlers(cls, sys._getframe(1).f_locals)  # noqa: SLF001 - as typing.NamedTuple does
         warn_of_unsaved(cls, stacklevel=2)
         _warn_of_yield(cls)
+        defined_again.defined(cls)
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Agent:  # noqa: ANN401, PYI034 - users' __init__ takes anything
         """Make the state before any ``__init__`` runs, so that subclasses may set fields in any order."""

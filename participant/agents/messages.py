@@ -15,11 +15,11 @@ Rules:
 
 from __future__ import annotations
 
-import sys
 from typing import TYPE_CHECKING, Any, Final
 
 from blake3 import blake3
 
+from participant.agents.defined_again import was_replaced
 from participant.agents.message_types import (
     NAME_LENGTH_MAX,
     RESERVED_PREFIX,
@@ -87,7 +87,7 @@ class MessageRegistry:
         names = (entry.name, *entry.old_names)
         for name in names:
             self._demand_free(name, entry)
-        if _was_replaced(class_of(cls)):
+        if was_replaced(class_of(cls)):
             _warn_of_old_definition(cls)
         self._by_type[cls] = entry
         self._by_name.update(dict.fromkeys(((name, entry.version) for name in names), entry))
@@ -161,7 +161,7 @@ class MessageRegistry:
             return None
         declared = with_arguments(value)
         earlier = self._by_name.get(named(declared)[:2])
-        if earlier is None or _path(earlier.cls) != _path(declared) or not _was_replaced(class_of(earlier.cls)):
+        if earlier is None or _path(earlier.cls) != _path(declared) or not was_replaced(class_of(earlier.cls)):
             return None
         _warn_of_old_definition(earlier.cls)
         return MessageType(declared)
@@ -305,12 +305,6 @@ def _fits(entry: MessageType, value: Any) -> bool:  # noqa: ANN401 - any value
     except Unsavable:
         return False
     return True
-
-
-def _was_replaced(cls: type) -> bool:
-    """Whether the class's module has another class under its name by now."""
-    now = getattr(sys.modules.get(cls.__module__), "__dict__", {}).get(cls.__qualname__, cls)
-    return now is not cls and isinstance(now, type) and _path(now) == _path(cls)
 
 
 def _warn_of_old_definition(cls: Any) -> None:  # noqa: ANN401 - a message type

@@ -11,6 +11,7 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, Never, Self, TypeVar, overload
 
+from participant.agents import defined_again
 from participant.agents.agent import Agent
 from participant.agents.failures.policies import DeadLettered, Retrying
 from participant.config import ParticipantConfig, check_interpreter
@@ -259,6 +260,7 @@ class Participant:
         if self._entered:
             raise ConfigError("participant", "one object is one life of a participant; make another")
         self._entered = True
+        defined_again.starts(self, self._program.classes)
         keep_logs_plain()
         try:
             await self._start()
@@ -329,6 +331,7 @@ class Participant:
             await self._release()
 
     async def _release(self) -> None:
+        defined_again.ends(self)
         try:
             if self._driver is not None:
                 await self._driver.close()

@@ -1298,3 +1298,14 @@ def test_agent_that_the_epoch_holds_under_another_name_is_none_that_it_does_not_
     world.run(until=recovered(world, 4))
     assert world.answers[request]["outcome"] == "begun"
     assert hosts(world) == {"worker/a": "e", "worker/b": "e", "worker/e": "e"}
+
+
+def test_a_recovery_that_waits_for_a_renamed_kind_names_the_way_out():
+    world = with_epoch("a")
+    lose(world, "a")
+    world.run(1)
+    assert "renamed" not in world.leader.machine.live(world.now).recovery()[1]
+    world.revive("a", agents=("helper/a",), kinds=())
+    world.run(2)
+    said = world.leader.machine.live(world.now).recovery()[1]
+    assert "a is back without the kind worker. If you have renamed it, give its class renamed_from=('worker',)" in said

@@ -5,6 +5,7 @@ import types
 
 import pytest
 
+from participant import Participant
 from participant.agents.messages import MessageRegistry
 from participant.state.encoding.schema import Schema
 from protocol.errors import ConfigError, Unsavable
@@ -59,3 +60,33 @@ def test_state_of_the_new_class_is_refused_with_the_way_out(run_cell):
     (old, _), (new, _) = run_cell(), run_cell()
     with pytest.raises(Unsavable, match="its class was defined again"):
         Schema(list[old]).encode([new("a")], "a/b", "orders")
+
+
+AGENT_CELL = """
+from participant import Agent
+class Shop(Agent):
+    pass
+"""
+
+
+@pytest.mark.parametrize("on_demand", [False, True])
+async def test_an_agent_that_runs_or_starts_with_the_code_of_an_earlier_class_is_warned_of(
+    on_demand, run_cell, tmp_path, caplog
+):
+    notebook = vars(sys.modules["notebook"])
+
+    def participant():
+        shop = notebook["Shop"]
+        return Participant(hosts=[shop], folder=tmp_path) if on_demand else Participant(shop("a"), folder=tmp_path)
+
+    for _ in range(2):
+        exec(AGENT_CELL, notebook)
+        async with participant():
+            pass
+    assert "defined again" not in caplog.text
+    later = participant()
+    async with participant():
+        exec(AGENT_CELL, notebook)
+    assert "notebook.Shop was defined again, as in a notebook, while a participant runs" in caplog.text
+    async with later:
+        assert "this participant has the earlier class" in caplog.text
