@@ -66,6 +66,8 @@ class CallNote(msgspec.Struct, frozen=True, omit_defaults=True):
     sentence: str = ""
     entries: int = 0
     """Length of the journal at that error. If it has grown, the handler has acted on the error."""
+    lane: str = ""
+    """The strand of the turn that made it. It tells equal calls apart."""
 
 
 encode: Final = msgspec.msgpack.Encoder().encode

@@ -48,6 +48,7 @@ if TYPE_CHECKING:
 
     from participant.agents.messages import MessageRegistry
     from participant.agents.steps.rules import Steps
+    from participant.state.in_step import HandlerAtRest
 
 NS_PER_SECOND: Final = 1_000_000_000
 DELAY_SECONDS_MAX: Final = 100 * 366 * 24 * 3600
@@ -159,6 +160,11 @@ class TurnRun(Protocol):
 
     too_early: bool
     """The handler has asked for the time before the effect ledger was read. It is to run again, and has not failed."""
+
+    @property
+    def order(self) -> HandlerAtRest:
+        """Hands the turn its ends, and so knows when its handler runs."""
+        ...
 
     @property
     def in_ledger(self) -> bool:

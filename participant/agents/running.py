@@ -44,12 +44,10 @@ def current() -> Context:
 
 
 def watched(
-    step: str, call: Callable[[], Coroutine[Any, Any, T]], arguments: Iterable[object], *, in_thread: bool
+    step: str, call: Callable[[], Coroutine[Any, Any, T]], arguments: Iterable[object]
 ) -> Coroutine[Any, Any, T]:
     """A call of a step's function, with a warning if it changes the state of the running turn's agent."""
     context = TURN_CONTEXT.get()
-    if not isinstance(context, Context) or (steps := context.calls) is None:
+    if not isinstance(context, Context) or context.run is None:
         return call()
-    alone, total = steps.running == 1, steps.total
-    state = cast("AgentHost", context.host).state
-    return StepWatch(state, step, lambda: alone and steps.total == total, in_thread=in_thread).around(call, arguments)
+    return StepWatch(cast("AgentHost", context.host).state, step, context.run.order).around(call, arguments)

@@ -1,22 +1,28 @@
 """Warns of state that the function of a step changes. A finished step does not run again, so a restart loses the change.
 
 An assignment is seen when it is made. A change in place, such as ``self.notes.append(...)`` or the same on an argument, is
-seen by comparing the turn's working copies before and after the step's code has run. The handler may change them, too,
-while the step waits. So an ``async def`` is compared around each stretch between two waits. Threads and tasks of a step
-run between these stretches, and are compared only if the turn has no other step meanwhile.
+seen by comparing the turn's working copies from time to time. The handler may change them, too, while steps run. So a
+change counts only if the handler has not run since the last look. Looks are taken when a step begins or ends, and before
+and after the handler is given the end of another one.
+
+An agent with its own ``capture`` has no working copies. The attributes that this method names are compared instead, since
+it must not be called within a turn. These and arrays cost more, and are watched only in some calls of each step.
 """
 
 from __future__ import annotations
 
-import types
+import itertools
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from dataclasses import dataclass
+from functools import lru_cache, partial
+from types import CodeType
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
-from participant.state.long.watch import NEAR_MAX, Watch, quick_watch
+from participant.state.long.watch import NEAR_MAX, Watch, is_sampled, quick_watch
 from participant.state.warn_once import warn_once
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Container, Generator, Iterable
+    from collections.abc import Awaitable, Callable, Iterable, Iterator
 
     from participant.state.fields import AgentState
     from participant.state.history import Cell
@@ -27,87 +33,173 @@ STEP_WATCH: Final[ContextVar[StepWatch | None]] = ContextVar("cleancut step watc
 """Of the step in which the running code was started."""
 
 
-class StepWatch:
-    """Watches an agent's state during one call of a step's function.
+class HandlerAtRest(Protocol):
+    """The tasks of a turn's handler."""
 
-    Args:
-        state: The agent's.
-        step: The step's name.
-        alone: Whether the turn has had no other step or question since this one began.
-        in_thread: The function is a plain one.
-    """
+    looks: Looks | None
+    """Set while steps are watched. It must look whenever the handler has come to rest."""
 
-    __slots__ = ("_alone", "_in_thread", "_seen", "_state", "_step", "_used")
+    def rest(self) -> object:
+        """Two results are equal only if no code of the handler has run in between. None: it may be running."""
+        ...
 
-    def __init__(self, state: AgentState, step: str, alone: Callable[[], bool], *, in_thread: bool) -> None:
+    def waits_outside(self) -> bool:
+        """Whether the handler waits for a thread or a socket of its own."""
+        ...
+
+
+@dataclass(slots=True)
+class _Seen:
+    """A working copy, or an attribute that ``capture`` reads."""
+
+    name: str
+    about: object
+    make: Callable[[], Watch]
+    watch: Watch
+    step: str = ""
+    """The last one that is known to have got it."""
+
+
+class Looks:
+    """Compares what one turn has of its agent's state, as long as one of its steps runs."""
+
+    __slots__ = ("_handler", "_rest", "_state", "seen", "steps")
+
+    def __init__(self, state: AgentState, handler: HandlerAtRest) -> None:
         self._state = state
-        self._step = step
-        self._alone = alone
-        self._in_thread = in_thread
-        self._seen: dict[int, tuple[Cell, object, Watch]] = {}
-        """Working copies by their ids."""
-        self._used: set[int] = set()
-        """Those that a thread or a task of the step may have changed since the last stretch."""
+        self._handler = handler
+        self._rest = handler.rest()
+        self.seen: dict[object, _Seen] = {}
+        self.steps: dict[StepWatch, None] = {}
+
+    def add(self, key: object, name: str, about: object, make: Callable[[], Watch]) -> None:
+        """Compare one more thing from now on."""
+        if key not in self.seen and len(self.seen) < NEAR_MAX:
+            self.seen[key] = _Seen(name, about, make, make())
+
+    def after_handler(self) -> None:
+        """Take what the handler has changed as it is, so that later changes can be told from it."""
+        if self._handler.rest() != self._rest:
+            self.look()
+
+    def look(self) -> None:
+        """Warn of what has changed while the handler rested. The thread of a step may call this, too."""
+        before, now = self._rest, self._handler.rest()
+        changed = []
+        for each in tuple(self.seen.values()):
+            if not each.watch.unchanged():
+                each.watch = each.make()
+                changed.append(each)
+        self._rest = now
+        if not changed or now is None or not before == now == self._handler.rest() or not self._state.in_turn():
+            return
+        for each in changed:
+            if each.step or not self._handler.waits_outside():
+                names = sorted({step.name for step in tuple(self.steps)})[:3]
+                _warn(each.step or " or ".join(names), self._state, each.name, each.about)
+
+
+class StepWatch:
+    """Watches an agent's state during one call of a step's function."""
+
+    __slots__ = ("_handler", "_looks", "_over", "_state", "_thorough", "name")
+
+    def __init__(self, state: AgentState, name: str, handler: HandlerAtRest) -> None:
+        self._state = state
+        self.name = name
+        self._handler = handler
+        self._looks: Looks | None = None
+        """None: the turn has no working copy, as far as this step knows."""
+        self._thorough = self._over = False
 
     def read(self, cell: Cell, value: object) -> None:
         """The step has got a working copy."""
-        self._see(cell, value)
-        self._used.add(id(value))
-
-    def _see(self, cell: Cell, value: object) -> None:
-        if id(value) not in self._seen and len(self._seen) < NEAR_MAX and cell.state is self._state:
-            self._seen[id(value)] = cell, value, quick_watch(value)
+        if cell.state is self._state and not self._over:
+            looks = self._looks or self._join()
+            looks.after_handler()
+            self._add(looks, cell, value)
+            if (seen := looks.seen.get(id(value))) is not None:
+                seen.step = self.name
 
     def wrote(self, cell: Cell) -> None:
-        """The step has changed a field."""
-        if cell.state is not self._state:
-            return  # the step has made another agent, whose ``__init__`` sets first values
-        warn_once(
-            f"step {self._step} has changed self.{cell.name} of an agent {self._state.agent_id.partition('/')[0]}. A finished "
-            "step does not run again, so the change is lost if its turn runs again. Return the value from the step, and "
-            "change the state in the handler",
-            cell.spec,
-        )
+        """The step has assigned to a field."""
+        if cell.state is self._state:  # else it has made another agent, whose ``__init__`` sets first values
+            _warn(self.name, self._state, cell.name, cell.spec)
 
     async def around(self, call: Callable[[], Awaitable[T]], arguments: Iterable[object]) -> T:
         """Make the call, and await it."""
         outside = STEP_WATCH.set(self)
         try:
-            # The step may have any of them in a closure.
-            for cell in self._state.touched[:NEAR_MAX]:
-                for value in cell.working_copies():
-                    self._see(cell, value)
-            self._used.update(map(id, arguments))
-            result: T = await self._in_stretches(call().__await__())
-            return result
+            if self._state.touched:
+                self._begin(arguments)
+            return await call()
         finally:
-            self._seen = {}
+            self._over = True
+            if (looks := self._looks) is not None:
+                looks.look()
+                looks.steps.pop(self, None)
+                if not looks.steps:
+                    # The commit must find no reference to a working copy, or it takes that for a kept one.
+                    self._handler.looks = None
+                    looks.seen.clear()
             STEP_WATCH.reset(outside)
 
-    @types.coroutine
-    def _in_stretches(self, call: Generator[Any, Any, Any]) -> Generator[Any, Any, Any]:
-        given: Any = None
-        advance: Callable[[Any], Any] = call.send
-        while True:
-            try:
-                waits_for = advance(given)
-            except StopIteration as end:
-                return end.value
-            finally:
-                given = None
-                self._compare(self._seen)
-            try:
-                given, advance = (yield waits_for), call.send
-            except BaseException as error:  # noqa: BLE001 - it is for the call, as a cancellation is
-                given, advance = error, call.throw
-            self._compare(self._used if self._alone() else ())
+    def _begin(self, arguments: Iterable[object]) -> None:
+        if self._handler.looks is not None:
+            self._handler.looks.after_handler()
+        # The step may have any working copy in a closure.
+        for cell in self._state.touched[:NEAR_MAX]:
+            for value in cell.working_copies():
+                self._add(self._looks or self._join(), cell, value)
+        if (whole := self._state.cells.get("capture")) is not None and whole.shape == "whole":
+            looks, agent = self._looks or self._join(), whole.agent
+            for name in _captured(agent.__class__).intersection(vars(agent)) if self._thorough else ():
+                looks.add(name, name, type(agent), partial(_watch_attribute, agent, name))
+        if self._looks is not None:
+            for argument in arguments:
+                if (seen := self._looks.seen.get(id(argument))) is not None:
+                    seen.step = self.name
 
-    def _compare(self, its_own: Container[int]) -> None:
-        """Warn of changes of the working copies with these ids. The others were the handler's."""
-        for at, (cell, value, watch) in tuple(self._seen.items()):
-            if not watch.unchanged():
-                self._seen[at] = cell, value, quick_watch(value)
-                if at in its_own and self._state.in_turn():
-                    self.wrote(cell)
-        if not self._in_thread:
-            self._used.clear()
+    def _add(self, looks: Looks, cell: Cell, value: object) -> None:
+        if id(value) not in looks.seen:
+            looks.add(id(value), cell.name, cell.spec, partial(quick_watch, value, with_arrays=self._thorough))
+
+    def _join(self) -> Looks:
+        looks = self._looks = self._handler.looks = self._handler.looks or Looks(self._state, self._handler)
+        looks.steps[self] = None
+        self._thorough = is_sampled(next(_calls_of(self._state.agent_id.partition("/")[0], self.name)))
+        return looks
+
+
+@lru_cache(1024)
+def _calls_of(_kind: str, _step: str) -> Iterator[int]:
+    return itertools.count(1)
+
+
+def _watch_attribute(agent: object, name: str) -> Watch:
+    attributes = vars(agent)
+    value = attributes.get(name)
+    watch = quick_watch(value, with_arrays=True)
+    watch.also.append(lambda: attributes.get(name) is value)
+    return watch
+
+
+@lru_cache(1024)
+def _captured(cls: Any) -> frozenset[str]:  # noqa: ANN401 - an agent's class
+    """Names that ``capture`` uses, itself or through other methods and properties of its class."""
+    names, waiting = set[str](), [getattr(cls.capture, "__code__", None)]
+    while waiting:
+        if isinstance(code := waiting.pop(), CodeType):
+            members = [getattr(cls, name, None) for name in set(code.co_names) - names]
+            names.update(code.co_names)
+            waiting += (*code.co_consts, *(getattr(getattr(each, "fget", each), "__code__", None) for each in members))
+    return frozenset(names)
+
+
+def _warn(step: str, state: AgentState, field: str, about: object) -> None:
+    warn_once(
+        f"step {step} has changed self.{field} of an agent {state.agent_id.partition('/')[0]}. A finished step does not run "
+        "again, so the change is lost if its turn runs again. Return the value from the step, and change the state in the "
+        "handler",
+        about,
+    )

@@ -14,7 +14,7 @@ Theory of operation:
       probably copied the one into the other.
 
 Objects inside a value are looked at only in the first turns that use the field, and then ever more rarely, since that
-costs several microseconds. Changes of arrays are not seen.
+costs several microseconds. The same holds for the elements of arrays.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import sys
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
-from participant.state.long.watch import NEAR_MAX, Watch, inner_holders, quick_watch
+from participant.state.long.watch import NEAR_MAX, Watch, inner_holders, is_sampled, quick_watch
 from participant.state.warn_once import warn_once
 
 if TYPE_CHECKING:
@@ -43,13 +43,15 @@ _ALONE: Final = _counts([[]])[0]
 class _Reference:
     """An object that a field has handed out."""
 
-    __slots__ = ("cell", "key", "objects", "own", "stored", "watch")
+    __slots__ = ("cell", "key", "objects", "own", "stored", "turns", "watch")
 
     def __init__(self, cell: Cell, key: object, value: object) -> None:
         self.cell = cell
         self.key = key
         self.objects = [value]
         self.watch: Watch | None = None
+        self.turns = 0
+        """That have committed since it was kept."""
         self.own = _ALONE
         """The object's count if nobody else has it."""
         self.stored: object = None
@@ -61,7 +63,7 @@ class _Reference:
         if count <= self.own:
             return False
         if self.watch is None:
-            self.watch = quick_watch(self.objects[0])
+            self.watch = quick_watch(self.objects[0], with_arrays=True)
             self.own += _counts(self.objects)[0] - count
         self.stored = self.cell.committed_form(self.key)
         return True
@@ -120,11 +122,19 @@ class Kept:
     def committed(self) -> None:
         """A turn has committed."""
         for each in self.references.values():
-            if each.watch is None or each.watch.unchanged():
+            if each.watch is None:
+                continue
+            each.turns += 1
+            cell = each.cell
+            same_field = cell.committed_form(each.key) is each.stored
+            if each.watch.also and not is_sampled(each.turns):
+                if not same_field:
+                    each.forget_parts()  # a later look could not tell that both have changed in one turn
+                continue
+            if each.watch.unchanged():
                 continue
             each.forget_parts()
-            cell = each.cell
-            if cell.committed_form(each.key) is each.stored:
+            if same_field:
                 kind = cell.state.agent_id.partition("/")[0]
                 warn_once(
                     f"an agent {kind} has changed a {type(each.objects[0]).__name__} that it kept from self.{cell.name} in an "

@@ -43,19 +43,23 @@ class Places:
         self.unclaimed: dict[bytes, Request] = {}
         """Calls of earlier attempts to which this one has not come."""
         self._equal: dict[Request, deque[bytes]] = {}
+        self._in_lane: dict[tuple[Request, str], deque[bytes]] = {}
         self._placed: dict[str, deque[bytes]] = {}
         for entry in host.journals.get(message, {}).values():
             if entry.kind == CALL:
                 note = decode_note(entry.result)
                 request = self.unclaimed[entry.key] = Request(note.target, entry.name, entry.intent)
                 self._equal.setdefault(request, deque()).append(entry.key)
+                self._in_lane.setdefault((request, note.lane), deque()).append(entry.key)
                 if note.placed:
                     self._placed.setdefault(entry.name, deque()).append(entry.key)
         self._used = frozenset(self.unclaimed)
 
-    def same(self, request: Request) -> bytes | None:
-        """An unclaimed call that equals this one."""
-        return self._first(self._equal.get(request))
+    def same(self, request: Request, lane: str) -> bytes | None:
+        """An unclaimed call that equals this one, of the same lane if there is one."""
+        if not self.unclaimed:
+            return None
+        return self._first(self._in_lane.get((request, lane))) or self._first(self._equal.get(request))
 
     def in_place(self, name: str) -> bytes | None:
         """The unclaimed call that the handler had made next with this type of message."""

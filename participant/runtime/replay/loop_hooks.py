@@ -17,6 +17,7 @@ from participant.agents.lanes import LANE, NO_LANE
 from participant.agents.trail import LIMIT, PAUSE
 from participant.runtime.replay.order import Wait
 from participant.runtime.replay.run import run_of
+from participant.runtime.replay.set_order import keep_order_of_coroutines, lane_task
 from participant.state.fields import TURN_CONTEXT
 
 if TYPE_CHECKING:
@@ -35,8 +36,13 @@ def _turn() -> Context | None:
     return context if type(context) is Context and not context.closed and LANE.get() is not NO_LANE else None
 
 
-def in_own_lane(make: Callable[[], asyncio.Task[Any]], variables: contextvars.Context | None) -> asyncio.Task[Any]:
-    """Make a task. If a handler's code starts it, it is a lane of that turn. `variables`: those that it was given."""
+def in_own_lane(make: Callable[..., asyncio.Task[Any]], variables: contextvars.Context | None) -> asyncio.Task[Any]:
+    """Make a task. If a handler's code starts it, it is a lane of that turn.
+
+    Args:
+        make: Makes the task. For a lane it gets the object that is to be that task.
+        variables: Those that the task was given.
+    """
     context = _turn()
     if context is None:
         return make()
@@ -46,7 +52,7 @@ def in_own_lane(make: Callable[[], asyncio.Task[Any]], variables: contextvars.Co
             variables.run(LANE.set, lane)
     before = LANE.set(lane)
     try:
-        task = make()
+        task = make(lane_task(context.message_id, lane.name))
     finally:
         LANE.reset(before)
     if (starter := asyncio.current_task(order.loop)) is not None:
@@ -59,6 +65,7 @@ def watch_timers(loop: asyncio.AbstractEventLoop) -> None:
     """See the timers of handlers on this loop from now on. A second call costs next to nothing."""
     if isinstance(loop.call_at, _Setter):
         return
+    keep_order_of_coroutines(_turn)
     with contextlib.suppress(AttributeError):  # a loop that takes no attributes: its timers are not seen
         loop.call_at = _Setter(loop.call_at, loop.time)  # type: ignore[method-assign,assignment]
         if not isinstance(loop, asyncio.BaseEventLoop):

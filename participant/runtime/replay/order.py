@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from participant.agents.trail import Trail
+    from participant.state.in_step import Looks
     from protocol.epochs.journal import Position
 
 _CALM_LOOKS: Final = 2
@@ -33,6 +34,7 @@ _CALM_LOOKS: Final = 2
 _SPINS_MAX: Final = 200
 """A task that never rests must not hold up the others."""
 _TASKS_LOOKED_AT: Final = 256
+_TASKS_AT_REST_MAX: Final = 64
 _RANKED_MAX: Final = 64
 """More recorded ends than this, whose order is not in the trail, are no race. They are handed out together."""
 _LOOK_SECONDS: Final = 0.02
@@ -96,12 +98,31 @@ class Order:
         self._stuck_since: float | None = None
         self._alarm: asyncio.TimerHandle | None = None
         self._prune_at = _TASKS_LOOKED_AT
+        self._added = 0
+        """How often a task has begun, or has come out of a call."""
+        self.looks: Looks | None = None
+        """See `participant.state.in_step.HandlerAtRest`, also for the next two methods."""
+
+    def rest(self) -> object:
+        """Two results are equal only if no code of the handler has run in between. Any thread may ask."""
+        if not self.tasks:
+            return self._added
+        tasks = list(islice(self.tasks, _TASKS_AT_REST_MAX))
+        waiters = [getattr(task, "_fut_waiter", None) for task in tasks if not task.done()]
+        if None in waiters or len(tasks) == _TASKS_AT_REST_MAX:
+            return None
+        return (self._added, waiters) if waiters else self._added
+
+    def waits_outside(self) -> bool:
+        """Whether the handler waits for a thread or a socket of its own."""
+        return any(map(_waits_outside, list(self.tasks)))
 
     # --- from the turn ------------------------------------------------------------------------------------------------
 
     def add_task(self, task: asyncio.Task[Any]) -> None:
         """Count a task among those that must rest before the next batch."""
         self.tasks[task] = None
+        self._added += 1
         if len(self.tasks) > self._prune_at:
             self.tasks = {each: None for each in self.tasks if not each.done()}
             self._prune_at = 2 * len(self.tasks) + _TASKS_LOOKED_AT
@@ -178,6 +199,8 @@ class Order:
             self._calm += 1
         else:
             self.busy, self._spins = False, 0
+            if self.looks is not None:
+                self.looks.look()
             if self.trail is None or not self._hand_out(self.trail):
                 return
             self._calm = 0
@@ -257,7 +280,7 @@ class Order:
             return go_on()
         if over := [wait for wait in pauses if wait.of in self._ready]:
             return self._give_new(over)
-        if not (expects or pauses or any(map(_waits_outside, self.tasks))):
+        if not (expects or pauses or self.waits_outside()):
             return go_on()
         self.busy = True
         if self._alarm is not None:

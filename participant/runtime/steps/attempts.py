@@ -394,7 +394,7 @@ class StepCaller:
         """
         limit = TimeLimit(call.name, call.default_seconds if call.timeout_ns is None else call.timeout_ns / 1e9)
         make = partial(self._call, call, function, arguments, keywords, limit, check)
-        made = watched(call.name, make, (*arguments, *keywords.values()), in_thread=not call.is_async)
+        made = watched(call.name, make, (*arguments, *keywords.values()))
         if call.timeout_ns is None:
             # Most calls have no limit of their own, so they do not pay for a second task.
             return await limit.within(made, "; timeout=... sets another limit")

@@ -49,7 +49,11 @@ class TimeLimit:
             if check is not None:
                 check()
             self._began = self._loop.time()
-            return work()
+            try:
+                return work()
+            except StopIteration as error:
+                # A future cannot hold it, and would never end. Python does the same for a coroutine.
+                raise RuntimeError(f"step {self._step} raised StopIteration") from error
 
         self._began = None
         return self._loop.run_in_executor(_threads, watched(begin))

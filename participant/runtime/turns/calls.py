@@ -151,12 +151,12 @@ class CallRunner:
         if caller.count > CALLS_PER_TURN_MAX:
             raise LimitExceeded(f"agent {host.id}: more than {CALLS_PER_TURN_MAX} calls in one turn")
         request = Request(target, name, intent_digest(host.registry.spellings(name, version, body)[0]))
-        placed = self._in_handler()
-        identity, first = self._made_before(caller, request, settings.diverged, placed=placed), None
+        placed, lane = self._in_handler(), context.current_lane().name
+        identity, first = self._made_before(caller, request, settings.diverged, lane, placed=placed), None
         if identity is None:
             identity = caller.places.new(request, placed=placed)
             envelope = Envelope(identity, host.id, target, name, -version, body, context.taken_in)
-            first = partial(self._ask, caller, envelope, request.intent, placed=placed)
+            first = partial(self._ask, caller, envelope, request.intent, lane, placed=placed)
         run = run_of(context)
         begun = run.begin_other((CALL, "", 0, identity))
         begun.limited = settings.timeout_ns is not None and settings.timeout_ns < _CALL_NS
@@ -196,10 +196,10 @@ class CallRunner:
         return cast("int", getattr(self._clock, "wall", self.around.wall)())
 
     @staticmethod
-    def _made_before(caller: _Caller, request: Request, diverged: str, *, placed: bool) -> bytes | None:
+    def _made_before(caller: _Caller, request: Request, diverged: str, lane: str, *, placed: bool) -> bytes | None:
         """The id of the request if an earlier attempt has sent it."""
         places = caller.places
-        identity = places.same(request)
+        identity = places.same(request, lane)
         if identity is None and placed and diverged != "anew":
             identity = places.in_place(request.name)
             if identity is not None and diverged == "refuse":
@@ -208,7 +208,7 @@ class CallRunner:
             del places.unclaimed[identity]
         return identity
 
-    def _ask(self, caller: _Caller, request: Envelope, intent: bytes, *, placed: bool) -> None:
+    def _ask(self, caller: _Caller, request: Envelope, intent: bytes, lane: str, *, placed: bool) -> None:
         host, data = caller.host, encode(request)
         if len(data) > MESSAGE_BYTES_MAX:
             raise too_long(request.type, len(data))
@@ -216,7 +216,7 @@ class CallRunner:
             raise CallDeadlock(f"{host.id} calls itself with {request.type}: call the method, or use ctx.send")
         if problem := self.around.no_way(request.target):
             raise CallFailed(f"{host.id} cannot call {request.target}: {problem}")
-        note = encode(CallNote(request.target, self.around.wall(), placed))
+        note = encode(CallNote(request.target, self.around.wall(), placed, lane=lane))
         entry = FinishedStep(caller.context.message_id, CALL, request.type, 0, "open", note, "", intent, "", request.id)
         self._write(host, entry, [(request, data)])
 

@@ -48,10 +48,13 @@ class _Factory:
             coroutine = _Guarded(coroutine, WATCH.get() if context is None else context.get(WATCH))
         return in_own_lane(partial(self._make, loop, coroutine, options), context)
 
-    def _make(self, loop: asyncio.AbstractEventLoop, coroutine: Any, options: dict[str, Any]) -> Any:  # noqa: ANN401 - as above
-        if self._before is None:
+    def _make(self, loop: asyncio.AbstractEventLoop, coroutine: Any, options: dict[str, Any], task: Any = None) -> Any:  # noqa: ANN401 - as above
+        if self._before is not None:
+            return self._before(loop, coroutine, **options)
+        if task is None:
             return asyncio.Task(coroutine, loop=loop, **options)
-        return self._before(loop, coroutine, **options)
+        task.__init__(coroutine, loop=loop, **options)
+        return task
 
 
 class _Guarded(Coroutine[Any, Any, Any]):

@@ -5,15 +5,17 @@ from __future__ import annotations
 import dataclasses
 import enum
 import gc
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import chain, islice, repeat
 from operator import is_, length_hint
 from typing import TYPE_CHECKING, Any, Final
+from zlib import crc32
 
 import msgspec
 
 from participant.state.encoding.exact import LEAVES
 from participant.state.encoding.models import is_pydantic
+from protocol.values import arrays
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -23,6 +25,9 @@ _SIZED: Final = frozenset({list, dict, set})
 NEAR_MAX: Final = 16
 """So many objects of a value are looked at where the look must be quick."""
 _SHORT_MAX: Final = 256
+_FIRST_LOOKS: Final = 8
+_PIECE_BYTES: Final = 65_536
+_PIECES_MAX: Final = 64
 
 
 def same_objects(one: Sequence[object], other: Sequence[object]) -> bool:
@@ -33,18 +38,24 @@ def same_objects(one: Sequence[object], other: Sequence[object]) -> bool:
 class Watch:
     """Remembers the parts of objects; made by `watch_of` or `quick_watch`. Of those in `long` it remembers only the length."""
 
-    __slots__ = ("_blind", "_dicts", "_holders", "_keys", "_parts", "_sized", "_sizes")
+    __slots__ = ("_blind", "_dicts", "_holders", "_keys", "_parts", "_sized", "_sizes", "also")
 
     def __init__(self, holders: list[Any] | None, long: Sequence[Any] = ()) -> None:
         self._blind = holders is None
         self._holders = holders or []
         self._parts = gc.get_referents(*self._holders)
         # The parts alone tell neither where one list ends and the next begins, nor keys that are text.
-        self._sized = [each for each in self._holders if type(each) in _SIZED]
-        self._dicts = [each for each in self._sized if type(each) is dict]
-        self._sized += long
+        self._sized: list[Any] = [*long]
+        self._dicts: list[Any] = []
+        for each in self._holders:
+            if type(each) in _SIZED:
+                self._sized.append(each)
+                if type(each) is dict:
+                    self._dicts.append(each)
         self._sizes = list(map(len, self._sized))
-        self._keys = list(chain.from_iterable(self._dicts))
+        self._keys = list(chain.from_iterable(self._dicts)) if self._dicts else []
+        self.also: list[Callable[[], bool]] = []
+        """Further checks, which cost more."""
 
     def unchanged(self) -> bool:
         """Whether it is certain that nothing has changed."""
@@ -52,7 +63,8 @@ class Watch:
             not self._blind
             and same_objects(gc.get_referents(*self._holders), self._parts)
             and list(map(len, self._sized)) == self._sizes
-            and list(chain.from_iterable(self._dicts)) == self._keys
+            and (not self._dicts or list(chain.from_iterable(self._dicts)) == self._keys)
+            and (not self.also or all(check() for check in self.also))
         )
 
 
@@ -62,8 +74,15 @@ def watch_of(objects: Sequence[object]) -> Watch | None:
     return None if holders == [] else Watch(holders)
 
 
-def quick_watch(value: object) -> Watch:
+def is_sampled(count: int) -> bool:
+    """Whether to take a costly look this time, from 1: the first eight times, then the 16th, the 32nd and so on."""
+    return count <= _FIRST_LOOKS or not count & (count - 1)
+
+
+def quick_watch(value: object, *, with_arrays: bool = False) -> Watch:
     """A watch whose cost does not grow with the value. It sees the top and the newest items, and may miss other changes."""
+    if type(value) is list and len(value) <= _SHORT_MAX and _IMMUTABLE.issuperset(map(type, value[-NEAR_MAX:])):
+        return Watch([value])  # as below, for the most common value
     found = [value]
     for each in found:
         if len(found) >= NEAR_MAX:
@@ -72,11 +91,28 @@ def quick_watch(value: object) -> Watch:
     # Attributes of an object are in a dict of their own, once somebody has asked for it.
     found += [vars(each) for each in found if type(each).__dictoffset__]
     long = [each for each in found if type(each) in _SIZED and length_hint(each) > _SHORT_MAX]
-    return Watch([each for each in found if not any(map(is_, long, repeat(each)))] if long else found, long)
+    watch = Watch([each for each in found if not any(map(is_, long, repeat(each)))] if long else found, long)
+    if with_arrays:
+        watch.also = [partial(_has_digest, each, _digest(each)) for each in found if arrays.library_of(type(each))]
+    return watch
+
+
+def _has_digest(array: object, digest: int) -> bool:
+    return _digest(array) == digest
+
+
+def _digest(array: object) -> int:
+    """Of the elements, or of pieces all over a large array."""
+    try:
+        elements = arrays.parts(array)[1]
+    except (TypeError, RuntimeError):
+        return 0
+    stride = max(_PIECE_BYTES, len(elements) // _PIECES_MAX)
+    return hash(tuple(crc32(elements[at : at + _PIECE_BYTES]) for at in range(0, len(elements), stride)))
 
 
 def inner_holders(holder: Any, *, items: bool = True) -> list[Any]:  # noqa: ANN401 - any value
-    """The lists, dicts and records directly inside one, its newest first. Without `items`, only those of a record."""
+    """The lists, dicts, records and arrays directly inside one, its newest first. Without `items`, only those of a record."""
     cls = type(holder)
     parts: Iterable[object]
     if cls is list or cls is dict:
@@ -107,4 +143,6 @@ def _shows_its_parts(cls: type) -> bool:
     return cls in _SIZED or issubclass(cls, tuple | frozenset) or dataclasses.is_dataclass(cls) or is_pydantic(cls)
 
 
-_known_to_show: Final[Callable[[type], bool]] = lru_cache(1024)(_shows_its_parts)
+_known_to_show: Final[Callable[[type], bool]] = lru_cache(1024)(
+    lambda cls: _shows_its_parts(cls) or bool(arrays.library_of(cls))
+)

@@ -3,8 +3,11 @@
 import asyncio
 import dataclasses
 import itertools
+import re
+import threading
 import time
 
+import numpy as np
 import pytest
 
 from cleancut import Agent, Participant, handler, keyed, message, value
@@ -22,6 +25,7 @@ def chat_with(turn):
         tokens = value(int, default=0)
         notes = value(list[str], default=[])
         chats = keyed(str, list[str])
+        weights = value(np.ndarray, default=np.zeros(3))
 
         @handler
         async def on_go(self, ctx, go: Go):
@@ -66,7 +70,33 @@ def step(ctx, function):
     return ctx.step(tool)
 
 
+def add_later(notes):
+    time.sleep(0.03)
+    notes.append("x")
+
+
+async def beside_a_handler_that_changes_it_too(chat, ctx):
+    handled = threading.Event()
+    slow = asyncio.ensure_future(ctx.step(lambda notes: handled.wait(30) and add_later(notes), chat.notes))
+    await ctx.step(look, [])
+    chat.notes.append("by the handler")
+    await ctx.step(handled.set)
+    await slow
+
+
+async def in_a_closure(chat, ctx):
+    notes = chat.notes
+    await asyncio.gather(ctx.step(lambda: add_later(notes)), ctx.step(time.sleep, 0))
+
+
 CHANGING = {
+    "threads side by side": (
+        "notes",
+        lambda chat, ctx: asyncio.gather(*(ctx.step(add_later, chat.notes) for _ in "ab")),
+    ),
+    "a thread beside the handler": ("notes", beside_a_handler_that_changes_it_too),
+    "a closure in a thread": ("notes", in_a_closure),
+    "an array": ("weights", lambda chat, ctx: ctx.step(lambda: chat.weights.put(1, 5), name="train")),
     "assigns": ("tokens", lambda chat, ctx: ctx.step(lambda: setattr(chat, "tokens", 1))),
     "sets a key": ("chats", lambda chat, ctx: ctx.step(lambda: chat.chats.update(bob=[]))),
     "through self": ("notes", lambda chat, ctx: step(ctx, lambda: add(chat.notes))),
@@ -87,6 +117,47 @@ async def test_a_step_that_changes_state_is_named(how, tmp_path, caplog):
     assert caplog.text.count(f"has changed self.{field} of an agent chat") == 1
 
 
+class Memory:
+    def __init__(self):
+        self.lines = []
+
+
+@pytest.mark.parametrize(
+    ("field", "change"),
+    [
+        ("tokens", lambda agent: setattr(agent, "tokens", 5)),
+        ("memory", lambda agent: agent.memory.lines.append("x")),
+        ("", lambda agent: agent.cache.append("x")),
+    ],
+)
+async def test_so_is_one_that_changes_what_its_agent_captures_by_itself(field, change, tmp_path, caplog):
+    class Own(Agent, kind="own"):
+        def __init__(self, name):
+            super().__init__(name)
+            self.tokens, self.memory, self.cache = 0, Memory(), []
+
+        def _lines(self):
+            return list(self.memory.lines)
+
+        def capture(self):
+            return {"tokens": self.tokens, "lines": self._lines()}
+
+        def restore(self, state):
+            self.tokens, self.memory.lines = state["tokens"], state["lines"]
+
+        @handler
+        async def on_go(self, ctx, go: Go):
+            slow = asyncio.ensure_future(ctx.step(time.sleep, 0.02))
+            await ctx.step(asyncio.sleep, 0)
+            self.tokens += 1
+            await slow
+            await ctx.step(lambda: change(self))
+
+    async with Participant(Own("a"), folder=tmp_path) as team:
+        await team.call("own/a", Go(), timeout=30)
+    assert re.findall(r"has changed self\.(\w+)", caplog.text) == ([field] if field else [])
+
+
 async def test_a_handler_that_changes_state_beside_its_steps_is_not_warned_of(tmp_path, caplog):
     async def turn(chat, ctx):
         async def branch(number, tool):
@@ -100,6 +171,12 @@ async def test_a_handler_that_changes_state_beside_its_steps_is_not_warned_of(tm
             while not running.done():
                 chat.notes.append("still working")
                 await asyncio.wait({running}, timeout=0.003)
+        notes = chat.notes
+        await asyncio.gather(ctx.step(time.sleep, 0.06), asyncio.to_thread(add_later, notes))
+        running = asyncio.ensure_future(ctx.step(look_in_a_thread, notes))
+        while not running.done():
+            await asyncio.to_thread(time.sleep, 0.003)
+            notes.append("streamed")
 
     chat = chat_with(turn)
     async with Participant(chat, folder=tmp_path) as team:

@@ -4,6 +4,7 @@ import dataclasses
 from collections.abc import Callable
 
 import msgspec
+import numpy as np
 import pydantic
 import pytest
 
@@ -48,6 +49,8 @@ def run(*turns: Callable[[Agent], object]) -> Agent:
         by_name = value(dict[str, list[str]], default={"ann": []})
         pair = value(tuple[str, list[str]], default=("ann", []))
         chats = keyed(str, list[str])
+        weights = value(np.ndarray, default=np.zeros(100_000))
+        layers = value(dict[str, np.ndarray], default={"first": np.zeros(3)})
 
         def __init__(self, name):
             super().__init__(name)
@@ -115,6 +118,24 @@ def test_so_is_a_write_in_a_turn_that_also_reads_the_field(caplog):
     assert "self.history" in caplog.text
 
 
+def train(chat):
+    chat.kept[-1] += 1
+
+
+def train_and_assign(chat):
+    train(chat)
+    chat.weights = chat.kept
+
+
+@pytest.mark.parametrize("before", [0, 20])
+@pytest.mark.parametrize(
+    ("field", "get"), [("weights", lambda chat: chat.weights), ("layers", lambda chat: chat.layers["first"])]
+)
+def test_so_is_an_element_of_an_array(field, get, before, caplog):
+    run(keep(get), *[idle] * before, train, *[idle] * before)
+    assert f"changed a ndarray that it kept from self.{field}" in caplog.text
+
+
 def write_and_assign(chat):
     write(chat)
     chat.history = chat.kept
@@ -136,6 +157,7 @@ def change_an_item(chat):
         (keep(lambda chat: list(chat.history)), write),
         (keep(lambda chat: chat.history), write_and_assign, write_and_assign, idle),
         (keep(lambda chat: chat.history), write_and_fail, idle),
+        (keep(lambda chat: chat.weights), *[train_and_assign, idle, idle] * 6),
         (keep(lambda chat: chat.talks), change_an_item, idle, change_an_item),
         (save_message, lambda chat: chat.history.append("a")),
     ],
