@@ -188,6 +188,8 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """With `recovery`: if the newest epoch is damaged, a rollback does not go further back by itself. An operator has to name an epoch."""
     leases: bool = False
     """With `recovery`: steps wait for effect leases, as in production. Stored runs without them keep their order of events."""
+    own_ledgers: bool = False
+    """With `orders` and `elsewhere`: each participant has an effect ledger on its own disk, in place of one for all."""
     mutant: str = ""
     """A planted bug (`simulations.mutants.planted`), for judging the harness."""
 

@@ -82,6 +82,8 @@ class ProcessStore:
 
     def list(self, prefix: str) -> Iterator[str]:
         """See `ObjectStore`."""
+        if self._name in self._cluster.targets:  # a participant looks for fences
+            self._trouble("list", prefix)
         return self._cluster.store.objects.list(prefix)
 
     def replace(self, key: str, data: bytes) -> None:

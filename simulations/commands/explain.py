@@ -41,9 +41,9 @@ def explain_command(
     from simulations.commands.pictures.diagram import draw
     from simulations.commands.pictures.recorder import Recorder
     from simulations.commands.pictures.scene import NothingToShow, scene_of
-    from simulations.faults.swarm import draw_run
     from simulations.replay_files import compare, load
     from simulations.run import run
+    from simulations.sweeps.seeds import drawn
 
     if (file is None) == (seed is None):
         raise click.UsageError("name a FILE or a --seed, and not both")
@@ -53,7 +53,7 @@ def explain_command(
         target = out or file.with_name(file.name + ".svg")
     else:
         assert seed is not None
-        what = draw_run(seed)
+        what = drawn(seed)
         target = out or Path(f"seed-{seed}.svg")
     if file is not None and what.user is not None:
         _explain_test(file, what, target, (epoch, *window))

@@ -22,6 +22,7 @@ from simulations.mutants import dead_letters as at_letters
 from simulations.mutants import drivers as at_drivers
 from simulations.mutants import handovers as at_handovers
 from simulations.mutants import layers as at_layers
+from simulations.mutants import leases as at_leases
 from simulations.mutants import markers as at_markers
 from simulations.mutants import outside as at_outside
 from simulations.mutants import placement as at_elsewhere
@@ -113,6 +114,8 @@ class Mutant:
     """A bug that only worlds with `Options.collects` have."""
     checkpoints: bool = False
     """A bug in own checkpoints."""
+    cut_off: bool = False
+    """A bug in effect leases, which only worlds with a host that is cut off show."""
     blocked: bool = False
     """A bug that only worlds with a blocked event loop have."""
     markers: Literal["all", "in-use", "mixed"] = "all"
@@ -547,6 +550,7 @@ def _no_retry(patcher: Patcher) -> None:
 
 _ELSEWHERE: Final[dict[str, Any]] = {"blind": False, "recovery": True, "elsewhere": True}
 _SAME_WAY: Final[dict[str, Any]] = {"blind": False, "workload": "same-way"}
+_CUT_OFF: Final[dict[str, Any]] = {"blind": False, "cut_off": True}
 _CALLS: Final[dict[str, Any]] = {"blind": False, "recovery": True, "workload": "calls"}
 _SHARDS: Final[dict[str, Any]] = {**_CALLS, "deploys": True, "workload": "customers"}
 _SLEEP: Final[dict[str, Any]] = {**_SHARDS, "workload": "guests"}
@@ -1461,6 +1465,18 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "checkpoint-built-upon": Mutant(
         what="an epoch names chunks of an own checkpoint", patch=at_checkpoints.built_upon, **_TURNS, checkpoints=True
+    ),
+    "lease-never-ends": Mutant(
+        what="a host that is cut off goes on with its steps", patch=at_leases.never_ends, **_CUT_OFF
+    ),
+    "fence-unseen": Mutant(what="a store with a later fence renews a lease", patch=at_leases.fence_unseen, **_CUT_OFF),
+    "always-lenient": Mutant(
+        what="steps go on without leader and store, although others take over",
+        patch=at_leases.always_lenient,
+        **_CUT_OFF,
+    ),
+    "lease-not-outwaited": Mutant(
+        what="a new host does not wait for the old one's lease", patch=at_leases.not_outwaited, **_CUT_OFF
     ),
     "caught-error-forgotten": Mutant(
         what="a step whose error was caught is tried anew when the turn runs again",

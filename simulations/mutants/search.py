@@ -41,7 +41,7 @@ def search(name: str, first: int, seeds: int) -> Caught | None:
 
 def _passes_without(name: str, seed: int) -> bool:
     """Whether the bug is what fails the run. No sweep runs a world that was made for one bug, so it might fail by itself."""
-    if MUTANTS[name].faults is None and not MUTANTS[name].world:
+    if MUTANTS[name].faults is None and not MUTANTS[name].world and not MUTANTS[name].cut_off:
         return True
     what = drawn(seed, name)
     what.options.mutant = ""
@@ -259,6 +259,10 @@ MEANT_FOR: Final = {
     "checkpoint-unread": "I52",
     "checkpoint-without-steps": "I52",
     "checkpoint-built-upon": "I12 I52",
+    "lease-never-ends": "I29 I46",
+    "fence-unseen": "I29 I46",
+    "always-lenient": "I29 I46",
+    "lease-not-outwaited": "I29 I46",
     "caught-error-forgotten": "P11",
     "ends-as-they-come": "P11",
     "matched-by-number": "P11",

@@ -15,10 +15,12 @@ from msgspec.structs import replace
 
 from simulations.faults.blocked_loops import add_blocked_loop
 from simulations.faults.checkpoints import add_checkpoints
+from simulations.faults.cut_off import CUT_OFF_ONE_OF, draw_cut_off
 from simulations.faults.same_way import SAME_WAY, draw_same_way
 from simulations.faults.swarm import draw_faults, draw_run
 from simulations.mutants.planted import MUTANTS
 from simulations.run import CRASH, Outcome, run
+from simulations.world.prng import stream
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -94,7 +96,14 @@ def drawn(seed: int, mutant: str = "", *, same_way: bool = False) -> Run:
         return what
     if planted is None:
         what = draw_run(seed)
+        if what.options.workload == "orders" and stream(seed, "is cut off").chance(1, CUT_OFF_ONE_OF):
+            what = draw_cut_off(seed)
+        what.options.leases = what.options.recovery
         what.options.mutant = mutant  # whoever runs it says that there is no such bug
+        return what
+    if planted.cut_off:
+        what = draw_cut_off(seed)
+        what.options.mutant = mutant
         return what
     what = draw_run(
         seed,

@@ -158,7 +158,7 @@ class Desk(Agent, kind="desk"):
         if answer:
             self.answers[name] = answer
         self.taken += not order.name
-        ctx.emit("receipts", {"order": name, "result": result, "answer": answer})
+        ctx.emit("receipts", {"order": name, "result": result, "answer": "" if ways.asks_again else answer})
 
     @handler
     async def on_half(self, ctx: Context, half: Half) -> None:
@@ -248,7 +248,8 @@ class Orders(AwaitedWorkload):
 
     def effect_ledger(self, life: ParticipantLife) -> SharedEffects | None:
         """See `Workload`."""
-        return SharedEffects(self._ledger, Ways(self.outside, life)) if self.options.elsewhere else None
+        shared = self.options.elsewhere and not self.options.own_ledgers
+        return SharedEffects(self._ledger, Ways(self.outside, life)) if shared else None
 
     def sinks(self, life: ParticipantLife) -> list[Sink]:
         """See `Workload`."""
@@ -403,7 +404,7 @@ class Orders(AwaitedWorkload):
         except (Refused, SnapshotError):
             return
         life.cluster.probes.hit(f"question.{took}")
-        if took == "taken":
+        if took == "taken" and not self._ways[life.name].asks_again:
             self.told.setdefault(order, word)
 
     # --- judging ------------------------------------------------------------------------------------------------------

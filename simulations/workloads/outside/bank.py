@@ -17,6 +17,7 @@ from participant.machine.outbox import DELIVERED, DUPLICATE, Receipt
 from participant.sinks.base import SinkError
 from protocol.errors import SnapshotError
 from protocol.outputs.output import FenceState, FencingToken
+from simulations.oracles.delivery.leases import FormerHosts
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import stream
 from simulations.world.violations import Violation
@@ -139,6 +140,7 @@ class Outside:
         self.cluster = cluster
         self.bank = Bank()
         self.archive = Archive(cluster)
+        self.former_hosts = FormerHosts()
         self.there_ns = there_ns
         """Longest time that a request is on its way; the same for its answer."""
         self.requests: list[str] = []
@@ -160,12 +162,16 @@ class Ways:
 
     async def charge_once(self, order: str, cents: int, *, token: str) -> int:
         """Charge at the counter that charges at each request."""
+        if self._outside.cluster.options.own_ledgers:
+            self._outside.former_hosts.charges(self._life, order)
         return int(await self._charge(order, cents, token, forgiving=False))
 
     async def find(self, token: str) -> int | DidNotHappen | InDoubt:
         """Ask whether a charge was made. In worlds where an operator decides, the bank cannot always tell."""
         outside = self._outside
         self._life.cluster.probes.hit("effect.in_doubt")
+        if outside.cluster.options.own_ledgers:
+            outside.former_hosts.asks(self._life)
         if outside.cluster.options.settled and self._doubt.chance(1, 2):
             return InDoubt("the bank is closed")
         while True:
@@ -181,7 +187,8 @@ class Ways:
         def arrive() -> int:
             repeated = outside.bank.repeated
             # Another half may complete the pair after a rollback, and a desk whose ledger is lost with its disk cannot look up what it did.
-            anew = outside.cluster.options.losses and order.startswith("pair ")
+            options = outside.cluster.options
+            anew = (options.losses or options.own_ledgers) and order.startswith("pair ")
             result = outside.bank.charge(
                 order, cents, token, sent=sent, at=outside.cluster.world.now, forgiving=forgiving, anew=anew
             )
@@ -207,6 +214,11 @@ class Ways:
     def incarnation(self) -> int:
         """Incarnation in which the life is."""
         return int(self._life.machine.incarnation)
+
+    @property
+    def asks_again(self) -> bool:
+        """Whether a new host lacks the answers that people have given, so that it may get others."""
+        return self._outside.cluster.options.own_ledgers
 
     def pause(self) -> float:
         """Some time, in seconds. After a rollback it is another one."""

@@ -1,0 +1,37 @@
+"""Draws worlds in which hosts are cut off from the cluster, still reach the bank, and are replaced meanwhile."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from simulations.faults.swarm import draw_faults, draw_run
+from simulations.options import Fault, Run
+from simulations.world.event_queue import MS, SECOND
+from simulations.world.prng import log_uniform, stream
+from simulations.world.topologies import names_of
+
+CUT_OFF_ONE_OF: Final = 3
+"""One of so many seeds with a world outside has such a world."""
+_BESIDE: Final = ("crash", "crash-leader", "pause", "pause-coordinator", "split-leader", "store-fail", "store-stuck")
+"""Kinds of faults that may come on top."""
+
+
+def draw_cut_off(seed: int) -> Run:
+    """A world with the workload `orders`. One host is cut off for longer than its takeover takes."""
+    random = stream(seed, "cut off")
+    turns = bool(random.chance(1, 2))
+    options = draw_run(seed, recovery=True, workload="orders", turns=turns, elsewhere=True, deploys=False).options
+    options.leases, options.own_ledgers = True, bool(random.chance(3, 4))
+    options.by_hand = options.settled = options.disk = options.deep = False
+    options.spares, options.lease_ns, options.faults_ns = 0, 1500 * MS, 13 * SECOND
+    options.takeover_ns = log_uniform(random, 10 * MS, 2 * SECOND)
+    options.tick_ns, options.burst = max(options.tick_ns, 500 * MS), 1
+    who, at = random.pick(names_of(options)), random.between(3 * SECOND // 2, 3 * SECOND)
+    rest = options.faults_ns - at
+    faults = [Fault(kind=kind, at_ns=at, for_ns=rest, who=who) for kind in ("block-control", "partition")]
+    if random.chance(2, 3):
+        # At any moment until the takeover, so that its last renewal may come just before the fence.
+        lost_at = at + random.below(options.lease_ns + options.takeover_ns + 500 * MS)
+        faults.append(Fault(kind="store-down", at_ns=lost_at, for_ns=rest, who=who))
+    faults += draw_faults(options, [kind for kind in _BESIDE if random.chance(1, 8)])
+    return Run(options=options, faults=sorted(faults, key=lambda fault: (fault.at_ns, fault.kind)))

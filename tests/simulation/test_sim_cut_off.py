@@ -1,0 +1,22 @@
+"""Hosts that are cut off, still reach the bank, and are replaced meanwhile."""
+
+import pytest
+
+from simulations.faults.cut_off import draw_cut_off
+from simulations.run import run
+from simulations.sweeps.seeds import drawn
+
+pytestmark = pytest.mark.simulation
+
+
+@pytest.mark.parametrize("seed", [2, 16])  # with one effect ledger for all, and with one for each
+def test_a_host_that_is_cut_off_and_replaced_charges_nothing_twice(seed):
+    outcome = run(draw_cut_off(seed))
+    assert outcome.ok, outcome.text
+    assert outcome.probes["effect.in_doubt"]
+
+
+def test_sweeps_have_such_worlds_and_leases_wherever_there_are_rollbacks():
+    worlds = [drawn(seed).options for seed in range(400)]
+    assert any(each.own_ledgers for each in worlds)
+    assert all(each.leases == each.recovery for each in worlds)
