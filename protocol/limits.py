@@ -291,6 +291,9 @@ ALERTS_LISTED_MAX: Final = 20
 """Alerts of one kind that a heartbeat names; the rest is a count."""
 ALERT_DETAIL_CHARS_MAX: Final = 400
 """The text of one alert: room for a handler, a file and an error. A heartbeat with all alerts has some 60 KB."""
+PEER_LOOK_NS: Final = 500_000_000
+PEER_SILENT_LOOKS: Final = 7
+"""A peer from which nothing has come at so many looks in a row is an alert: after 4 s at most. An idle connection has a ping every 2.2 s."""
 MISSING_AGENT_NS: Final = 2_000_000_000
 """How long messages wait for an agent that nobody hosts until that is reported. Participants that start together
 join within this time."""

@@ -94,6 +94,7 @@ from participant.runtime.outside.output_delivery import OutputDelivery
 from participant.runtime.outside.replies import Replies
 from participant.runtime.steps.runner import StepRunner
 from participant.runtime.transports.peer_link import PeerLink
+from participant.runtime.transports.peer_watch import PeerWatch, Watched
 from participant.runtime.turns.process_end import ProcessEnd
 from participant.runtime.turns.scheduler import TurnScheduler
 from participant.runtime.turns.targets import TargetCheck
@@ -190,7 +191,7 @@ class Driver:
         self._room_timer: asyncio.TimerHandle | None = None
         folder = self._folder = resources.folder
         self._processes = None if folder is None or not boot_id.endswith(NOTED) else FolderProcesses(folder, boot_id)
-        self.wire = resources.wire
+        self.wire = wire = resources.wire
         self.peers = PeerLink(
             self.id,
             codec=FrameCodec(config.cluster_name, resources.keys),
@@ -238,6 +239,7 @@ class Driver:
             self.activity,
             self.retention,
             self._original,
+            PeerWatch(self.id, wire, self.clock, self.heartbeats.say_who_waits) if isinstance(wire, Watched) else None,
             program.hooks,
         )
         self._parts = [part for part in parts if part is not None]

@@ -12,12 +12,14 @@ import msgspec
 from protocol.limits import ALERT_DETAIL_CHARS_MAX, ALERTS_LISTED_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
 DISK_FULL: Final = "disk-full"
 """A write to the participant's own folder waits for room."""
 BLOCKED_LOOP: Final = "blocked-loop"
 """Code holds the participant's event loop."""
+UNREACHABLE_PEER: Final = "unreachable-peer"
+"""Nothing comes from another participant, although the leader hears both."""
 FAILED_START: Final = "failed-start"
 """An agent's ``on_start``, ``on_restored`` or migration has failed, and is tried again."""
 CANNOT_WAKE: Final = "cannot-wake"
@@ -42,6 +44,7 @@ SUSPENDED: Final = "suspended"
 KINDS: Final = (
     DISK_FULL,
     BLOCKED_LOOP,
+    UNREACHABLE_PEER,
     FAILED_START,
     CANNOT_WAKE,
     STOPPED,
@@ -68,6 +71,9 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The facts in one line: handler, error, line of code. It may hold users' text. The views add what to do."""
     sender: str = ""
     """Who sent the messages, for `MISSING_AGENT`."""
+    peer: str = ""
+    """Who is not heard, for `UNREACHABLE_PEER`."""
+    peer_session: int = 0
 
 
 class Alerts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -90,6 +96,18 @@ class Alerts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             if len(listed) < ALERTS_LISTED_MAX:
                 listed.append(msgspec.structs.replace(alert, detail=one_line(alert.detail)))
         return Alerts(listed=tuple(alert for listed in by_kind.values() for alert in listed), totals=totals)
+
+    def about_peers(self, at_work: Callable[[int], bool]) -> Alerts:
+        """These alerts, without those about peers whose session is not at work. Their silence says nothing about the network."""
+        named = [each for each in self.listed if each.kind == UNREACHABLE_PEER]
+        explained = [each for each in named if not at_work(each.peer_session)]
+        if not explained:
+            return self
+        totals = dict(self.totals)
+        totals[UNREACHABLE_PEER] -= len(explained)
+        if len(explained) == len(named):  # Those that are not listed are probably gone, too.
+            del totals[UNREACHABLE_PEER]
+        return Alerts(listed=tuple(each for each in self.listed if each not in explained), totals=totals)
 
 
 def one_line(text: str, length_max: int = ALERT_DETAIL_CHARS_MAX) -> str:

@@ -413,11 +413,11 @@ def participant_counts(ledger: Ledger, live: LiveView | None) -> dict[str, Any]:
         # ids of all that are lost, also if others have their agents now
         "participants_lost": [record.id for record in lost],
         # those of them that the cluster goes on without, until they come back or are forgotten
-        "participants_replaced": [_replaced(record) for record in lost if record.id not in expected],
+        "participants_replaced": [replaced(record) for record in lost if record.id not in expected],
     }
 
 
-def _replaced(record: ParticipantRecord) -> dict[str, Any]:
+def replaced(record: ParticipantRecord) -> dict[str, Any]:
     """A participant that is lost and no longer waited for."""
     return {
         "id": record.id,  # of the participant

@@ -6,6 +6,8 @@ import shlex
 from collections import Counter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from msgspec.structs import replace
+
 from protocol.control.alerts import (
     BLOCKED_LOOP,
     CANNOT_WAKE,
@@ -19,6 +21,7 @@ from protocol.control.alerts import (
     RETRYING,
     STOPPED,
     SUSPENDED,
+    UNREACHABLE_PEER,
     Alert,
     Alerts,
     one_line,
@@ -49,6 +52,12 @@ _WORDS: Final = {
         "blocked event loop",
         "blocked event loops",
         "no other agent of {participant} runs meanwhile; await the slow call, or use `@handler(blocking=True)`",
+    ),
+    UNREACHABLE_PEER: Words(
+        "channel does not work",
+        "channels do not work",
+        "messages between {participant} and {peer} wait; mend the network or the broker, "
+        "or give each an address that the other can reach, with `listen=` and `advertise=`",
     ),
     FAILED_START: Words(
         "agent cannot start",
@@ -111,7 +120,7 @@ def bounded(alerts: Alerts) -> Alerts:
     totals = {kind: count for kind, count in alerts.totals.items() if count > 0 and kind == one_line(kind, 40)}
     totals = dict(list(totals.items())[:KINDS_MAX])
     listed = Alerts().plus(
-        Alert(kind=one.kind, agent=one_line(one.agent), count=one.count, detail=one.detail, sender=one_line(one.sender))
+        replace(one, agent=one_line(one.agent), sender=one_line(one.sender), peer=one_line(one.peer))
         for one in alerts.listed[: KINDS_MAX * ALERTS_LISTED_MAX]
         if one.kind in totals
     )
@@ -120,14 +129,15 @@ def bounded(alerts: Alerts) -> Alerts:
 
 def alert(participant: str, found: Alert) -> dict[str, Any]:
     """Something that holds work up, and what to do about it."""
-    hint = words_of(found.kind).hint.format(participant=participant, agent=shlex.quote(found.agent))
+    hint = words_of(found.kind).hint.format(participant=participant, agent=shlex.quote(found.agent), peer=found.peer)
     return {
-        # disk-full, blocked-loop, failed-start, cannot-wake, stopped, dead-letters, output-in-doubt, deadlock, suspended, missing-agent or retrying
+        # disk-full, blocked-loop, unreachable-peer, failed-start, cannot-wake, stopped, dead-letters, output-in-doubt, deadlock, suspended, missing-agent or retrying
         "kind": found.kind,
         "participant": participant,  # that reports it
         "agent": found.agent or None,  # that it concerns; null: none
         "count": found.count,  # messages, or 1
         "sender": found.sender or None,  # of the first message to a missing agent
+        "peer": found.peer or None,  # the participant that is not heard
         "detail": found.detail,  # the facts, in words
         "hint": hint,  # what to do
     }
@@ -175,27 +185,28 @@ class AlertEvents:
 
     def __init__(self, tell: Callable[[str, dict[str, Any]], None]) -> None:
         self._tell = tell
-        self._raised: dict[str, dict[tuple[str, str, str | None], int]] = {}
-        """Source -> (kind, participant, agent) -> count."""
+        self._raised: dict[str, dict[tuple[str, str, str | None, str | None], int]] = {}
+        """Source -> (kind, participant, agent, peer) -> count."""
 
     def reported(self, source: str, document: Mapping[str, Any]) -> None:
         """Take a document of `alerts`. Its source is a participant, or "" for the whole cluster."""
         before = self._raised.pop(source, {})
-        now: dict[tuple[str, str, str | None], int] = {}
+        now: dict[tuple[str, str, str | None, str | None], int] = {}
         unlisted = Counter(document["totals"])
         for each in document["listed"]:
             kind = each["kind"]
-            key = kind, each["participant"], each["agent"]
+            key = kind, each["participant"], each["agent"], each["peer"]
             now[key] = each["count"]
             unlisted[kind] -= each["count"]
             if key not in before or (kind == DEAD_LETTERS and each["count"] > before[key]):
                 self._tell("alert-raised", {"alert": kind, **{name: each[name] for name in each if name != "kind"}})
         for key, count in before.items():
-            kind, participant, agent = key
+            kind, participant, agent, peer = key
             if key in now:
                 continue
             if unlisted[kind] <= 0 and participant not in document["unknown"]:
-                self._tell("alert-cleared", {"alert": kind, "participant": participant, "agent": agent})
+                about = {"agent": agent} if peer is None else {"agent": agent, "peer": peer}
+                self._tell("alert-cleared", {"alert": kind, "participant": participant, **about})
             elif len(now) < KINDS_MAX * LISTED_MAX:
                 now[key] = count  # it may go on, out of sight
         if now:

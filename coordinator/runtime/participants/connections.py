@@ -301,6 +301,8 @@ class ParticipantHub:
         """The alerts of a session, or why they are not known."""
         found = self._by_session.get(session)
         alerts = "no connection" if found is None else found.alerts
+        if not isinstance(alerts, str):
+            alerts = alerts.about_peers(lambda peer: peer in self._by_session and peer not in self._blocked)
         if session not in self._blocked:
             return alerts
         return bounded((Alerts() if isinstance(alerts, str) else alerts).plus([self._blocked[session][0]]))

@@ -290,6 +290,11 @@ class MqttTransport:
         if self._started is not None and self._started.done() and not self._started.cancelled():
             self._started.exception()
 
+    def silent_peers(self) -> dict[str, str]:
+        """See `peer_watch.Watched`. Each participant answers for its own way to the broker."""
+        why = f"no connection to the MQTT broker at {self._settings.host}:{self._settings.port}"
+        return dict.fromkeys(self._peers, why) if self._client is None else {}
+
     def statistics(self) -> dict[str, int]:
         """Frames and connections since the start."""
         return dict(self._counts)

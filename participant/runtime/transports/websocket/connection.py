@@ -62,6 +62,8 @@ class WebSocket(asyncio.BufferedProtocol):
     def __init__(self, *, client: bool, bytes_max: int, scramble: bool = True) -> None:
         self.stream: asyncio.Transport | None = None
         self.parser = Parser(masked=not client, bytes_max=bytes_max)
+        self.heard = False
+        """Set whenever anything arrives. The owner may clear it."""
         self._mask = ZERO_MASK if client else b""
         self._scramble = client and scramble
         self._clock = asyncio.get_running_loop().time
@@ -216,6 +218,7 @@ class WebSocket(asyncio.BufferedProtocol):
     def buffer_updated(self, nbytes: int) -> None:
         """See `asyncio.BufferedProtocol`."""
         data = self._buffer[:nbytes]
+        self.heard = True
         if self._pings is not None:
             self._pings.heard = True
         if (self._inbox or self._early) and self._end is None and self.stream is not None:

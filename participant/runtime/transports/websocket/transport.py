@@ -150,6 +150,8 @@ class WebSocketTransport:
         self._peers: dict[str, str] = {}
         self._dialing: dict[str, asyncio.Task[Any]] = {}
         self._connections: dict[str, _Connection] = {}
+        self._problems: dict[str, str] = {}
+        """Peer -> why it was not reached when it was last dialed."""
         self._handshakes = 0
         self._tasks = TaskSet(self._task_failed)
         self._accepted: set[WebSocket] = set()
@@ -204,6 +206,7 @@ class WebSocketTransport:
             if peers.get(peer) != before.get(peer):
                 task.cancel()
                 del self._dialing[peer]
+                self._problems.pop(peer, None)
         for peer in list(self._connections):
             if peer not in peers or (peer in before and peers[peer] != before[peer]):
                 self._drop(self._connections[peer], "not a peer at this address any more")
@@ -254,6 +257,18 @@ class WebSocketTransport:
         self._accepted.clear()
         self._dialing.clear()
         await self._stop_accepting()
+
+    def silent_peers(self) -> dict[str, str]:
+        """See `peer_watch.Watched`. The dialer's pings and their answers keep an idle connection from being silent."""
+        silent = {}
+        for peer in self._peers:
+            if (connection := self._connections.get(peer)) is None:
+                silent[peer] = self._problems.get(peer, "no answer") if peer in self._dialing else "it does not connect"
+            elif connection.socket.heard:
+                connection.socket.heard = False
+            else:
+                silent[peer] = "their connection is silent"
+        return silent
 
     def statistics(self) -> dict[str, int]:
         """Frames and connections since the start."""
@@ -346,21 +361,20 @@ class WebSocketTransport:
 
     async def _dial(self, peer: str, address: str) -> None:
         backoff = Backoff(first=0.02, most=2.0, later=5.0)
-        said = ""
         while True:
             try:
                 async with asyncio.timeout(HANDSHAKE_SECONDS):
                     socket = await self._introduce(peer, address)
             except (WireError, OSError, ValueError) as error:
-                problem = f"{type(error).__name__}: {error}"
+                problem = "no answer" if isinstance(error, TimeoutError) else f"{type(error).__name__}: {error}"
                 if is_shortage(error):
                     self._shortage.tell()
-                elif problem != said:
+                elif problem != self._problems.get(peer):
                     log.info("cannot reach %s at %s yet: %s", peer, address, problem)
-                    said = problem
+                self._problems[peer] = problem
                 await asyncio.sleep(backoff.next())
                 continue
-            said = ""
+            self._problems.pop(peer, None)
             backoff.reset()
             connection = _Connection(peer, socket)
             watch = self._tasks.spawn(self._drop_when_broken(connection, address), name=f"ping {peer}")

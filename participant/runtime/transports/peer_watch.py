@@ -1,0 +1,112 @@
+"""Notices peers that this participant hears nothing from, and says so in its log and in an alert.
+
+Nothing else shows it: both may reach the coordinators, and their messages just wait. A peer that has ended, or whose event loop is
+held, is silent, too. The leader knows of these, and leaves such alerts out.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Protocol, runtime_checkable
+
+from participant.runtime.base.part import Part
+from protocol.control.alerts import UNREACHABLE_PEER, Alert
+from protocol.limits import ALERTS_LISTED_MAX, PEER_LOOK_NS, PEER_SILENT_LOOKS
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from participant.machine.events import EnterTopology
+    from participant.runtime.base.clock import Cancellable, Clock
+    from protocol.members import Member
+
+log = logging.getLogger("cleancut.participant")
+
+
+@runtime_checkable
+class Watched(Protocol):
+    """A transport over a network."""
+
+    @property
+    def address(self) -> str:
+        """Where peers reach this end."""
+        ...
+
+    def silent_peers(self) -> dict[str, str]:
+        """Peers from which nothing has come since the last call, not even a ping, each with what is known of the cause."""
+        ...
+
+
+class PeerWatch(Part):
+    """Counts looks, not time. So it blames no peer for the time in which this event loop was held.
+
+    Args:
+        participant: This participant.
+        wire: Its transport.
+        clock: The driver's clock.
+        changed: Sends a heartbeat at once.
+    """
+
+    def __init__(self, participant: str, wire: Watched, clock: Clock, changed: Callable[[], None]) -> None:
+        self._participant = participant
+        self._wire = wire
+        self._clock = clock
+        self._changed = changed
+        self._peers: dict[str, Member] = {}
+        self._looks: dict[str, int] = {}
+        """Peer -> looks in a row at which it was silent."""
+        self._alerts: dict[str, Alert] = {}
+        self._timer: Cancellable | None = None
+
+    def entered(self, effect: EnterTopology) -> None:
+        """Watch the peers of this topology. The silence of an earlier session does not count."""
+        before = self._peers
+        self._peers = {member.id: member for member in effect.topology.members if member.id in effect.peers}
+        same = {
+            peer for peer, member in self._peers.items() if peer in before and before[peer].session == member.session
+        }
+        self._looks = {peer: count for peer, count in self._looks.items() if peer in same}
+        self._alerts = {peer: alert for peer, alert in self._alerts.items() if peer in same}
+        self._look_later()
+
+    def alerts(self) -> list[Alert]:
+        """One for each peer."""
+        return list(self._alerts.values())
+
+    def stop(self) -> None:
+        """Look no more."""
+        self._peers = {}
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _look_later(self) -> None:
+        if self._peers and self._timer is None:
+            self._timer = self._clock.call_at(self._clock.now() + PEER_LOOK_NS, self._look)
+
+    def _look(self) -> None:
+        self._timer = None
+        self._look_later()
+        silent, before = self._wire.silent_peers(), self._alerts
+        self._looks = {peer: self._looks.get(peer, 0) + 1 for peer in silent if peer in self._peers}
+        gone = [peer for peer, count in self._looks.items() if count >= PEER_SILENT_LOOKS]
+        self._alerts = {peer: self._alert(self._peers[peer], silent[peer]) for peer in gone}
+        for peer in [peer for peer in gone if peer not in before][:ALERTS_LISTED_MAX]:
+            log.warning("%s; messages between them wait", self._alerts[peer].detail)
+        for peer in [peer for peer in before if peer not in self._alerts][:ALERTS_LISTED_MAX]:
+            log.info("%s hears %s again", self._participant, peer)
+        if self._alerts.keys() != before.keys():
+            self._changed()
+
+    def _alert(self, peer: Member, why: str) -> Alert:
+        me, other = _named(self._participant, self._wire.address), _named(peer.id, peer.address)
+        return Alert(
+            kind=UNREACHABLE_PEER,
+            peer=peer.id,
+            peer_session=peer.session,
+            detail=f"{me} hears nothing from {other}: {why}",
+        )
+
+
+def _named(participant: str, address: str) -> str:
+    """Behind a broker, participants have no addresses of their own."""
+    return f"{participant} at {address}" if "://" in address else participant
