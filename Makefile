@@ -14,7 +14,7 @@ PY := $(VENV)/bin/python
 STAMP := $(VENV)/.cleancut-installed
 PYTEST_ARGS ?=
 # PROGRAM:PACKAGE where their names differ.
-DEBIAN_PACKAGES := curl nginx haproxy mosquitto redis-server strace faketime spin gcc mariadbd:mariadb-server-core pg_createcluster:postgresql
+DEBIAN_PACKAGES := curl nginx haproxy mosquitto redis-server strace faketime spin gcc mariadbd:mariadb-server-core pg_createcluster:postgresql ip:iproute2 nft:nftables
 # Debian keeps daemons (mosquitto) out of an ordinary user's PATH; the tests start them as their own children.
 export PATH := $(PATH):/usr/local/sbin:/usr/sbin:/sbin
 # The tests start hundreds of processes. Without bytecode each one would compile the project again.
@@ -103,7 +103,7 @@ sweep: $(STAMP) ## a long sweep: every kind of fault, every point, every rare st
 	@$(VENV)/bin/cleancut simulate sweep --probes $(or $(SWEEP_ARGS),--seeds 0..1999 --jobs 2)
 
 .PHONY: chaos
-chaos: $(STAMP) ## real processes killed, frozen and doubled for two minutes (CHAOS_ARGS="--seconds 3600 --seed 7")
+chaos: $(STAMP) ## real processes killed, frozen and doubled for two minutes (CHAOS_ARGS="--seconds 3600 --seed 7"; as root, --hosts lets the network fail)
 	@$(PY) -m simulations.chaos $(CHAOS_ARGS)
 
 .PHONY: soak

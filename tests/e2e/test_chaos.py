@@ -1,14 +1,17 @@
-"""Two minutes of kills, freezes and twins on real processes, with the bank outside."""
+"""Two minutes of kills, freezes and twins on real processes, with the bank outside; and one round of network failures."""
 
 import faulthandler
 import json
 import subprocess
 import sys
+from typing import get_args
 
 import pytest
 
 from simulations.real.chaos import SECONDS
+from simulations.real.chaos.faults import NetworkKind
 from tests.e2e.real_cluster import ROOT
+from tests.prerequisites import need_namespaces
 
 pytestmark = pytest.mark.timeout(SECONDS + 300)
 
@@ -28,5 +31,20 @@ def test_whatever_is_killed_or_frozen_nothing_is_lost_and_nothing_happens_twice(
     assert set(document["totals"]) == {document["total_expected"]}
     assert document["ended_by_themselves"] > 0, "some were fenced"
     # The bank's files are read without any code of the cluster.
+    ledger = [json.loads(line) for line in (tmp_path / "d" / "bank.jsonl").read_text().splitlines()]
+    assert len(ledger) == len({charge["order"] for charge in ledger}) == document["charges"] > 0
+
+
+def test_whatever_the_network_between_hosts_does_nothing_happens_twice_and_the_views_say_it(tmp_path):
+    need_namespaces()
+    done = subprocess.run(
+        [sys.executable, "-m", "simulations.chaos", "--hosts", "--seconds", "1", "--seed", "1", "--participants", "3", "--dir", str(tmp_path / "d"), "--json"],
+        capture_output=True, text=True, timeout=SECONDS + 280, check=False, cwd=ROOT,
+    )  # fmt: skip
+    document = json.loads(done.stdout) if done.stdout.strip() else {}
+    assert done.returncode == 0, (document.get("problems"), done.stderr)
+    assert document["faults"] == dict.fromkeys(get_args(NetworkKind), 1)
+    assert document["ended_by_themselves"] > 0, "the host that was replaced was fenced"
+    assert set(document["totals"]) == {document["total_expected"]}
     ledger = [json.loads(line) for line in (tmp_path / "d" / "bank.jsonl").read_text().splitlines()]
     assert len(ledger) == len({charge["order"] for charge in ledger}) == document["charges"] > 0

@@ -3,6 +3,8 @@
 ``python -m simulations.chaos --seconds 120 --seed 1`` runs the demo's cluster (coordinators, participants, a bank outside). Every few
 seconds it kills or freezes a process, or starts a second one with the same name (a twin). At the end it checks the bank's own
 ledger, the sums in every committed cut, and all manifests offline. It never asks the cluster whether all is well.
+
+With ``--hosts`` each process has a host of its own (`network.py`), and the failures are those of the network (`hosts.py`).
 """
 
 SECONDS = 120.0

@@ -14,7 +14,8 @@ import msgspec
 
 from protocol.errors import ConfigError, StoreError
 from simulations.real.chaos import SECONDS
-from simulations.real.chaos.run import run
+from simulations.real.chaos.network import Network
+from simulations.real.chaos.run import host_names, run
 
 
 @click.command()
@@ -36,6 +37,14 @@ from simulations.real.chaos.run import run
     help="Where everything is put, and stays. Without it: a temporary folder, which stays if something was wrong.",
 )
 @click.option("--store", help="Where the epochs go, and stay: a folder, s3://bucket/prefix or another store's URL.")
+@click.option(
+    "--hosts",
+    is_flag=True,
+    help="Give each process a network namespace, and let the network fail in place of the processes. Needs root, ip and nft.",
+)
+@click.option(
+    "--durability", type=click.Choice(["epoch", "turn"]), default="epoch", show_default=True, help="Of the cluster."
+)
 @click.option("--json", "as_json", is_flag=True, help="One JSON document at the end, nothing else on standard output.")
 def main(
     *,
@@ -45,12 +54,22 @@ def main(
     transport: str,
     folder: Path | None,
     store: str | None,
+    hosts: bool,
+    durability: str,
     as_json: bool,
 ) -> None:
     """Kill, freeze and double the processes of a whole cluster, then check whether anything was lost or done twice.
 
-    Exit code 4: something was lost or done twice.
+    Exit code 4: something was lost or done twice, or with --hosts, a failure was not told.
     """
+    if hosts and (transport == "mqtt" or "://" in (store or "").removeprefix("file://")):
+        raise click.UsageError(
+            "the hosts of --hosts reach no broker and no server: use websocket, and a folder as store"
+        )
+    try:
+        network = Network(host_names(participants)) if hosts else None
+    except ConfigError as error:
+        raise click.ClickException(str(error)) from None
     made = folder is None
     if folder is None:
         folder = Path(tempfile.mkdtemp(prefix="cleancut-chaos-"))
@@ -69,6 +88,8 @@ def main(
                 participants=participants,
                 transport=transport,
                 store=store,
+                durability=durability,
+                network=network,
                 say=say,
             )
         )

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Literal
+from typing import TYPE_CHECKING, Final, Literal, get_args
 
-from simulations.world.prng import sample, stream
+from simulations.world.prng import sample, shuffled, stream
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -75,3 +75,32 @@ def faults(seed: int, participants: int) -> Iterator[Fault]:
             in_charge=draws.below(2) == 0,
             rested=draws.below(5) < 2,
         )
+
+
+NetworkKind = Literal["cut-off", "peers-cut", "deaf-follower", "deaf-leader", "packet-loss"]
+NETWORK_MS: Final = (3_000, 8_000)
+"""Times for which a follower is deaf, or packets are lost. The other failures last until the cluster has reacted."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NetworkFault:
+    """One failure of the network between hosts."""
+
+    kind: NetworkKind
+    participants: tuple[int, ...]
+    """Two positions in the list of participants."""
+    seconds: float
+
+
+def network_rounds(seed: int, participants: int) -> Iterator[list[NetworkFault]]:
+    """Yield rounds without end. Each has every kind once, so that a short run misses none."""
+    draws = stream(seed, "network")
+    while True:
+        yield [
+            NetworkFault(
+                kind=kind,
+                participants=tuple(sample(draws, range(participants), 2)),
+                seconds=draws.between(*NETWORK_MS) / 1000,
+            )
+            for kind in shuffled(draws, get_args(NetworkKind))
+        ]

@@ -6,11 +6,14 @@ import asyncio
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
-import aiohttp
 import msgspec
 
 from protocol.errors import SnapshotError
+from simulations.real.chaos import hosts
 from simulations.real.chaos.faults import faults
+from simulations.real.chaos.looking import POLL_SECONDS, is_at_rest, status_of
+from simulations.real.chaos.network import ROUTER
+from simulations.real.chaos.outcome import Outcome
 from simulations.real.chaos.supervisor import Slot, Supervisor
 from simulations.real.demo import agents, bank, charges
 from simulations.real.demo.broker import start_broker
@@ -22,7 +25,9 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from simulations.real.chaos.faults import Fault
+    from simulations.real.chaos.network import Network
     from simulations.real.demo.charges import BankProcess
+    from simulations.real.demo.process import Spec
 
 POLICY = {
     **bank.POLICY,
@@ -34,24 +39,9 @@ POLICY = {
 """The cluster's policy. It has no limit for recoveries in a row and no growing pauses, because a chaos run would exceed any."""
 CALM_SECONDS = 90.0
 """Longest time from the last failure until all participants work again. A busy machine needs much."""
-ANSWER_SECONDS = 1.0
 LAST_TRIES = 3
 CHARGE_SECONDS = 2.0
 REST_SECONDS = 15.0
-POLL_SECONDS = 0.1
-
-
-class Outcome(bank.Result, kw_only=True):
-    """The result of a run, as ``--json`` prints it."""
-
-    seed: int = 0
-    faults: dict[str, int] = msgspec.field(default_factory=dict)
-    """Number of failures of each kind."""
-    ended_by_themselves: int = 0
-    """Processes that ended because they were fenced."""
-    calm_seconds: float = 0.0
-    """Seconds from the last failure until all participants worked again."""
-    incarnation: int = 0
 
 
 async def run(
@@ -63,6 +53,8 @@ async def run(
     say: Callable[[str], None],
     transport: str = "websocket",
     store: str | None = None,
+    durability: str = "epoch",
+    network: Network | None = None,
 ) -> Outcome:
     """Carry out a whole run. All its processes end with it.
 
@@ -74,11 +66,14 @@ async def run(
         say: Called with sentences about what happens.
         transport: ``websocket``, or ``mqtt`` with a broker of its own.
         store: Where the epochs go; None: into the folder.
+        durability: The cluster's durability.
+        network: The hosts of `host_names`, whose network then fails in place of the processes.
     """
     outcome = Outcome(seed=seed, participants=participants, coordinators=3, transport=transport)
-    cluster = LocalCluster(folder, coordinator_count=3, store_url=store)
-    await asyncio.to_thread(cluster.prepare, {"kind": "manual", "pause_ms": 0})
-    outside = await charges.start_bank(folder)
+    cluster = LocalCluster(folder, coordinator_count=3, store_url=store, hosts=network)
+    await asyncio.to_thread(cluster.prepare, {"kind": "manual", "pause_ms": 0, "durability": durability})
+    outside = await charges.start_bank(folder, "127.0.0.1" if network is None else ROUTER)
+    cards = hosts.CardService()
     supervisor: Supervisor | None = None
     broker, setting = None, transport
     try:
@@ -86,15 +81,23 @@ async def run(
             (folder / "broker").mkdir()
             broker, setting = await start_broker(folder / "broker")
         await cluster.start_coordinators()
-        specs = bank.make_specs(cluster, outside.url, participants=participants, transport=setting)
+        specs = bank.make_specs(
+            cluster, outside.url, participants=participants, transport=setting, durability=durability
+        )
+        if network is not None:
+            await cards.start()
+            specs = [_on_a_host(spec, number, cards.url) for number, spec in enumerate(specs)]
         outcome.agents = sum(len(spec.agents) for spec in specs)
         outcome.total_expected = 2 * participants * agents.START_CENTS
         supervisor = Supervisor(cluster, specs, say)
         supervisor.begin()
         await _all_ready(supervisor)
-        await cluster.call("PUT", "/v1/policy", POLICY)
+        await cluster.call("PUT", "/v1/policy", POLICY if network is None else POLICY | hosts.POLICY)
         say(f"{participants} participants and 3 coordinators work; {seconds:.0f} s of failures by seed {seed}")
-        await _Nemesis(cluster, supervisor, outside, say, outcome).work(seed, seconds)
+        if network is None:
+            await _Nemesis(cluster, supervisor, outside, say, outcome).work(seed, seconds)
+        else:
+            await hosts.NetworkNemesis(cluster, network, outside, cards, say, outcome).work(seed, seconds)
         await _come_to_rest(cluster, supervisor, say, outcome)
         await bank.judge(cluster, outside, outcome)
     except (ClusterFailed, SnapshotError) as error:
@@ -108,6 +111,7 @@ async def run(
             outcome.ended_by_themselves = supervisor.fenced
         await cluster.stop()
         await outside.child.stop()
+        await cards.stop()
         if broker is not None:
             await broker.stop()
     # The agents have worked on after the last cut was judged.
@@ -116,6 +120,17 @@ async def run(
     outcome.problems += [problem for problem in problems if problem not in outcome.problems]
     outcome.consistent = outcome.epochs_committed > 0 and not outcome.problems
     return outcome
+
+
+def host_names(participants: int) -> list[str]:
+    """The hosts of a run: one for each coordinator and participant, with its name."""
+    return ["c1", "c2", "c3", *(f"bank-{number + 1}" for number in range(participants))]
+
+
+def _on_a_host(spec: Spec, number: int, cards: str) -> Spec:
+    """It has its own disk, takes the agents of others, and must find its address itself."""
+    listen = "0.0.0.0:7600" if number % 2 else ""
+    return msgspec.structs.replace(spec, local=f"{spec.local}-{spec.id}", takes=True, listen=listen, cards=cards)
 
 
 async def _note_statistics(cluster: LocalCluster, supervisor: Supervisor, folder: Path) -> None:
@@ -170,15 +185,7 @@ class _Nemesis:
         """Wait, for a limited time, until all participants work and an epoch of this incarnation is committed."""
         loop = asyncio.get_running_loop()
         while loop.time() < until:
-            status = await self._status()
-            recovery = status.get("recovery") or {}
-            newest = (status.get("epochs") or {}).get("newest_committed", 0)
-            there = (status.get("participants") or {}).get("up") == len(self._supervisor.participants)
-            if (
-                there
-                and recovery.get("state") == "running"
-                and newest > ((recovery.get("last") or {}).get("epoch") or 0)
-            ):
+            if is_at_rest(await status_of(self._cluster), len(self._supervisor.participants)):
                 return
             await asyncio.sleep(POLL_SECONDS)
 
@@ -237,34 +244,12 @@ class _Nemesis:
         return next(slot for slot in self._supervisor.coordinators if slot is not leader)
 
     async def _leader(self) -> Slot | None:
-        name = (await self._status()).get("leader")
+        name = (await status_of(self._cluster)).get("leader")
         return next((slot for slot in self._supervisor.coordinators if slot.name == name), None)
-
-    async def _status(self) -> dict[str, Any]:
-        """The leader with the highest term that any coordinator names; empty if none names one soon."""
-        token = self._cluster.keys.token("viewer")
-        answers = await asyncio.gather(*(_status(one.http, token) for one in self._cluster.coordinators))
-        known = [answer for answer in answers if answer.get("leader")]
-        return max(known, key=lambda answer: int(answer["term"]), default={})
 
     def _tell(self, line: str) -> None:
         at = asyncio.get_running_loop().time() - self._begun
         self._say(f"{at:7.2f}  {line}")
-
-
-async def _status(http: str, token: str) -> dict[str, Any]:
-    timeout = aiohttp.ClientTimeout(total=ANSWER_SECONDS)
-    try:
-        async with (
-            aiohttp.ClientSession(timeout=timeout, headers={"Authorization": f"Bearer {token}"}) as session,
-            session.get(f"http://{http}/v1/status") as response,
-        ):
-            if response.status != 200:
-                return {}
-            document: dict[str, Any] = await response.json()
-            return document
-    except (TimeoutError, aiohttp.ClientError, OSError):
-        return {}
 
 
 async def _come_to_rest(
@@ -306,7 +291,7 @@ async def _calm(cluster: LocalCluster, supervisor: Supervisor, say: Callable[[st
 
 
 async def _all_work(cluster: LocalCluster, supervisor: Supervisor, doing: dict[str, Any]) -> bool:
-    """Whether every participant has new turns in this incarnation, and an epoch of it is committed."""
+    """Whether every participant with agents has new turns in this incarnation, and an epoch of it is committed."""
     base = (doing["last"] or {}).get("epoch") or 0
     try:
         if (await cluster.call("GET", "/v1/status?fresh=1"))["epochs"]["newest_committed"] <= base:
@@ -314,9 +299,12 @@ async def _all_work(cluster: LocalCluster, supervisor: Supervisor, doing: dict[s
         found = [await _ask(cluster, slot, "returns") for slot in supervisor.participants]
         if {answer["incarnation"] for answer in found} != {doing["incarnation"]}:
             return False
-        before = [await _turns(cluster, slot) for slot in supervisor.participants]
+        listed = (await cluster.call("GET", "/v1/participants"))["participants"]
+        idle = {each["id"] for each in listed if each["state"] == "member" and not each["agents"]}
+        working = [slot for slot in supervisor.participants if slot.name not in idle]
+        before = [await _turns(cluster, slot) for slot in working]
         await asyncio.sleep(POLL_SECONDS)
-        after = [await _turns(cluster, slot) for slot in supervisor.participants]
+        after = [await _turns(cluster, slot) for slot in working]
     except SnapshotError:
         return False  # One has ended once more, as a twin's successor may, and is started again.
     return all(late > early for early, late in zip(before, after, strict=True))

@@ -19,6 +19,7 @@ TRANSFERS_PER_TICK = 8
 TICK_SECONDS = 0.02
 ORDER_SECONDS = 0.05
 STAGES = ("kitchen/main", "courier/main")
+KINDS = ("account", "intake", "cashier", "kitchen", "courier")
 CASHIER = "cashier/main"
 BANK_SECONDS = 10.0
 """Longest time of a request to the bank. After that the resolver asks the bank whether it made the charge."""
@@ -133,15 +134,22 @@ class Courier(Stage, kind="courier"):
 class BankClient:
     """Client of the bank outside (`simulations.real.demo.outside`)."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, cards: str = "") -> None:
         """Make a client. It does not connect yet.
 
         Args:
             url: Address of the bank, ``http://host:port``.
+            cards: Address of a service that is asked before each charge; "": there is none.
         """
         # At the first charge this import would hold the event loop, and the demo would blame a cut.
         self._http = import_quickly("aiohttp")
         self._url = url
+        self.cards = cards
+
+    async def look_up(self, order: str) -> None:
+        """Ask whether an order's card is good. That changes nothing, and may take long."""
+        async with self._http.ClientSession() as session:
+            await session.get(f"{self.cards}/{order}", raise_for_status=True)
 
     async def charge(self, order: str, cents: int, *, token: str) -> str:
         """Charge a card. Each call that reaches the bank is one more charge.
@@ -186,6 +194,8 @@ class Cashier(Agent, kind="cashier"):
     async def on_order(self, ctx: Context, order: Order) -> None:
         """Charge the order once. After a crash or a rollback in the middle the resolver asks the bank whether it made the charge."""
         name = f"order-{order.number}"
+        if self._bank.cards:
+            await ctx.step(self._bank.look_up, name, idempotent=True, retry=Retry(attempts=5))
         if self._careless:
             receipt = await self._bank.charge(name, price(order.number), token=ctx.message_id.hex())
         else:
@@ -224,7 +234,9 @@ def place(participants: int, *, cashier: bool = False) -> list[list[tuple[str, s
     return hosts
 
 
-def make(kind: str, name: str, accounts: tuple[str, ...], bank: str = "", *, careless: bool = False) -> Agent:
+def make(
+    kind: str, name: str, accounts: tuple[str, ...], bank: str = "", *, careless: bool = False, cards: str = ""
+) -> Agent:
     """One of the demo's agents.
 
     Args:
@@ -233,6 +245,7 @@ def make(kind: str, name: str, accounts: tuple[str, ...], bank: str = "", *, car
         accounts: Ids of all accounts in order. Each account's peers are its two neighbours in this ring and the one opposite.
         bank: Address of the bank where orders are charged; "": they are not charged.
         careless: The cashier charges without a step, which is wrong. For demos that must fail.
+        cards: See `BankClient`.
     """
     match kind:
         case "account":
@@ -242,7 +255,7 @@ def make(kind: str, name: str, accounts: tuple[str, ...], bank: str = "", *, car
         case "intake":
             return Intake(name, first=CASHIER if bank else STAGES[0])
         case "cashier":
-            return Cashier(name, bank=BankClient(bank), careless=careless)
+            return Cashier(name, bank=BankClient(bank, cards), careless=careless)
         case "kitchen":
             return Stage(name, then=STAGES[1])
         case _:

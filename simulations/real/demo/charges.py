@@ -59,7 +59,7 @@ class BankProcess:
         return self.ledger.stat().st_size if self.ledger.exists() else 0
 
 
-async def start_bank(folder: Path) -> BankProcess:
+async def start_bank(folder: Path, host: str = "127.0.0.1") -> BankProcess:
     """Start the bank. Its ledger is ``bank.jsonl`` in `folder`.
 
     Raises:
@@ -68,7 +68,7 @@ async def start_bank(folder: Path) -> BankProcess:
     ledger = folder / "bank.jsonl"
     child = await children.start(
         "bank",
-        [sys.executable, "-m", "simulations.real.demo.outside", str(ledger), str(ANSWER_MS)],
+        [sys.executable, "-m", "simulations.real.demo.outside", str(ledger), str(ANSWER_MS), host],
         log=folder / "logs" / "bank.log",
     )
     try:

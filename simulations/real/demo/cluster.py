@@ -8,7 +8,7 @@ import secrets
 import sys
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 import aiohttp
 import msgspec
@@ -27,6 +27,16 @@ POLL_SECONDS = 0.02
 
 class ClusterFailed(SnapshotError):
     """A process of the cluster has failed. The message has the end of its log."""
+
+
+class Hosts(Protocol):
+    """A host for each process, with the process's name."""
+
+    addresses: dict[str, str]
+
+    def on(self, name: str) -> list[str]:
+        """The words before a command that is to run on this host."""
+        ...
 
 
 @dataclass
@@ -50,6 +60,7 @@ class LocalCluster:
         coordinator_count: Number of coordinators: 1, 3 or 5.
         variables: Variables that are added to the environment of every process.
         store_url: Where the epochs go; None: into the folder.
+        hosts: Where the processes run; None: all on loopback.
     """
 
     folder: Path
@@ -59,6 +70,7 @@ class LocalCluster:
     participants: dict[str, children.Child] = field(default_factory=dict)
     variables: dict[str, str] = field(default_factory=dict)
     store_url: str | None = None
+    hosts: Hosts | None = None
     _session: aiohttp.ClientSession | None = None
 
     @property
@@ -89,7 +101,8 @@ class LocalCluster:
         names = [coordinator_id(f"c{index + 1}") for index in range(self.coordinator_count)]
         ports = free_ports(2 * len(names))
         for index, name in enumerate(names):
-            http, raft = f"127.0.0.1:{ports[2 * index]}", f"127.0.0.1:{ports[2 * index + 1]}"
+            host = "127.0.0.1" if self.hosts is None else self.hosts.addresses[name]
+            http, raft = f"{host}:{ports[2 * index]}", f"{host}:{ports[2 * index + 1]}"
             self.coordinators.append(Coordinator(name, http, raft, self.folder / f"{name}.toml"))
         if len(names) > 1:
             make_certificates(self.folder / "tls", dict.fromkeys(names, ("127.0.0.1",)))
@@ -131,6 +144,8 @@ class LocalCluster:
             f'raft = "{one.raft}"',
             f"secret_file = {json.dumps(self.secret_file)}",
         ]
+        if self.hosts is not None:
+            text.append("allow_plain_http = true")
         if len(self.coordinators) > 1:
             tls = self.folder / "tls"
             text += ["[tls]", f"ca = {json.dumps(str(tls / 'ca.pem'))}"]
@@ -157,10 +172,13 @@ class LocalCluster:
         """Start one coordinator, perhaps again."""
         one.child = await children.start(
             one.id,
-            [sys.executable, "-m", "coordinator.runtime.service", "--config", str(one.config)],
+            [*self._on(one.id), sys.executable, "-m", "coordinator.runtime.service", "--config", str(one.config)],
             log=self.folder / "logs" / f"{one.id}.log",
             variables=self.variables,
         )
+
+    def _on(self, name: str) -> list[str]:
+        return [] if self.hosts is None else self.hosts.on(name)
 
     async def spawn_participant(self, spec: Spec, *, module: str = "simulations.real.demo.process") -> children.Child:
         """Start one participant process. Its first line of output says that it is ready (a member)."""
@@ -168,7 +186,7 @@ class LocalCluster:
         path.write_bytes(msgspec.json.encode(spec))
         child = await children.start(
             spec.id,
-            [sys.executable, "-m", module, str(path)],
+            [*self._on(spec.id), sys.executable, "-m", module, str(path)],
             log=self.folder / "logs" / f"{spec.id}.log",
             variables=self.variables,
         )

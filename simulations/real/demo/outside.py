@@ -1,6 +1,6 @@
 """The bank outside of the cluster: a process that charges cards and keeps a ledger of its own.
 
-``python -m simulations.real.demo.outside LEDGER.jsonl [ANSWER_MS]`` prints ``{"url": ...}`` and serves until its standard input ends, or SIGTERM.
+``python -m simulations.real.demo.outside LEDGER.jsonl [ANSWER_MS [HOST]]`` prints ``{"url": ...}`` and serves until its standard input ends, or SIGTERM.
 
 This bank has no idempotency: each request that reaches it is one more charge. It writes the charge to the ledger on its disk before
 it answers. So the ledger shows what was charged twice or never.
@@ -153,12 +153,12 @@ def read_ledger(path: Path) -> list[Charge]:
     return [msgspec.json.decode(line, type=Charge) for line in lines.splitlines()]
 
 
-async def serve(ledger: Path, answer_seconds: float) -> int:
-    """Serve on a free port of loopback until standard input ends. Returns the process's exit code."""
+async def serve(ledger: Path, answer_seconds: float, host: str = "127.0.0.1") -> int:
+    """Serve on a free port until standard input ends. Returns the process's exit code."""
     bank = OutsideBank(ledger, answer_seconds=answer_seconds)
     runner = web.AppRunner(bank.application(), access_log=None)
     await runner.setup()
-    site = web.TCPSite(runner, "127.0.0.1", 0)
+    site = web.TCPSite(runner, host, 0)
     await site.start()
     host, port = runner.addresses[0][:2]
     sys.stdout.write(json.dumps({"url": f"http://{host}:{port}"}) + "\n")
@@ -173,4 +173,6 @@ async def serve(ledger: Path, answer_seconds: float) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(asyncio.run(serve(Path(sys.argv[1]), float(sys.argv[2]) / 1000 if len(sys.argv) > 2 else 0.0)))
+    sys.exit(
+        asyncio.run(serve(Path(sys.argv[1]), float(sys.argv[2]) / 1000 if len(sys.argv) > 2 else 0.0, *sys.argv[3:4]))
+    )

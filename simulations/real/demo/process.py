@@ -12,6 +12,7 @@ import json
 import logging
 import sys
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -55,10 +56,19 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     """Address of the bank where orders are charged."""
     careless: bool = False
     """Charge orders without a step."""
+    cards: str = ""
+    """Address of a service that is asked before each charge."""
+    takes: bool = False
+    """Take the agents of participants that stay away."""
+    listen: str = ""
+
+    def make(self, kind: str, name: str) -> Agent:
+        """Make one of the bank's agents."""
+        return bank.make(kind, name, self.accounts, self.bank, careless=self.careless, cards=self.cards)
 
     def make_agents(self) -> list[Agent]:
         """Make the agents that this process hosts."""
-        made = [bank.make(kind, name, self.accounts, self.bank, careless=self.careless) for kind, name in self.agents]
+        made = [self.make(kind, name) for kind, name in self.agents]
         return [*made, *(tokens.Server(name, tokens=count) for name, count in self.servers)]
 
 
@@ -142,6 +152,8 @@ async def run(spec: Spec) -> int:
             store=spec.store,
             secret_file=spec.secret_file,
             targets=spec.targets,
+            takes={kind: partial(spec.make, kind) for kind in bank.KINDS if spec.takes},
+            listen=spec.listen,
             local=spec.local or None,
             durability="turn" if spec.durability == "turn" else "epoch",
         ) as participant,

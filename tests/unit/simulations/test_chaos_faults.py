@@ -1,8 +1,9 @@
 """The failures of a chaos run are a function of its seed."""
 
 from itertools import islice
+from typing import get_args
 
-from simulations.real.chaos.faults import FREEZE_MS, PAUSE_MS, WEIGHTS, faults
+from simulations.real.chaos.faults import FREEZE_MS, PAUSE_MS, WEIGHTS, NetworkKind, faults, network_rounds
 
 
 def test_same_seed_draws_the_same_failures():
@@ -19,3 +20,11 @@ def test_every_kind_comes_and_stays_within_its_bounds():
         assert set(fault.participants) <= set(range(4))
         assert len(fault.participants) == (len(set(fault.participants)) if fault.kind == "kill-participants" else 1)
     assert {len(fault.participants) for fault in drawn if fault.kind == "kill-participants"} == {2, 3, 4}
+
+
+def test_each_round_of_network_failures_has_every_kind_in_an_order_that_the_seed_draws():
+    rounds = list(islice(network_rounds(7, 4), 20))
+    assert rounds == list(islice(network_rounds(7, 4), 20)) != list(islice(network_rounds(8, 4), 20))
+    assert all(sorted(fault.kind for fault in each) == sorted(get_args(NetworkKind)) for each in rounds)
+    assert len({each[0].kind for each in rounds}) > 2
+    assert all(len(set(fault.participants)) == 2 for each in rounds for fault in each)
