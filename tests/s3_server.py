@@ -21,6 +21,8 @@ from tests.prerequisites import leave_out
 
 BUCKET = "epochs"
 KEY_ID, SECRET = "tester", "canary-secret-of-the-bucket"
+ADMIN_ID = "admin"
+"""It may make buckets, and has the same secret."""
 FAULTS = ["cut request", "cut answer", "cut body", "delay", "repeat", "500 after", 409, 429, 503]
 CODES = {
     403: "AccessDenied",
@@ -58,7 +60,8 @@ def seaweedfs(folder):
         "credentials": [{"accessKey": KEY_ID, "secretKey": SECRET}],
         "actions": ["Read", "Write", "List"],
     }
-    (folder / "s3.json").write_text(json.dumps({"identities": [rights]}))
+    admin = {"name": ADMIN_ID, "credentials": [{"accessKey": ADMIN_ID, "secretKey": SECRET}], "actions": ["Admin"]}
+    (folder / "s3.json").write_text(json.dumps({"identities": [rights, admin]}))
     names = [f"{part}.port{kind}" for part in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")]
     ports = dict(zip(names, free_ports(len(names)), strict=True))
     command = [

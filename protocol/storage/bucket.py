@@ -109,9 +109,10 @@ class BucketStore:
 
         def read(client: Client) -> dict[str, int]:
             pages = client.list(folder, chunk_size=_PAGE_KEYS)
-            return {each["path"].removeprefix(base): each["size"] for page in pages for each in page}
+            return {each["path"]: each["size"] for page in pages for each in page}
 
-        sizes = self._client.retrying(lambda: self._client.once("list", prefix, read))
+        found = self._client.listing(prefix, folder, read, one_level=False)
+        sizes = {path.removeprefix(base): size for path, size in found.items()}
         # Not every server sorts.
         keys = sorted(key for key in sizes if key.startswith(prefix) and all(map(SEGMENT.fullmatch, key.split("/"))))
         return ((key, sizes[key]) for key in keys)
@@ -166,8 +167,11 @@ class BucketStore:
 
 def folders_in(client: BucketClient) -> list[str]:
     """The names right below a URL, where clusters are."""
-    found = client.retrying(lambda: client.once("list", "", lambda each: each.list_with_delimiter()))
-    return sorted(found["common_prefixes"])
+
+    def read(each: Client) -> dict[str, int]:
+        return dict.fromkeys(each.list_with_delimiter()["common_prefixes"], 0)
+
+    return sorted(filter(SEGMENT.fullmatch, client.listing("", "", read, one_level=True)))
 
 
 def _holds(client: Client, path: str, data: bytes) -> bool:

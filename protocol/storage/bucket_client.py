@@ -8,11 +8,12 @@ import secrets
 import time
 from collections.abc import Callable
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
-from protocol.errors import ConfigError, StoreError
+from protocol.errors import ConfigError, StoreError, printable
 from protocol.limits import BUCKET_BYTES_PER_SECOND_MIN, BUCKET_SILENCE_SECONDS_MAX, BUCKET_TRIES_MAX
-from protocol.storage.credentials import find_credentials, read_file
+from protocol.storage.credentials import AWS_ENDPOINTS, find_credentials, hide_empty_variables, read_file
 from protocol.storage.urls import BUCKET_EXTRAS, bucket_of, scheme_of
 
 if TYPE_CHECKING:
@@ -29,16 +30,24 @@ _ADDRESS: Final = re.compile(r"(https?://)(?:[^/\s]*@)?([^/\s?]+)")
 _CAUSE: Final = re.compile(
     r"Connection refused|Connection reset|TimedOut|dns error|InvalidCertificate\(\s*\w+|IncompleteMessage|IncompleteBody"
 )
+_UNREADABLE_NAME: Final = re.compile(
+    r'Path "(.*?)" contained empty path segment|Error parsing Path "(.*?)": ', re.DOTALL
+)
 _UNNUMBERED: Final = (("not found: Bulk delete", 404), ("Wanted range starting at", 416))
 """Failures at Azure that obstore reports without a status."""
 _CREDENTIALS_HINT: Final = "check the credentials, their rights, and this machine's clock"
-_HINTS: Final = {
+_ARCHIVED_HINT: Final = "the object is archived: restore it, and remove the bucket's rule that archives objects"
+_HINTS: Final[dict[int | str, str]] = {
+    "InvalidObjectState": _ARCHIVED_HINT,
+    "BlobArchived": _ARCHIVED_HINT,
+    "ExpiredToken": "the credentials have expired; those in a file can be renewed without a restart",
     400: "check the region and the credentials",
     401: _CREDENTIALS_HINT,
     403: _CREDENTIALS_HINT,
     404: "check the endpoint, and that the bucket exists",
     501: "the server must support conditional writes",
 }
+"""By the server's code, or else by the status."""
 
 
 class RequestFailed(StoreError):
@@ -47,14 +56,18 @@ class RequestFailed(StoreError):
     Attributes:
         status: Of HTTP; 0: there was no answer.
         server_code: The server's word for it, such as ``NoSuchKey``; may be "".
+        unreadable_name: A listing has failed for an object's name.
     """
 
     status = 0
     server_code = ""
+    unreadable_name = False
 
     @property
     def passing(self) -> bool:
         """Whether another try may succeed."""
+        if self.unreadable_name or self.server_code == "BlobArchived":
+            return False
         return self.status in {0, 408, 409, 429, 500, 502, 503, 504} or self.server_code == "RequestTimeout"
 
 
@@ -70,7 +83,8 @@ class BucketClient:
         self._bucket, self._prefix = bucket_of(url)
         self.url = url.rstrip("/")
         self._silence = silence_seconds
-        self._clients: dict[float, Client] = {}
+        self._clients: dict[float, tuple[Client, dict[str, str]]] = {}
+        """Time limit -> a client, and the credentials that it was made with."""
         self._client(0)
 
     def once(self, operation: str, key: str, request: Callable[[Client], T], *, sends: int = 0) -> T:
@@ -81,16 +95,44 @@ class BucketClient:
         """
         from obstore.exceptions import BaseError
 
+        renewed = False
         try:
-            return request(self._client(sends))
+            while True:
+                client, credentials = self._client(sends)
+                try:
+                    return request(client)
+                except (BaseError, OSError) as error:
+                    failure = self._failure(operation, key, str(error))
+                if failure.status not in {400, 401, 403}:
+                    break
+                # A refused request has done nothing. So it is sent again at once if the files have newer credentials.
+                self._clients = {}
+                if renewed or self._client(sends)[1] == credentials:
+                    break
+                renewed = True
         except ConfigError as error:
             raise StoreError(operation, key, str(error)) from None
-        except (BaseError, OSError) as error:
-            failure = self._failure(operation, key, str(error))
-        if failure.status in {400, 401, 403}:
-            self._clients = {}  # the files may have newer credentials
         # Outside of the handler: obstore's error has the whole URL, which may hold a token.
         raise failure
+
+    def listing(
+        self, key: str, folder: str, read: Callable[[Client], dict[str, int]], *, one_level: bool
+    ) -> dict[str, int]:
+        """What `read` finds in a folder, or in the whole store for "". On S3 an object's strange name does not fail it."""
+        try:
+            return self.retrying(lambda: self.once("list", key, read))
+        except RequestFailed as failure:
+            if not failure.unreadable_name or self._scheme != "s3":
+                raise
+        from protocol.storage.s3_listing import list_folder
+
+        def connect(**settings: object) -> Client:
+            return self._connect(self._silence, "", settings)[0]
+
+        whole = "".join(f"{part}/" for part in (self._prefix, folder.rstrip("/")) if part)
+        by_hand = partial(list_folder, connect, whole, one_level=one_level, seconds=self._silence)
+        found = self.retrying(lambda: self.once("list", key, lambda _: by_hand()))
+        return {(whole + name).removeprefix(f"{self._prefix}/"): size for name, size in found.items()}
 
     def retrying(self, attempt: Callable[[], T], *, unanswered: bool = True) -> T:
         """Repeat an attempt while its failure may pass. `unanswered`: also if the server may still carry it out."""
@@ -106,30 +148,32 @@ class BucketClient:
             time.sleep((pause + secrets.randbelow(pause)) / 2000)
         return attempt()
 
-    def _client(self, sends: int) -> Client:
+    def _client(self, sends: int) -> tuple[Client, dict[str, str]]:
         # A server is silent during an upload, and a client has one time limit. So there is a client for each class of sizes.
         seconds = self._silence
         while sends > seconds * BUCKET_BYTES_PER_SECOND_MIN:
             seconds *= 4
         clients = self._clients
         if seconds not in clients:
-            clients[seconds] = self._connect(seconds)
+            clients[seconds] = self._connect(seconds, self._prefix, {})
         return clients[seconds]
 
-    def _connect(self, seconds: float) -> Client:
+    def _connect(self, seconds: float, prefix: str, settings: dict[str, object]) -> tuple[Client, dict[str, str]]:
         try:
             from obstore.exceptions import BaseError
             from obstore.store import AzureStore, GCSStore, S3Store
         except ImportError:
             extra = BUCKET_EXTRAS[self._scheme]
             raise ConfigError("store", f"{self.url} needs obstore: pip install 'cleancut[{extra}]'") from None
-        for name in ("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT") if self._scheme == "s3" else ():
-            if name in os.environ and not re.fullmatch(
-                r"https?://[\w.:\[\]-]+(/[\w./-]*)?", os.environ[name], re.ASCII
-            ):
-                raise ConfigError(name, "must be https://host[:port] or http://host[:port]")
         found = find_credentials(self._scheme, os.environ)
-        config: dict[str, Any] = dict(found)
+        endpoints = {name: os.environ.get(name, "") for name in AWS_ENDPOINTS} | {
+            "endpoint_url": found.get("endpoint", "")
+        }
+        for name, given in endpoints.items() if self._scheme == "s3" else ():
+            if given.strip() and not re.fullmatch(r"https?://[\w.:\[\]-]+(/[\w./-]*)?", given, re.ASCII):
+                raise ConfigError(name, "must be https://host[:port] or http://host[:port]")
+        hide_empty_variables()
+        config: dict[str, Any] = {**found, **settings}
         # Only an endpoint that the operator has written with http:// is without TLS.
         options: dict[str, Any] = {
             "allow_http": True,
@@ -142,9 +186,9 @@ class BucketClient:
                 options["root_certificate"] = read_file("AWS_CA_BUNDLE", bundle)
         kinds: dict[str, Callable[..., Client]] = {"s3": S3Store, "gs": GCSStore, "az": AzureStore}
         try:
-            return kinds[self._scheme](
+            client = kinds[self._scheme](
                 self._bucket,
-                prefix=self._prefix or None,
+                prefix=prefix or None,
                 config=config,
                 client_options=options,
                 # obstore would repeat a conditional write without telling, and then report our own object as another's.
@@ -152,6 +196,8 @@ class BucketClient:
             )
         except (BaseError, ValueError, OSError) as error:
             problem = str(error)
+        else:
+            return client, found
         for secret in found.values():
             problem = problem.replace(secret, "...")
         raise ConfigError("store", f"{self.url}: {problem.splitlines()[0][:300]}")
@@ -161,13 +207,19 @@ class BucketClient:
         status, code, address, cause = (each.search(text) for each in (_STATUS, _CODE, _ADDRESS, _CAUSE))
         place = f"{self.url} at {address[1]}{address[2]}" if address else self.url
         number = int(status[1]) if status else next((means for words, means in _UNNUMBERED if words in text), 0)
-        if status:
+        unreadable = _UNREADABLE_NAME.search(text) if operation == "list" else None
+        if unreadable:
+            name = printable(unreadable[1] or unreadable[2])
+            reason = f"{self.url} cannot be listed because of the name of the object {name}; it is not Cleancut's, so move it away"
+        elif status:
             reason = f"{place} answered {number} {code[1] if code else status[2].strip()}"
-            reason += f"; {_HINTS[number]}" if number in _HINTS else ""
+            hint = _HINTS.get(code[1] if code else "") or _HINTS.get(number)
+            reason += f"; {hint}" if hint else ""
         elif cause:
             reason = f"{place} gave no answer: " + re.sub(r"\(\s*", ", ", cause[0])
         else:
             reason = f"{place}: " + re.sub(r"https?://\S+", "...", text.partition("\n")[0])[:300]
         failure = RequestFailed(operation, key, reason, definite=operation in {"get", "list"})
         failure.status, failure.server_code = number, code[1] if code else ""
+        failure.unreadable_name = bool(unreadable)
         return failure

@@ -7,6 +7,8 @@ credentials are an error here, unless the operator asks for the machine's own.
 from __future__ import annotations
 
 import configparser
+import json
+import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
@@ -45,10 +47,12 @@ _ENOUGH: Final = {
     ),
 }
 """Sets of variables with which the client can sign in; the usual one is first."""
+AWS_ENDPOINTS: Final = ("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT")
+_OTHER_SIGN_INS: Final = frozenset({"sso_session", "sso_start_url", "role_arn", "credential_process"})
 
 
 def find_credentials(scheme: str, env: Mapping[str, str]) -> dict[str, str]:
-    """The secrets for obstore. It reads all other variables itself.
+    """The secrets for obstore, and the place that their profile names. It reads all other variables itself.
 
     Raises:
         ConfigError: There are none, or a file cannot be read. The message has no secret.
@@ -62,8 +66,16 @@ def find_credentials(scheme: str, env: Mapping[str, str]) -> dict[str, str]:
     def enough() -> bool:
         return found.get(MACHINE_VARIABLE) == "machine" or any(all(map(found.get, each)) for each in _ENOUGH[scheme])
 
+    place = {}
     if scheme == "s3" and not enough() and not found.keys() & names:
-        found.update(_aws_profile(found))
+        profile = _aws_profile(found)
+        found.update({name: profile.get(name.lower(), "") for name in names})
+        if not found.keys() & {"AWS_REGION", "AWS_DEFAULT_REGION"}:
+            place["region"] = profile.get("region", "")
+        if not found.keys() & AWS_ENDPOINTS:
+            place["endpoint"] = profile.get("endpoint_url", "")
+    if scheme == "gs" and not found.keys() & {"GOOGLE_SERVICE_ACCOUNT", *names}:
+        _check_google_file(found.get("GOOGLE_APPLICATION_CREDENTIALS", ""))
     if not enough():
         raise ConfigError(
             "store",
@@ -74,7 +86,9 @@ def find_credentials(scheme: str, env: Mapping[str, str]) -> dict[str, str]:
         # These go into headers. Google's key is a JSON document.
         if scheme != "gs" and not (found.get(name, "").isascii() and found.get(name, "").isprintable()):
             raise ConfigError(name, "must be one line of ASCII")
-    return {key: found[name] for name, key in names.items() if found.get(name)}
+    return {
+        key: value for key, value in (place | {names[name]: found.get(name, "") for name in names}).items() if value
+    }
 
 
 def read_file(variable: str, path: str) -> str:
@@ -89,19 +103,62 @@ def read_file(variable: str, path: str) -> str:
         raise ConfigError(variable, f"its file cannot be read: {error.strerror}") from None
 
 
+def hide_empty_variables() -> None:
+    """Obstore reads the process's variables itself, and takes an empty one for a key or a region. Compose files make such variables.
+
+    They stay in `os.environ`. They are not put back, since that may move the environment while another thread reads it.
+    """
+    for name, value in list(os.environ.items()):
+        # An empty AWS_PAGER means something to a child that runs the AWS command.
+        if name.startswith(("AWS_", "AZURE_", "GOOGLE_")) and not value.strip() and name != "AWS_PAGER":
+            os.unsetenv(name)
+
+
 def _aws_profile(env: Mapping[str, str]) -> dict[str, str]:
-    variable = "AWS_SHARED_CREDENTIALS_FILE"
-    path = env.get(variable)
-    if path is None:
-        if "HOME" not in env or not (usual := Path(env["HOME"], ".aws", "credentials")).is_file():
-            return {}
-        path = str(usual)
-    profiles = configparser.ConfigParser(interpolation=None)
-    try:
-        profiles.read_string(read_file(variable, path))
-    except configparser.Error:
-        raise ConfigError(variable, f"{path} is not a file of AWS profiles") from None
+    """The settings of the profile, from both files in which the AWS command keeps them."""
     profile = env.get("AWS_PROFILE", "default")
-    if profile not in profiles:
-        raise ConfigError("AWS_PROFILE", f"{path} has no profile {profile!a}")
-    return {name: profiles[profile].get(name, "") for name in _SECRETS["s3"]}
+    sections = {
+        "AWS_CONFIG_FILE": (
+            "config",
+            {f"profile {profile}", profile} if profile == "default" else {f"profile {profile}"},
+        ),
+        "AWS_SHARED_CREDENTIALS_FILE": ("credentials", {profile}),
+    }
+    found: dict[str, str] = {}
+    read = []
+    for variable, (usual, names) in sections.items():
+        path = env.get(variable) or os.path.join(env.get("HOME", os.devnull), ".aws", usual)
+        if not os.access(path, os.R_OK) and (variable not in env or usual == "config"):
+            continue
+        profiles = configparser.ConfigParser(interpolation=None, strict=False)
+        try:
+            profiles.read_string(read_file(variable, path))
+        except configparser.Error:
+            if usual == "config":
+                continue  # the keys in the other file may be all that is needed
+            raise ConfigError(variable, f"{path} is not a file of AWS profiles") from None
+        read.append(path)
+        for name in sorted(names & {*profiles}):
+            found |= {key: value for key, value in profiles[name].items() if value}
+    if read and not found and "AWS_PROFILE" in env:
+        raise ConfigError("AWS_PROFILE", f"there is no profile {profile!a} in {' or '.join(read)}")
+    if "aws_access_key_id" not in found and (other := sorted(found.keys() & _OTHER_SIGN_INS)):
+        raise ConfigError(
+            "AWS_PROFILE",
+            f"the profile {profile!a} signs in with {other[0]}, and only keys are read; "
+            f"get them with: aws configure export-credentials --profile {profile!a} --format env",
+        )
+    return found
+
+
+def _check_google_file(path: str) -> None:
+    try:
+        kind = json.loads(Path(path).read_bytes())["type"]
+    except (OSError, ValueError, LookupError, TypeError, RecursionError):
+        return  # obstore says what is wrong with it
+    if kind not in ("service_account", "authorized_user"):
+        raise ConfigError(
+            "GOOGLE_APPLICATION_CREDENTIALS",
+            f"its file has the type {kind!a:.60}, and only service_account and authorized_user are read; take a service "
+            f"account's key, or on Google's machines unset it and set {MACHINE_VARIABLE}=machine",
+        )

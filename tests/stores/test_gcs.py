@@ -4,9 +4,11 @@ import json
 import threading
 from urllib.parse import parse_qs, unquote, urlsplit
 
+import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
+from protocol.errors import StoreError
 from protocol.storage import connect
 from protocol.storage.conformance import CHECKS
 from tests.s3_server import faulty_proxy
@@ -79,3 +81,6 @@ def test_it_keeps_all_promises(tmp_path, monkeypatch):
         proxy.next("PUT", 429, "cut answer")
         store.put("a", b"x")
         assert model.objects == {"tests/shop/a": b"x"}
+        model.objects["tests/shop//note"] = b""
+        with pytest.raises(StoreError, match="the object tests/shop//note; it is not Cleancut's"):
+            store.list("")

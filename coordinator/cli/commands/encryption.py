@@ -10,6 +10,7 @@ import click
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.output import listed, note, plural, print_json, say
 from coordinator.cli.settings import looks_at_cluster
+from coordinator.cli.store_versions import note_earlier_versions
 from coordinator.cli.stored_epoch import reads_a_store
 from protocol.system.folder import FolderLock
 
@@ -117,6 +118,8 @@ def _encrypt(session: Session, opened: ObjectStore, keyring: Path) -> None:
         say(
             f"the store has key {done.key}: {plural(done.rewritten, 'object')} encrypted, {done.unchanged} had it already"
         )
+    if done.rewritten:
+        note_earlier_versions(opened.url, "the objects as they were before")
     if done.damaged:
         what = f"these objects are damaged, and stay as they were: {listed(done.damaged)}"
         raise Failure(Exit.INCONSISTENT, what, "`cleancut store check` names their epochs", shown=session.as_json)

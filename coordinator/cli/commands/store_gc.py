@@ -10,6 +10,7 @@ import click
 from coordinator.cli.keep_options import given_rules, keep_options
 from coordinator.cli.output import listed, plural, print_json, say, size
 from coordinator.cli.settings import looks_at_cluster
+from coordinator.cli.store_versions import note_earlier_versions
 
 if TYPE_CHECKING:
     from coordinator.cli.settings import Session
@@ -42,6 +43,8 @@ def gc(session: Session, *, dry_run: bool, thorough: bool, give_up: tuple[int, .
         print_json(report)
     else:
         _print(report)
+    if thorough and not dry_run:
+        note_earlier_versions(session.description.get("store"), "what was removed")
 
 
 def _print(report: dict[str, Any]) -> None:
