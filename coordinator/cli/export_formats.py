@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import shutil
+import re
 import tempfile
 from contextlib import closing
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
@@ -81,6 +81,7 @@ def _text(key: object) -> str:
 def write_safetensors(rows: Iterable[Row], file: BinaryIO, folder: Path | None) -> None:
     """All arrays in the state, named ``agent/field/key/...``. Their elements wait in `folder` until the header is known."""
     tensors: dict[str, tuple[arrays.Header, int]] = {}
+    starts: dict[str, int] = {}
     with tempfile.TemporaryFile(dir=folder) as body:
         for row in rows:
             start = f"{row.agent}/{row.field}" + ("" if row.key is None else f"/{_text(row.key)}")
@@ -89,15 +90,24 @@ def write_safetensors(rows: Iterable[Row], file: BinaryIO, folder: Path | None) 
                     raise Failure(
                         Exit.FAILED, f"two arrays would have the name {name}", "export other agents with --agent"
                     )
-                if header.dtype in arrays.SAFETENSORS_DTYPES:
+                if header.dtype in arrays.EXPORTED_DTYPES:
+                    starts[name] = body.tell()
                     tensors[name] = header, body.write(elements)
                 else:
                     note(f"{name} is left out: safetensors has no dtype {header.dtype}")
         if not tensors:
             raise Failure(Exit.NOT_FOUND, "the state has no arrays", "take another --format")
+        # The format allows no gaps. With the widest elements first, each array is aligned for a reader that maps the file.
+        tensors = dict(sorted(tensors.items(), key=lambda each: -_bits(each[1][0].dtype)))
         file.write(arrays.safetensors_header(tensors, {"format": "pt"}))
-        body.seek(0)
-        shutil.copyfileobj(body, file)
+        for name, (_, size) in tensors.items():
+            body.seek(starts[name])
+            file.writelines(body.read(min(MIB, size - done)) for done in range(0, size, MIB))
+
+
+def _bits(dtype: str) -> int:
+    found = re.search(r"\d+", dtype)
+    return int(found[0]) if found else 8
 
 
 def _arrays(name: str, value: object) -> Iterator[tuple[str, arrays.Header, memoryview]]:

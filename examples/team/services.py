@@ -16,9 +16,14 @@ def write_card(occasion: str) -> str:
     prompt = f"Write one sentence for a greeting card. The occasion: {occasion}"
     body = {"model": settings.MODEL, "messages": [{"role": "user", "content": prompt}]}
     headers = {"Content-Type": "application/json", "Authorization": f"Bearer {settings.MODEL_KEY}"}
+    headers["User-Agent"] = "cleancut-team"  # some firewalls refuse the one of urllib
     request = Request(f"{settings.MODEL_URL.rstrip('/')}/chat/completions", json.dumps(body).encode(), headers)
     with urlopen(request, timeout=120) as answer:
-        return json.load(answer)["choices"][0]["message"]["content"]
+        choice = json.load(answer)["choices"][0]
+    # What a step returns is recorded for good. After an error the model is asked again.
+    if not choice["message"].get("content"):
+        raise RuntimeError(f"the model gave no text; its finish_reason is {choice.get('finish_reason')}")
+    return choice["message"]["content"]
 
 
 def charge(order: str, cents: int, *, token: str) -> str:

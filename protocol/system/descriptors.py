@@ -7,7 +7,9 @@ because objects in the child still have their numbers. The program's own descrip
 
 from __future__ import annotations
 
+import fcntl
 import os
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
@@ -17,23 +19,29 @@ FINDERS: Final[list[Callable[[list[int]], list[int]]]] = []
 """Called in the child with our descriptors. They name further ones, such as connections that a listening socket has accepted."""
 _ours: Final[dict[int, tuple[int, int]]] = {}
 """Descriptor -> device and inode. They tell whether the number is in use for something else by now."""
+_MARK: Final = os.O_APPEND
+"""On macOS every TCP socket has inode 0. There ours get this flag, which means nothing to a socket, so no program sets it."""
 
 
 def keep_from_children(descriptor: int) -> None:
     """Forked children do not get this descriptor."""
-    _ours[descriptor] = _identity(descriptor)
+    if _identity(descriptor)[1] == 0:
+        with suppress(OSError):  # its connection is gone already
+            fcntl.fcntl(descriptor, fcntl.F_SETFL, fcntl.fcntl(descriptor, fcntl.F_GETFL) | _MARK)
+    if (identity := _identity(descriptor))[1] > 0:
+        _ours[descriptor] = identity
 
 
 def _identity(descriptor: int) -> tuple[int, int]:
     try:
         found = os.fstat(descriptor)
+        return found.st_dev, found.st_ino or fcntl.fcntl(descriptor, fcntl.F_GETFL) & _MARK
     except OSError:  # it is closed
         return (-1, -1)
-    return found.st_dev, found.st_ino
 
 
 def _drop() -> None:
-    ours = [each for each, identity in _ours.items() if identity[1] >= 0 and _identity(each) == identity]
+    ours = [each for each, identity in _ours.items() if _identity(each) == identity]
     _ours.clear()
     if ours:
         ours += [each for find in FINDERS for each in find(ours)]

@@ -32,6 +32,8 @@ SAFETENSORS_DTYPES: Final = {
     "float8_e4m3fn": "F8_E4M3",
     "float8_e5m2": "F8_E5M2",
 }
+EXPORTED_DTYPES: Final = SAFETENSORS_DTYPES | {"complex64": "C64"}
+"""In an extension complex64 has a line of JSON, as in the data that is stored already."""
 _DTYPES: Final = {theirs: ours for ours, theirs in SAFETENSORS_DTYPES.items()}
 
 
@@ -48,7 +50,7 @@ def safetensors_header(tensors: dict[str, tuple[Header, int]], metadata: dict[st
     described: dict[str, object] = {"__metadata__": metadata}
     end = 0
     for name, (header, size) in tensors.items():
-        dtype = SAFETENSORS_DTYPES[header.dtype]
+        dtype = EXPORTED_DTYPES[header.dtype]
         described[name] = {"dtype": dtype, "shape": header.shape, "data_offsets": [end, end + size]}
         end += size
     text = msgspec.json.encode(described)

@@ -44,7 +44,7 @@ def project(tmp_path):
     return tmp_path / "my team"
 
 
-def test_the_demo_of_a_new_project_asks_its_model_once_for_each_order(project):
+def test_the_demo_of_a_new_project_asks_its_model_again_only_after_a_refusal(project):
     prompts = []
 
     class Model(BaseHTTPRequestHandler):
@@ -52,7 +52,8 @@ def test_the_demo_of_a_new_project_asks_its_model_once_for_each_order(project):
             prompts.append(json.loads(self.rfile.read(int(self.headers["Content-Length"])))["messages"][0]["content"])
             self.send_response(200 if self.path == "/v1/chat/completions" else 404)
             self.end_headers()
-            self.wfile.write(b'{"choices": [{"message": {"content": "Hooray!"}}]}')
+            text = "Hooray!" if len(prompts) > 1 and "urllib" not in self.headers["User-Agent"] else None
+            self.wfile.write(json.dumps({"choices": [{"message": {"content": text}}]}).encode())
 
     with HTTPServer(("127.0.0.1", 0), Model) as server:
         threading.Thread(target=server.serve_forever).start()
@@ -63,7 +64,7 @@ def test_the_demo_of_a_new_project_asks_its_model_once_for_each_order(project):
             server.shutdown()
     assert "SIGTERM to the reviewer: it ends with 0" in out
     assert "o2: Hooray!\neach order was charged once and sent once" in out
-    assert [prompt.split()[-1] for prompt in prompts] == ["birthday", "wedding"]
+    assert [prompt.split()[-1] for prompt in prompts] == ["birthday", "birthday", "wedding"]
 
 
 def test_the_tests_of_a_new_project_pass_and_its_simulation_finds_a_lost_order(project):

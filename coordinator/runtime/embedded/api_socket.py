@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import socket
+import tempfile
 from contextlib import ExitStack
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from protocol.system.descriptors import keep_from_children
@@ -17,6 +19,7 @@ if TYPE_CHECKING:
 _NAME: Final = "api.sock"
 _PATH_BYTES_MAX: Final = 100
 """Systems take about so much as the address of a Unix socket."""
+_SHORT_FOLDER: Final = "/tmp"  # noqa: S108 - TMPDIR may be too long itself
 _CONNECT_SECONDS: Final = 3.0
 
 
@@ -39,15 +42,27 @@ def remove(folder: Path) -> None:
 
 
 def _open(folder: Path, attach: Callable[[socket.socket, str], None]) -> socket.socket:
-    address = str(folder / COORDINATOR_NAME / _NAME)
-    with ExitStack() as always, ExitStack() as on_error:
-        if len(os.fsencode(address)) > _PATH_BYTES_MAX:
-            descriptor = os.open(folder / COORDINATOR_NAME, os.O_RDONLY | os.O_DIRECTORY)
-            always.callback(os.close, descriptor)
-            address = f"/proc/self/fd/{descriptor}/{_NAME}"
+    with ExitStack() as on_error:
         opened = on_error.enter_context(socket.socket(socket.AF_UNIX))
         keep_from_children(opened.fileno())
         opened.settimeout(_CONNECT_SECONDS)
-        attach(opened, address)
+        _by_a_short_address(folder / COORDINATOR_NAME, partial(attach, opened))
         on_error.pop_all()
     return opened
+
+
+def _by_a_short_address(folder: Path, attach: Callable[[str], None]) -> None:
+    if len(os.fsencode(folder / _NAME)) <= _PATH_BYTES_MAX:
+        return attach(str(folder / _NAME))
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        return attach(f"/proc/self/fd/{descriptor}/{_NAME}")
+    except FileNotFoundError:
+        if not os.access(_SHORT_FOLDER, os.W_OK):
+            raise
+    finally:
+        os.close(descriptor)
+    # macOS has no /proc. A link works everywhere, but needs a folder that can be written, which a container may lack.
+    with tempfile.TemporaryDirectory(prefix="cleancut-", dir=_SHORT_FOLDER) as short:
+        os.symlink(folder.absolute(), f"{short}/folder")
+        return attach(f"{short}/folder/{_NAME}")

@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 import safetensors.numpy
 
+from coordinator.cli.export_formats import write_safetensors
 from coordinator.cli.root import run
 from participant import Agent, Context, handler, keyed, value
 from participant.testing import Cluster
@@ -21,8 +22,12 @@ from participant.testing.cluster import SECRET
 from protocol.epochs.signatures import public_pem, read_public_key
 from protocol.errors import ObjectCorrupt
 from protocol.keys import ClusterKeys
+from protocol.limits import MIB
 from protocol.offline.archive import Archive
+from protocol.offline.rows import Row
 from protocol.storage import open_store
+from protocol.values import arrays
+from tests.doc_pages import ROOT, blocks
 
 ODD = "'; DROP TABLE entries; --\n\x1b[2Jé"
 
@@ -100,6 +105,27 @@ def test_arrays_become_a_safetensors_file(cleancut):
     cleancut("epoch export 1 --agent shop/b -o w.safetensors")
     found = {name: array.tolist() for name, array in safetensors.numpy.load_file("w.safetensors").items()}
     assert found == {"shop/b/weights/bias": [0, 1, 2], "shop/b/weights/grid": [[1, 0], [0, 1]]}
+
+
+def test_each_exported_array_is_aligned_and_complex_ones_are_there():
+    kinds = ("bool", "float32", "int8", "complex64", "float16", "int64")
+    written = {kind: np.arange(3).astype(kind) for kind in kinds} | {"large": np.arange(MIB + 1, dtype="int32")}
+    file = io.BytesIO()
+    write_safetensors(
+        [Row("a/b", "state", name, None, arrays.written(each)) for name, each in written.items()], file, None
+    )
+    data = file.getvalue()
+    found, start = safetensors.numpy.load(data), 8 + int.from_bytes(data[:8], "little")
+    for name, array in written.items():
+        np.testing.assert_array_equal(found[f"a/b/{name}"], array, strict=True)
+        assert (start + json.loads(data[8:start])[f"a/b/{name}"]["data_offsets"][0]) % array.itemsize == 0
+
+
+def test_the_query_of_the_guide_runs(cleancut):
+    cleancut("epoch export 1 -o a.sqlite")
+    [query] = blocks(ROOT / "docs/exports.md", "sql")
+    with closing(sqlite3.connect("a.sqlite")) as database:
+        assert database.execute(query.text.replace("cents", "paid")).fetchall() == [("shop/a", 20), ("shop/b", 20)]
 
 
 def test_a_hook_changes_or_drops_rows_and_one_that_fails_leaves_no_file(cleancut):
