@@ -39,6 +39,7 @@ class AnsweredCalls:
         """By the id of the call's message."""
         self._undone: list[tuple[int, AnsweredCall]] = []
         """Each with the end of its alert."""
+        self._alerts: list[Alert] | None = None
         self._settled = (0, 0)
 
     def add(self, message: bytes, call: AnsweredCall) -> None:
@@ -68,13 +69,21 @@ class AnsweredCalls:
         }
         self._undone += ((now + UNDONE_CALLS_ALERT_NS, each) for each in undone)
         del self._undone[:-ANSWERED_CALLS_MAX]
+        if undone:
+            self._alerts = None
         return undone
 
     def undone(self, now: int) -> list[AnsweredCall]:
         """The calls whose alert lasts."""
         if self._undone and self._undone[0][0] <= now:
-            self._undone = [each for each in self._undone if each[0] > now]
+            self._undone, self._alerts = [each for each in self._undone if each[0] > now], None
         return [call for _, call in self._undone]
+
+    def alerts(self, now: int) -> list[Alert]:
+        """The alerts about these calls. They are kept, since each heartbeat asks."""
+        if self._alerts is None or (self._undone and self._undone[0][0] <= now):
+            self._alerts = undone_alerts(self.undone(now))
+        return self._alerts
 
 
 def names_by_agent(calls: Iterable[AnsweredCall]) -> dict[str, list[str]]:

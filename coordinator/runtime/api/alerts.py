@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.leader.placement import renamed_in_words
 from coordinator.runtime.api.restarts import restarts
+from coordinator.runtime.api.takeover import takeover, undone_at_the_gone
 from coordinator.runtime.http.errors import ApiError
 from coordinator.runtime.participants.alerts import AlertEvents, alerts, counted, not_known
 from protocol.control.alerts import SUSPENDED, Alert, Alerts
@@ -51,11 +52,11 @@ class ClusterAlerts:
         self._events.reported(participant, alerts({participant: reported}, {}))
 
     def here(self) -> dict[str, Any]:
-        """``alerts``, ``waiting`` and ``restarts`` of the status. All are None unless this coordinator leads."""
+        """``alerts``, ``waiting``, ``restarts`` and ``takeover`` of the status. All are None unless this coordinator leads."""
         service = self._service
         live, hub, participants = service.live, service.driver.hub, service.ledger.participants
         if live is None:
-            return {"waiting": None, "alerts": None, "restarts": None}
+            return {"waiting": None, "alerts": None, "restarts": None, "takeover": None}
         records = [record for record in participants.all() if record.live]
         known: dict[str, Alerts] = {}
         unknown = {member.id: "lost" for member in participants.lost_members()}
@@ -71,7 +72,10 @@ class ClusterAlerts:
         for part in service.ledger.state.suspended:
             suspended = _suspended(part, live.resume_trouble(part), records)
             known[part.participant] = known.get(part.participant, Alerts()).plus([suspended])
+        for participant, undone in undone_at_the_gone(service).items():
+            known[participant] = known.get(participant, Alerts()).plus(undone)
         return {
+            "takeover": takeover(service),
             "waiting": hub.waiting.document(records),
             "alerts": alerts(known, unknown),
             "restarts": restarts({record.id: hub.restart_of(record.session) for record in records}),

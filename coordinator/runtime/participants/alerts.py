@@ -21,6 +21,7 @@ from protocol.control.alerts import (
     RETRYING,
     STOPPED,
     SUSPENDED,
+    UNDONE_CALLS,
     UNREACHABLE_PEER,
     Alert,
     Alerts,
@@ -80,6 +81,12 @@ _WORDS: Final = {
         "outputs in doubt",
         "it is not sent again; the log of {participant} has each key, so look them up at the service",
     ),
+    UNDONE_CALLS: Words(
+        "answered call was undone",
+        "answered calls were undone",
+        "their callers may hold replies that count no more: post each again with its token, and compare; "
+        "the logs of {participant} and of the leader have all tokens",
+    ),
     DEADLOCK: Words(
         "circle of calls",
         "circles of calls",
@@ -131,7 +138,7 @@ def alert(participant: str, found: Alert) -> dict[str, Any]:
     """Something that holds work up, and what to do about it."""
     hint = words_of(found.kind).hint.format(participant=participant, agent=shlex.quote(found.agent), peer=found.peer)
     return {
-        # disk-full, blocked-loop, unreachable-peer, failed-start, cannot-wake, stopped, dead-letters, output-in-doubt, deadlock, suspended, missing-agent or retrying
+        # disk-full, blocked-loop, unreachable-peer, failed-start, cannot-wake, stopped, dead-letters, output-in-doubt, undone-calls, deadlock, suspended, missing-agent or retrying
         "kind": found.kind,
         "participant": participant,  # that reports it
         "agent": found.agent or None,  # that it concerns; null: none

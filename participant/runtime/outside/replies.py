@@ -24,7 +24,7 @@ from participant.runtime.base.part import Part
 from participant.runtime.outside.stored_replies import StoredReplies
 from participant.state.encoding.protobuf import is_protobuf, protobuf_to_json
 from protocol.calls import ANSWERED, ELSEWHERE, FAILED, NO_REPLY, NO_REPLY_REASON, PENDING, encode
-from protocol.control.answered import AnsweredCall, AnsweredCalls, undone_alerts, undone_lines
+from protocol.control.answered import AnsweredCall, AnsweredCalls, undone_lines
 from protocol.control.messages import Consulted
 from protocol.epochs.contents import decode_value
 from protocol.errors import SnapshotError
@@ -315,7 +315,7 @@ class Replies(Part):
 
     def alerts(self) -> list[Alert]:
         """See `Part`."""
-        return undone_alerts(self.answered.undone(self._core.clock.now()))
+        return self.answered.alerts(self._core.clock.now())
 
     def dropped(self, epoch: int) -> None:
         """See `Part`."""

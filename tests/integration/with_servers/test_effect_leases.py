@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 import pytest
 
+from coordinator.cli.commands.cluster import _takeover_line
 from participant import Agent, Context, DidNotHappen, Participant, handler
 from participant.hooks import Hook
 from participant.machine import lease
@@ -32,6 +33,11 @@ def short_leases(monkeypatch):
 class Order:
     name: str
     how: str = "async"
+
+
+@dataclass
+class Ticket:
+    pass
 
 
 class Outside:
@@ -74,6 +80,10 @@ class Desk(Agent, kind="desk"):
         else:
             charge = outside.charge if order.how == "async" else outside.charge_in_thread
             await ctx.step(charge, order.name, resolve=outside.find)
+
+    @handler
+    def on_ticket(self, ctx: Context, ticket: Ticket) -> str:
+        return self._outside.host
 
 
 class Host:
@@ -229,3 +239,47 @@ async def test_a_machine_that_sleeps_between_the_claim_and_the_call_asks_again(t
         host.mount_store()
         await until(lambda: host.participant.statistics()["steps_done"] == 2)
         assert (len(book), host.outside.found_at) == (1, [])
+
+
+async def test_answered_calls_that_a_takeover_undoes_are_counted_before_and_named_afterwards(tmp_path, caplog):
+    async with hosts(tmp_path, takeover_after_ms=1, durability="turn") as (made, _, start):
+        old, new = await start("old", "a"), await start("new", "b", takes=True)
+
+        async def call(desk, token):
+            body = {"type": "Ticket", "token": token, "body": {}}
+            _, document, _ = await made.call("POST", f"/v1/agents/desk/{desk}/messages?wait=20s", body)
+            return document["reply"]
+
+        async def status():
+            return await made.get("/v1/status")
+
+        async def counted():
+            return (await status())["takeover"] == {
+                "epoch": 1,
+                "answered_calls": 4,
+                "participants": {"old": 2, "new": 2},
+            }
+
+        async def named():
+            listed = [each for each in (await status())["alerts"]["listed"] if each["kind"] == "undone-calls"]
+            return len(listed) == 2 and {(each["participant"], each["agent"]): each["detail"] for each in listed}
+
+        await call("a", "saved")
+        await until(lambda: triggered(made))
+        await made.epoch(1, "committed")
+        assert [await call("a", each) for each in ("saved", "t\u00e4 1", "t\u00e4 1")] == ["old"] * 3
+        await new.participant.call("desk/a", Ticket(), token="from a peer")
+        await call("b", "t2")
+        await new.participant.call("desk/b", Ticket(), token="in process")
+        await until(counted)
+        assert _takeover_line((await status())["takeover"]).startswith(
+            "would undo everybody's turns since epoch 1, with 4 answered calls (2 at"
+        )
+        old.line.cut()
+        assert await until(named) == {
+            ("old", "desk/a"): "tokens t\u00e4 1, from a peer",
+            ("new", "desk/b"): "tokens t2, in process",
+        }
+        assert "undone-calls" in [each["name"] for each in (await status())["problems"]]
+        assert "['t2', 'in process']" in caplog.text
+        assert "from a peer" in made.c1.text()

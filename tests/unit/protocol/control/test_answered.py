@@ -19,11 +19,12 @@ def test_an_epoch_saves_the_calls_before_its_cut_and_a_rollback_undoes_the_other
     calls = AnsweredCalls()
     _, _, late, later = (note(calls, f"t{after}", after) for after in (2, 3, 4, 5))
     assert calls.settle(FIRST, 3, 0) == []
-    assert len(calls.unsaved) == 3
+    assert (len(calls.unsaved), calls.alerts(0)) == (3, [])
     assert calls.settle(BACK_TO_4, 0, 10) == [late, later]  # the commit of epoch 4 was not heard
     assert (calls.settle(BACK_TO_4, 4, 11), calls.unsaved) == ([], {})
     assert calls.undone(9 + UNDONE_CALLS_ALERT_NS) == [late, later]
-    assert calls.undone(10 + UNDONE_CALLS_ALERT_NS) == []
+    assert [each.detail for each in calls.alerts(11)] == ["tokens t4, t5"]
+    assert calls.alerts(10 + UNDONE_CALLS_ALERT_NS) == []
 
 
 def test_a_reply_that_a_rollback_or_a_commit_has_overtaken_is_judged_too():
