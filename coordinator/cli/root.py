@@ -33,6 +33,7 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
         "coordinator.cli.commands.agent:agent",
         "Single agents: where they are, what they did; move or resume one.",
     ),
+    "backup": ("coordinator.cli.commands.backup:backup", "Copy a folder or cluster, also while it runs."),
     "completion": ("coordinator.cli.commands.completion:completion", "Print the completion script of a shell."),
     "coordinator": ("coordinator.cli.commands.serve:coordinator", "Run one coordinator."),
     "dead-letters": (
@@ -54,6 +55,7 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
     "participants": ("coordinator.cli.commands.cluster:participants", "The participants and what they are doing."),
     "policy": ("coordinator.cli.commands.policy:policy", "When epochs are started: show it, change it."),
     "questions": ("coordinator.cli.commands.questions:questions", "What agents ask of people; answer it."),
+    "recover": ("coordinator.cli.commands.recover:recover", "Go on after data was lost, or from a backup."),
     "status": ("coordinator.cli.commands.cluster:status", "The cluster at a glance."),
     "store": ("coordinator.cli.commands.store:store", "The store of epochs: check it, see what fills it, copy it."),
     "topology": ("coordinator.cli.commands.cluster:topology", "Members and channels."),

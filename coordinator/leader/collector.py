@@ -23,7 +23,7 @@ from itertools import groupby
 from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.leader.collector_jobs import Delete, Failed, Garbage, Listed, ListStore, Mark
-from coordinator.leader.events import CollectRequested, RoundEnded, RunJob
+from coordinator.leader.events import CollectRequested, ReadmitRequested, RoundEnded, RunJob
 from coordinator.leader.needed_epochs import held
 from coordinator.ledger.commands import RetainCommand, RetireCommand
 from coordinator.ledger.records import COMMITTED, SEALED, STARTED
@@ -144,13 +144,24 @@ class Collector:
         else:
             context.propose(("retain",), RetainCommand(rules=event.rules), request=event.request)
 
+    def _readmit(self, event: ReadmitRequested) -> None:
+        context, round_ = self._context, self._round
+        if context.proposals.busy("readmit") or context.proposals.busy("retire") or (round_ and round_.stages):
+            context.refuse(event.request, "busy", "the store is being cleaned; try again")
+            return
+        context.propose(("readmit",), event.command, request=event.request)
+        if round_ is not None:
+            self._start(round_.asked)  # it may have chosen this epoch's objects as garbage
+
     def look_soon(self) -> None:
         """Fewer epochs may be kept now."""
         self._soon = True
 
-    def requested(self, event: CollectRequested | RetentionChanged) -> None:
-        """An operator sets the rules, or asks for a round, which begins after the one that runs."""
-        if not isinstance(event, CollectRequested):
+    def requested(self, event: CollectRequested | RetentionChanged | ReadmitRequested) -> None:
+        """An operator sets the rules, has an epoch kept again, or asks for a round, which begins after the one that runs."""
+        if isinstance(event, ReadmitRequested):
+            self._readmit(event)
+        elif not isinstance(event, CollectRequested):
             self._change_rules(event)
         elif self._pace is None or not (event.dry_run or self._context.ledger.state.collects):
             self._context.refuse(
@@ -195,6 +206,8 @@ class Collector:
     def keep(self, now: Instant) -> None:
         """Do what is missing."""
         round_ = self._round
+        if self._context.proposals.busy("readmit"):
+            return
         if round_ is not None and round_.listed is not None and not self._uploads_go_on(round_.through):
             listed, round_.listed = round_.listed, None
             self._mark(round_, listed, now)
@@ -261,6 +274,7 @@ class Collector:
                 (number for number, record in state.epochs.items() if record.retired),
             ),
             uncommitted=frozenset(number for number, record in state.epochs.items() if record.state != COMMITTED),
+            skipped=state.skipped,
             snapshots=(*(part.snapshot for part in state.suspended), *reported),
             unfinished=any(record.epoch <= round_.through for record in sealed),
             rules=rules,

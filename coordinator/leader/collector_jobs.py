@@ -37,7 +37,9 @@ class Mark:
     retired: frozenset[int]
     """Before, or in this round."""
     uncommitted: frozenset[int]
-    """What lies under the manifest's key of these stays."""
+    """What lies under the manifest's key of these stays, with all that it names."""
+    skipped: tuple[tuple[int, int], ...] = ()
+    """Runs of numbers that this ledger has never given to an epoch."""
     snapshots: tuple[str, ...]
     """Local snapshots of suspended agents and of sealed epochs."""
     unfinished: bool

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from coordinator.leader.assembler import AssemblyRequest
     from coordinator.leader.collector_jobs import Job, Outcome
     from coordinator.ledger import Command, CommandId, Result
+    from coordinator.ledger.commands import ReadmitCommand
     from coordinator.policy import PolicySettings
     from coordinator.retention import Retention
     from protocol.control.messages import ToCoordinator, ToParticipant
@@ -286,6 +287,13 @@ class ForgetRequested(Plain, frozen=True, kw_only=True):
     participant: str
 
 
+class ReadmitRequested(Plain, frozen=True, kw_only=True):
+    """An operator restores an epoch of a store that was put back from a backup; answered by `Answer`."""
+
+    request: str
+    command: ReadmitCommand
+
+
 class RetentionChanged(Plain, frozen=True, kw_only=True):
     """An operator wants other rules of retention; answered by `Answer`."""
 
@@ -345,6 +353,7 @@ Event: TypeAlias = (
     | PinRequested
     | UnpinRequested
     | ForgetRequested
+    | ReadmitRequested
     | RetentionChanged
     | CollectRequested
     | JobEnded

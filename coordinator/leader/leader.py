@@ -59,6 +59,7 @@ from coordinator.leader.events import (
     PolicyChanged,
     Probed,
     ProcessEnded,
+    ReadmitRequested,
     RestoreRequested,
     RetentionChanged,
     SetTimer,
@@ -324,7 +325,7 @@ class Leader:
                 self._name_requested(event)
             case ForgetRequested():
                 self._forget_requested(event)
-            case RetentionChanged() | CollectRequested():
+            case RetentionChanged() | CollectRequested() | ReadmitRequested():
                 if self._active:
                     self.collector.requested(event)
                 else:
@@ -365,7 +366,7 @@ class Leader:
         self.collector.begin(now)
         self._handovers.begin()
         if self._ledger.state.policy is None:
-            if self._first_retention is not None:
+            if self._first_retention is not None and self._ledger.state.retention is None:
                 self._context.propose(("retain",), RetainCommand(rules=self._first_retention))
             self._context.propose(("configure",), ConfigureCommand(policy=self._first_policy))
         state = self._ledger.state

@@ -102,7 +102,8 @@ class RestorePoints:
             and ledger.lineage.descends_from(number)
         ]
         if not older:
-            return f"no committed epoch can be read; epoch {wanted}: {self._spoilt[wanted]}"
+            way_out = "if the store was lost or put back from a copy, see `cleancut recover --help`"
+            return f"no committed epoch can be read; epoch {wanted}: {self._spoilt[wanted]}; {way_out}"
         if ledger.policy.fallback == "refuse":
             return (
                 f"epoch {wanted} cannot be restored, and the policy refuses to go back to {older[0]} by itself (fallback): "

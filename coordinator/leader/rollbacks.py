@@ -29,7 +29,7 @@ from coordinator.ledger import (
     RollbackCommand,
 )
 from coordinator.ledger.commands import agents_that_fit, command_bytes, sentence
-from coordinator.ledger.records import FAILED, SEALED
+from coordinator.ledger.records import FAILED, SEALED, SUPERSEDED
 from coordinator.ledger.shards import placed_shards
 from protocol.ids import Instant
 from protocol.limits import (
@@ -191,6 +191,9 @@ class Rollbacks:
             # The policy does not matter here: without this rollback the fork never runs.
             live = any(record.live for record in ledger.state.participants.values())
             return f"this cluster begins as a fork of epoch {origin.epoch} of {origin.cluster}" if live else ""
+        record = ledger.state.rollback
+        if record is not None and record.state == SUPERSEDED and not ledger.state.stopped:
+            return record.cause  # see `coordinator.ledger.recovery`; here, too, the policy does not matter
         if ledger.policy.recovery != "auto" or ledger.state.policy is None or ledger.state.stopped:
             return ""
         lost = ledger.participants.lost_members()
@@ -199,7 +202,6 @@ class Rollbacks:
             why = "" if first is None else first.cause or first.before
             more = f" and {len(lost) - 1} more" if len(lost) > 1 else ""
             return f"{lost[0].id}{more} lost{': ' if why else ''}{why[:CAUSE_CHARS]}"
-        record = ledger.state.rollback
         if record is not None and record.state == FAILED:
             return f"{record.participant} could not be restored: {record.failure[:CAUSE_CHARS]}"
         return ""

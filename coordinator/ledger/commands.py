@@ -514,6 +514,21 @@ class RetireCommand(CommandBase, frozen=True, kw_only=True, tag="retire"):
     """By which they were chosen. Rules and incarnation must still be the same."""
 
 
+class ReadmitCommand(CommandBase, frozen=True, kw_only=True, tag="readmit"):
+    """The store was put back from a backup. Keep this epoch of it again, which retention had removed."""
+
+    kind: ClassVar[str] = "readmit"
+    command_version: ClassVar[int] = LATER_KINDS
+    v: int = LATER_KINDS
+    epoch: Positive
+    manifest: DigestText
+    incarnation: Positive
+    started_at: Count
+    members: Count
+    lost: tuple[Positive, Positive]
+    """The store has none of the epochs from the first to the last of these."""
+
+
 Command: TypeAlias = (
     LeadCommand
     | ConfigureCommand
@@ -546,6 +561,7 @@ Command: TypeAlias = (
     | UnpinCommand
     | RetainCommand
     | RetireCommand
+    | ReadmitCommand
 )
 
 VERSIONS: Final = {each.kind: each.command_version for each in get_args(Command)}

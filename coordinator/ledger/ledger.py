@@ -87,6 +87,7 @@ from coordinator.ledger.commands import (
     LeaveCommand,
     MarkLostCommand,
     PinCommand,
+    ReadmitCommand,
     RegisterCommand,
     ReleaseCommand,
     ReportsCommand,
@@ -370,6 +371,8 @@ class Ledger:
                 return self.retirement.retain(command)
             case RetireCommand():
                 return self.retirement.retire(command)
+            case ReadmitCommand():
+                return self.retirement.readmit(command)
             case UnpinCommand():
                 return self.savepoints.unpin(command)
             case _:

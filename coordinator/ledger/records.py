@@ -465,6 +465,8 @@ class LedgerState(msgspec.Struct, kw_only=True):
     """See `protocol.control.messages.TopologyChanged`."""
     shard_stays: tuple[Stay, ...] = ()
     """Oldest first."""
+    skipped: tuple[tuple[int, int], ...] = ()
+    """First and last of each run of epochs' numbers that a recovery has left out (`coordinator.ledger.recovery`)."""
 
     def suspended_shards(self) -> Shards:
         """The shards of all suspended parts."""

@@ -1,6 +1,8 @@
 """Retired epochs in the ledger. A retired epoch is never restored or pinned again, so the collector may delete it.
 
 The entry is all or nothing. If it is refused, the collector's marks are out of date, and nothing is deleted.
+
+Only if the whole store was put back from a backup can an operator have a retired epoch kept again.
 """
 
 from __future__ import annotations
@@ -8,10 +10,11 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from typing import TYPE_CHECKING
 
+from coordinator.ledger.recovery import readmit, stored_record
 from coordinator.ledger.results import Result, no, yes
 
 if TYPE_CHECKING:
-    from coordinator.ledger.commands import RetainCommand, RetireCommand
+    from coordinator.ledger.commands import ReadmitCommand, RetainCommand, RetireCommand
     from coordinator.ledger.epochs import Epochs
     from coordinator.ledger.lineage import Lineage
     from coordinator.ledger.records import EpochRecord, LedgerState
@@ -64,6 +67,26 @@ class Retirement:
             self._move_horizon()
             self._epochs.forget_old()
         return yes(outcome="retired", count=len(going))
+
+    def readmit(self, command: ReadmitCommand) -> Result:
+        """Keep an epoch of a backup again, and retire those that were lost with the store. Savepoints wait for their unpin."""
+        state, (first, last) = self._state, command.lost
+        known = state.epochs.get(command.epoch)
+        if not command.epoch < first <= last == state.committed:
+            return no("epoch-committed", f"epoch {state.committed} is the newest: the store is not older than that")
+        if known is not None and (known.open or known.manifest != command.manifest):
+            return no("not-committed", f"the store has another epoch {command.epoch} than the coordinators have known")
+        named = {each.epoch for each in state.savepoints.values()}
+        lost = [record for record in self.kept() if record.epoch >= first and record.epoch not in named]
+        for record in lost:
+            record.retired = True
+        readmit(
+            state,
+            stored_record(
+                command.epoch, command.manifest, command.incarnation, command.started_at, members=command.members
+            ),
+        )
+        return yes(epoch=command.epoch, lost=len(lost))
 
     def _move_horizon(self) -> None:
         """Find an epoch from which all kept ones come, and forget where agents ran before it."""

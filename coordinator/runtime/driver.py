@@ -54,6 +54,7 @@ from coordinator.leader.events import (
     Propose,
     RaiseFence,
     ReadEpoch,
+    ReadmitRequested,
     RestoreRequested,
     RetentionChanged,
     RoundEnded,
@@ -86,6 +87,7 @@ if TYPE_CHECKING:
     from coordinator.leader.fences import Fence
     from coordinator.leader.leader import Leader
     from coordinator.ledger import CommandId, Result
+    from coordinator.ledger.commands import ReadmitCommand
     from coordinator.policy import PolicySettings
     from coordinator.retention import Retention
     from coordinator.runtime.participants.probes import Found
@@ -209,6 +211,8 @@ class Driver:
         self._keep_ages = keep_ages
         self._ages: dict[str, int] | None = None
         """Notes that are to be kept next."""
+        self.remember: Callable[[], Awaitable[None]] | None = None
+        """Brings the store's copy of the ledger up to date; None: nobody keeps one."""
         self.store_threads_busy = 0
         self.counts: dict[str, int] = {"events": 0, "proposals": 0, "refused": 0, "ambiguous": 0, "store_failures": 0}
 
@@ -569,6 +573,13 @@ class Driver:
         finally:
             self._requests.pop(request, None)
 
+    async def _set(self, make: Callable[[str], Event]) -> Result:
+        """`ask` for a change that must outlive the coordinators' data."""
+        result = await self.ask(make, REQUEST_SECONDS_MAX)
+        if result["ok"] and self.remember is not None:
+            await self.remember()
+        return result
+
     def _answer(self, request: str, result: Result) -> None:
         future = self._requests.get(request)
         if future is not None and not future.done():
@@ -609,11 +620,13 @@ class Driver:
             REQUEST_SECONDS_MAX,
         )
 
+    async def readmit(self, command: ReadmitCommand) -> Result:
+        """Keep an epoch of a backup again."""
+        return await self.ask(lambda request: ReadmitRequested(request=request, command=command), REQUEST_SECONDS_MAX)
+
     async def pin_epoch(self, epoch: int, name: str) -> Result:
         """Name a committed epoch, so that it is kept."""
-        return await self.ask(
-            lambda request: PinRequested(request=request, epoch=epoch, name=name), REQUEST_SECONDS_MAX
-        )
+        return await self._set(lambda request: PinRequested(request=request, epoch=epoch, name=name))
 
     async def forget_participant(self, name: str) -> Result:
         """Take a participant off the lists."""
@@ -621,15 +634,15 @@ class Driver:
 
     async def unpin_epoch(self, name: str) -> Result:
         """Take a savepoint's name back; the result names its epoch."""
-        return await self.ask(lambda request: UnpinRequested(request=request, name=name), REQUEST_SECONDS_MAX)
+        return await self._set(lambda request: UnpinRequested(request=request, name=name))
 
     async def change_policy(self, policy: PolicySettings) -> Result:
         """Change the policy."""
-        return await self.ask(lambda request: PolicyChanged(request=request, policy=policy), REQUEST_SECONDS_MAX)
+        return await self._set(lambda request: PolicyChanged(request=request, policy=policy))
 
     async def change_retention(self, rules: Retention) -> Result:
         """Change the rules of retention."""
-        return await self.ask(lambda request: RetentionChanged(request=request, rules=rules), REQUEST_SECONDS_MAX)
+        return await self._set(lambda request: RetentionChanged(request=request, rules=rules))
 
     async def close(self) -> None:
         """Take no more events, and cancel all tasks. Threads that hang in the store are left behind."""

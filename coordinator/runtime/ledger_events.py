@@ -40,6 +40,7 @@ from coordinator.ledger import (
 )
 from coordinator.ledger.commands import (
     BeginCommand,
+    ReadmitCommand,
     ReleaseCommand,
     ResumeCommand,
     RetainCommand,
@@ -116,6 +117,8 @@ class LedgerEvents:
             case RetireCommand():
                 if result["count"]:
                     yield "epochs-retired", {"count": result["count"], "spans": [list(each) for each in command.epochs]}
+            case ReadmitCommand():
+                yield "epoch-readmitted", {"epoch": command.epoch, "lost": result["lost"]}
             case FoundCommand():
                 if result.get("outcome") == "founded":
                     yield "fork-founded", {"epoch": command.epoch, "origin": command.origin_cluster}

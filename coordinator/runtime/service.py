@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from coordinator.config import Address
     from coordinator.ledger import EpochRecord
     from coordinator.runtime.api.views import LiveView
+    from coordinator.runtime.disasters.traces import Traces
     from coordinator.runtime.http.access import AccessCounts
     from protocol.ports import ObjectStore
     from protocol.restore.forks import Fork
@@ -97,6 +98,8 @@ class Service:
         from coordinator.leader.leader import Leader
         from coordinator.runtime.ages_file import AgesFile
         from coordinator.runtime.api.app import build_app
+        from coordinator.runtime.disasters.admission import Admission
+        from coordinator.runtime.disasters.copies import LedgerCopies
         from coordinator.runtime.driver import Driver
         from coordinator.runtime.http.leader_client import LeaderClient
         from coordinator.runtime.http.listener import IDLE_SECONDS_MAX, Listener, https_context
@@ -104,8 +107,10 @@ class Service:
         from coordinator.runtime.same_secret import SecretComparison
         from coordinator.runtime.sink_fences import open_fence
 
+        fork, identity, traces = await asyncio.to_thread(self._read_store)
+        self._admission = Admission(self.config, traces)
         self.group = RaftGroup(
-            raft_config(self.config),
+            raft_config(await asyncio.to_thread(self._admission.prepare)),
             apply=lambda command: understood(self._group_ledger.apply(command)),
             snapshot=self._group_ledger.dump,
             restore=self._group_ledger.load,
@@ -113,7 +118,6 @@ class Service:
             on_restored=self._restored,
             on_fatal=self.crashed,
         )
-        fork, identity = await asyncio.to_thread(self._read_store)
         ages = AgesFile(self.config.data_dir)
         # The sinks belong to the original cluster. A fence of this one would refuse the original's outputs.
         own_sinks = fork is None or not fork.dry_run
@@ -143,6 +147,7 @@ class Service:
             fences={STORE_FENCE: StoreFence(self.store, self.config.cluster), **fences},
             keep_ages=ages.write,
         )
+        self._copies = LedgerCopies(self.ledger, self.driver, self.store, self.keys)
         self.forward = LeaderClient(self.config.id, lambda: self.leader_url, seconds_max=60.0, tls=_trust(self.config))
         tls = None if self.config.http_tls is None else https_context(self.config.http_tls)
         self._runner = web.AppRunner(
@@ -156,7 +161,7 @@ class Service:
         }
         self._secrets = SecretComparison(self.keys, others, _trust(self.config))
         await self._secrets.until_undisputed()
-        self.group.on_leadership(self.driver.leadership_changed)
+        self.group.on_leadership(self._leadership_changed)
         await self.group.start()
         self._watch = asyncio.create_task(self._watch_leader())
         self._catching_up = asyncio.create_task(self._catch_up())
@@ -187,23 +192,25 @@ class Service:
         except (SnapshotError, TimeoutError) as error:
             log.warning("the manifest of the newest epoch cannot be read: %s", error)
 
-    def _read_store(self) -> tuple[Fork | None, str]:
-        """The origin of this cluster, if its store says that it is a fork; and the store's identity. Blocks.
+    def _read_store(self) -> tuple[Fork | None, str, Traces]:
+        """The origin of this cluster, if its store says that it is a fork; the store's identity; and its traces. Blocks.
 
         Raises:
             ConfigError: The store does not answer, or its ``fork.json`` belongs to another cluster.
         """
+        from coordinator.runtime.disasters.traces import read_traces
         from protocol.restore.forks import read_fork
         from protocol.storage import ensure_format
 
         try:
             identity = ensure_format(self.store, self.config.cluster, create=False)
             fork = read_fork(self.store, self.keys)
+            traces = read_traces(self.store, self.keys, fork)
         except StoreError as error:
             raise ConfigError("store", f"{self.config.store} cannot be used: {error}") from error
         if fork is not None and fork.cluster != self.config.cluster:
             raise ConfigError("store", f"its fork.json is of cluster {fork.cluster}, not {self.config.cluster}")
-        return fork, identity
+        return fork, identity, traces
 
     async def run_until_ended(self) -> int:
         """Wait for `end` or a crash, then end in order; returns the exit code."""
@@ -220,6 +227,7 @@ class Service:
 
     async def _stop(self) -> None:
         self.listener.stop_listening()
+        await self._copies.close()
         self._watch.cancel()
         self._catching_up.cancel()
         self._comparing.cancel()
@@ -249,6 +257,15 @@ class Service:
 
     # --- the group ---
 
+    def _leadership_changed(self, leads: bool, term: int) -> None:  # noqa: FBT001 (the shape of the group's callback)
+        try:
+            if leads:
+                self._admission.check(self.ledger.state)
+        except ConfigError as error:
+            self.crashed(error)
+        else:
+            self.driver.leadership_changed(leads, term)
+
     def _restored(self, text: str) -> None:
         try:
             self.ledger.load(text)
@@ -273,6 +290,7 @@ class Service:
             if armed():
                 self.driver.pass_applied(command_json)
             self.driver.command_applied(command, result, old=not self._caught_up)
+        self._copies.changed()
         self.changes.changed()
 
     async def _watch_leader(self) -> None:
@@ -291,8 +309,13 @@ class Service:
         """
         while not self._caught_up:
             try:
+                self._admission.watch(self.group.status(), led=self.group.leader is not None)
                 await self.group.barrier(CATCH_UP_SECONDS)
+                self._admission.check(self.ledger.state)
                 self._caught_up = True
+            except ConfigError as error:
+                self.crashed(error)
+                return
             except (Refused, Unreachable):
                 await asyncio.sleep(LEADER_WATCH_SECONDS)
         state = self.ledger.state
@@ -380,7 +403,7 @@ class Service:
         if self.group.status().get("disk_full"):
             reasons.append("the journal's disk is full or fails")
         elif not (self._caught_up and self.group.is_ready):
-            reasons.append("the replica has not caught up")
+            reasons.append(self._admission.waiting or "the replica has not caught up")
         if self.leader_id is None:
             reasons.append("no leader")
         return reasons
@@ -400,13 +423,14 @@ class Service:
 
 def raft_config(config: CoordinatorConfig) -> Any:  # noqa: ANN401 (imported late: start-up time)
     """The group's settings."""
+    from coordinator.runtime.disasters.raft_folder import RAFT_NAME
     from coordinator.runtime.raft.config import RaftConfig, TlsFiles, timing_preset
 
     tls = config.tls
     return RaftConfig(
         id=config.id,
         cluster=config.cluster,
-        folder=config.data_dir / "raft",
+        folder=config.data_dir / RAFT_NAME,
         peers={name: str(config.member(name).raft) for name in config.members if name != config.id},
         listen=str(config.raft),
         tls=None if tls is None else TlsFiles(ca=tls.ca, certificate=tls.cert, key=tls.key),

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 DIGEST_PREFIX: Final = "b3:"
 DIGEST_PATTERN: Final = re.compile(r"b3:[0-9a-f]{64}")
 FORMAT_KEY: Final = "format.json"
+LEDGER_KEY: Final = "ledger.json"
 FENCES_PREFIX: Final = "fences/"
 EPOCHS_PREFIX: Final = "epochs/"
 SNAPSHOTS_PREFIX: Final = "snapshots/"

@@ -14,7 +14,8 @@ from typing import Final
 
 import msgspec
 
-from protocol.epochs.digests import EPOCHS_PREFIX, FORMAT_KEY, PACKS_PREFIX, digest, manifest_key
+from protocol.epochs.digests import EPOCHS_PREFIX, FORMAT_KEY, LEDGER_KEY, PACKS_PREFIX, digest, manifest_key
+from protocol.epochs.ledger_copy import read_copy
 from protocol.epochs.packs import PackReader, is_pack
 from protocol.epochs.tombstones import is_forsaken
 from protocol.epochs.walk import walk_epoch
@@ -68,7 +69,7 @@ class Copier:
         """
         result = self._result
         for key in sizes:
-            if not key.startswith((*CONTENT_PREFIXES, EPOCHS_PREFIX, FORMAT_KEY, "probes/")):
+            if not key.startswith((*CONTENT_PREFIXES, EPOCHS_PREFIX, FORMAT_KEY, LEDGER_KEY, "probes/")):
                 self._copy_record(key)
         with ThreadPoolExecutor(_THREADS) as threads:
             for epoch in each_epoch(sizes, progress):
@@ -77,7 +78,18 @@ class Copier:
                 except (ObjectMissing, ObjectCorrupt) as error:
                     if not is_removed(self._source, epoch):
                         result.damaged[epoch] = f"{error.key}: {error.reason}"
+        self._copy_ledger()
         return result
+
+    def _copy_ledger(self) -> None:
+        """The later of the two copies stays. Of two that have come equally far, the source's may have new savepoints."""
+        new, old = read_copy(self._source, self._keys), read_copy(self._target, self._keys)
+        if new is None or new == old:
+            return
+        if old is None or new.numbers > old.numbers or (new.numbers == old.numbers and not self._repair):
+            data = _read(self._source, LEDGER_KEY)
+            self._target.replace(LEDGER_KEY, data)
+            self._count(len(data))
 
     def _copy_record(self, key: str) -> None:
         data = _read(self._source, key)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from protocol.epochs.digests import DIGEST_PREFIX, FORMAT_KEY
+from protocol.epochs.digests import DIGEST_PREFIX, FORMAT_KEY, LEDGER_KEY
 from protocol.epochs.documents import canonical_json
 from protocol.epochs.packs import is_pack
 from protocol.errors import ConfigError, ObjectCorrupt, ObjectMissing
@@ -47,7 +47,9 @@ def encrypt_store(
         ConfigError: The keyring is not this store's, or a crash would lose an object of this kind of store.
         StoreError: The store failed.
     """
-    if not getattr(store, "atomic_replace", True) and any(any(store.list(prefix)) for prefix in PREFIXES):
+    if not getattr(store, "atomic_replace", True) and any(
+        any(store.list(prefix)) for prefix in PREFIXES if prefix != LEDGER_KEY
+    ):
         raise ConfigError("store", f"{store.url} cannot replace an object in one step; encrypt a copy in a folder")
     described = msgspec.json.decode(store.get(FORMAT_KEY, size_max=4 * KIB))
     if described.get("key"):
@@ -76,7 +78,7 @@ def _rewrite(store: EncryptedStore, key: str, done: Rewritten) -> None:
         return
     data = store.get(key, size_max=max(PACK_OBJECT_BYTES_MAX, SNAPSHOT_OBJECT_BYTES_MAX))
     # One bad read must not become the object. A local snapshot is named by its digest, as a pack is.
-    if not is_pack(data, DIGEST_PREFIX + key.rpartition("/")[2]):
+    if key != LEDGER_KEY and not is_pack(data, DIGEST_PREFIX + key.rpartition("/")[2]):
         raise ObjectCorrupt("get", key, "its bytes are not those of its name")
     store.replace(key, data)
     done.rewritten += 1

@@ -49,7 +49,7 @@ def copy(session: Session, *, source: str, target: str, cluster: str | None, rep
     note_old_listings(opened)
     if keys is None:
         note("signatures not checked: no secret was given (--secret-file)")
-    into = _open_target(session, opened, target, name, repair=repair)
+    into = open_target(session, opened, target, name, repair=repair)
     try:
         with epoch_progress("copying") as progress:
             done = Copier(opened, into, keys, repair=repair).run(dict(list_sizes(opened, "")), progress)
@@ -70,8 +70,8 @@ def copy(session: Session, *, source: str, target: str, cluster: str | None, rep
         raise Failure(Exit.INCONSISTENT, problem, "`cleancut store check` says what is wrong", shown=True)
 
 
-def _open_target(session: Session, source: ObjectStore, url: str, name: ClusterName, *, repair: bool) -> ObjectStore:
-    """It gets the source's ``format.json``, and so the same identity and encryption."""
+def open_target(session: Session, source: ObjectStore, url: str, name: ClusterName, *, repair: bool) -> ObjectStore:
+    """The store that a copy goes to. It gets the source's ``format.json``, and so the same identity and encryption."""
     from protocol.epochs.digests import FORMAT_KEY
     from protocol.limits import KIB
     from protocol.storage import connect, ensure_format, ready

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from coordinator.ledger import EpochRecord, Ledger
+    from coordinator.ledger.commands import ReadmitCommand
     from coordinator.runtime.api.running import RunningCoordinator
 
 FRESH_SECONDS_MAX: Final = 2.0
@@ -88,6 +89,20 @@ class LedgerReader:
                 raise ApiError(404, "forgotten-epoch", f"the history of epoch {number} is no longer kept", hint)
             raise ApiError(404, "no-epoch", f"there is no epoch {number}; the newest is {newest}")
         return found
+
+    async def readmission(self, request: web.Request) -> ReadmitCommand | None:
+        """Set if the path names an epoch that the ledger does not keep, and that has come back with a backup of the store."""
+        from coordinator.runtime.disasters.recovery import readmission
+
+        service, text = self._service, request.match_info["epoch"]
+        if not (text.isascii() and text.isdigit() and len(text) <= 18):
+            return None
+        known, newest = service.ledger.epochs.get(int(text)), service.ledger.state.committed
+        if known is not None and not known.retired:
+            return None
+        return await service.driver.in_thread(
+            lambda: readmission(service.store, service.keys, int(text), newest=newest)
+        )
 
     def _named(self, text: str) -> EpochRecord:
         ledger = self._service.ledger

@@ -248,6 +248,8 @@ class Operations:
             # Only the leader knows what `latest` is: after an operator went further back, it is not the newest committed epoch.
             if name == "start" and renames:
                 raise ApiError(400, "bad-map", "the start holds no agents that could have other names")
+            if (command := await self._reader.readmission(request)) is not None:
+                demand(await self._service.driver.readmit(command))
             epoch = None if name == "latest" else 0 if name == "start" else self._reader.record(request).epoch
             result = demand(
                 await self._service.driver.restore(

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from coordinator.ledger.records import EpochRecord
 from coordinator.ledger.shards import placed_shards
 from coordinator.runtime.api.operations import read_renames
 from coordinator.runtime.http.errors import ApiError, json_answer, read_object
@@ -67,8 +68,8 @@ class RestoreChecks:
         service = self._service
         if not service.leads:
             return await service.forward.pass_on(request, body=body, seconds_max=CHECK_SECONDS_MAX)
-        record = self._reader.record(request)
-        if not record.kept:
+        record = await self._reader.readmission(request) or self._reader.record(request)
+        if isinstance(record, EpochRecord) and not record.kept:
             raise ApiError(409, "not-committed", f"epoch {record.epoch} is {record.fate}: nothing can go back to it")
         suspended = frozenset(service.ledger.state.suspended_agents())
         live = [
@@ -93,6 +94,10 @@ class RestoreChecks:
         )
         if problem:
             raise ApiError(409, "bad-map", problem, "`cleancut epoch state N` lists the agents of an epoch")
+        if record.epoch < (horizon := service.ledger.state.horizon):
+            gathered.notes.append(
+                f"steps and outputs between epochs {record.epoch} and {horizon} are forgotten by retention: they may happen again"
+            )
         manifest, saved = renamed_epoch(manifest, saved, renames)
         plan = restore_plan(
             manifest,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol, assert_never, cast
 
 from coordinator.leader.collector_jobs import Delete, Done, Failed, Garbage, Listed, ListStore, Mark, Repack
@@ -21,7 +22,7 @@ from protocol.epochs.packs import PackReader, repack, repacked_size
 from protocol.epochs.stored import read_outline
 from protocol.epochs.tombstones import TOMBSTONE_BYTES_MAX, TOMBSTONES_KEPT, decode_tombstone
 from protocol.epochs.walk import Seen, walk_epoch, walk_snapshot
-from protocol.errors import ObjectCorrupt, ObjectMissing, SnapshotError
+from protocol.errors import ObjectCorrupt, ObjectMissing, SnapshotError, UnsupportedVersion
 from protocol.limits import MIB, PACK_OBJECT_BYTES_MAX, REPACK_BYTES_MIN, ROLLBACKS_REMEMBERED_MAX
 from protocol.storage.listing import list_sizes
 from protocol.storage.probe import PROBES_PREFIX
@@ -96,7 +97,7 @@ class StoreWork:
         if max(stored, default=0) > job.through:
             return Failed(
                 f"the store holds epoch {max(stored)}, and the coordinators know none after {job.through}. If they have "
-                "lost their data, go on from that epoch with `cleancut epoch fork`"
+                "lost their data, stop them and run `cleancut recover`"
             )
         if job.thorough and not getattr(self._store, "atomic_replace", True):
             return Failed(f"{self._store.url} cannot replace an object in one step, so no pack is repacked there")
@@ -107,12 +108,18 @@ class StoreWork:
                 yield from marks.add(walk_epoch(marks.store, epoch, expected=manifest, seen=marks.seen))
             except (ObjectMissing, ObjectCorrupt) as error:
                 damaged[epoch] = error
-        damaged |= yield from self._mark_forgotten(job, sorted(stored - job.kept.keys() - job.retired), marks)
+        unknown = stored - job.kept.keys() - job.retired
+        skipped = {epoch for first, last in job.skipped for epoch in unknown if first <= epoch <= last}
+        damaged |= yield from self._mark_forgotten(job, sorted(unknown - skipped), marks)
         if damaged:
             return _refusal(damaged)
         for snapshot in job.snapshots:
             yield from marks.add(walk_snapshot(marks.store, snapshot, seen=marks.seen))
-        marks.keys.update(map(manifest_key, job.uncommitted & stored))
+        # This ledger has not committed these. So a manifest there is sealed, or another ledger's, and is not ours to delete.
+        for epoch in sorted((job.uncommitted & stored) | skipped):
+            marks.keys.add(manifest_key(epoch))
+            with suppress(ObjectMissing, ObjectCorrupt, UnsupportedVersion):  # a tombstone names nothing
+                yield from marks.add(walk_epoch(marks.store, epoch, seen=marks.seen))
         fences = sorted(key for key in job.listed if key.startswith(FENCES_PREFIX) and _TEMPORARY not in key)
         marks.keys.update(fences[-ROLLBACKS_REMEMBERED_MAX:])
         if job.unfinished:

@@ -12,7 +12,7 @@ import json
 import os
 import shutil
 import time
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
@@ -20,19 +20,17 @@ import msgspec
 
 from coordinator.ledger import ConfigureCommand, encode_command
 from coordinator.policy import PolicySettings
+from coordinator.runtime.disasters.raft_folder import RAFT_NAME, seed
 from coordinator.runtime.embedded.journal import LedgerJournal
 from coordinator.runtime.embedded.service import POLICY
-from coordinator.runtime.raft.commands import NO_OP
-from coordinator.runtime.raft.journal import DurableJournal
 from coordinator.runtime.raft.replica import identity_of
-from coordinator.runtime.raft.snapshot_file import SNAPSHOT_NAME, Snapshot, encode_snapshot
 from protocol.errors import ConfigError, Refused
 from protocol.ids import cluster_name
 from protocol.storage import FilesystemStore, connect
 from protocol.storage.listing import list_sizes
 from protocol.storage.probe import probe
 from protocol.storage.urls import folder_of
-from protocol.system.files import FolderFiles, write_durably
+from protocol.system.files import write_durably
 from protocol.system.folder import (
     COORDINATOR_NAME,
     DESCRIPTION_NAME,
@@ -125,7 +123,9 @@ class Growth:
                 shutil.copy2(self._source / KEYRING_NAME, building / KEYRING_NAME)
             self._take_policy_of_clusters()
             for name, folder in data_dirs.items():
-                self._seed(folder, identity_of(name, self.cluster, tuple(sorted(data_dirs))))
+                folder.mkdir(mode=0o700)
+                identity = identity_of(name, self.cluster, tuple(sorted(data_dirs)))
+                seed(folder / RAFT_NAME, identity, self._ledger.dump(), term=self._ledger.state.term)
             for path in {building, *building.rglob("*")}:
                 sync(path)
             undo.callback(write_durably, description, before)
@@ -168,16 +168,3 @@ class Growth:
         policy = PolicySettings(**{name: value for name, value in settings.items() if value != getattr(POLICY, name)})
         command = ConfigureCommand(id=("growth", 1), term=ledger.state.term, policy=policy)
         ledger.apply(encode_command(command, at=time.time_ns()))
-
-    def _seed(self, data_dir: Path, identity: dict[str, object]) -> None:
-        """Write Raft's files as if the group had agreed on this ledger. Its next term is then above the ledger's."""
-        term = self._ledger.state.term
-        snapshot = Snapshot(state=self._ledger.dump(), previous=(NO_OP, 1, term), last=(NO_OP, 2, term))
-        data_dir.mkdir(mode=0o700)
-        (data_dir / "raft").mkdir(mode=0o700)
-        with closing(FolderFiles(data_dir / "raft")) as files:
-            files.replace(SNAPSHOT_NAME, encode_snapshot(snapshot, identity))
-            journal = DurableJournal(files, identity)
-            journal.start_with([snapshot.previous, snapshot.last])
-            journal.setCurrentTerm(term, None)
-            journal.sync()

@@ -6,14 +6,16 @@ The file has the format of Raft's journal, which survives a power loss and notic
 from __future__ import annotations
 
 import secrets
+import shlex
 import time
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Final
 
 from coordinator.ledger import Ledger, MarkLostCommand, encode_command
 from coordinator.ledger.results import understood
 from coordinator.runtime.embedded.coordinator import COORDINATOR_ID
-from coordinator.runtime.raft.journal import JOURNAL_NAME, CorruptJournal, DurableJournal
+from coordinator.runtime.raft.journal import JOURNAL_NAME, CorruptJournal, DurableJournal, FilesToRead
 from protocol.errors import ObjectCorrupt
 from protocol.system.disk_space import DiskSpace
 from protocol.system.files import FolderFiles
@@ -25,9 +27,6 @@ if TYPE_CHECKING:
 COMMANDS_MAX: Final = 256
 """After so many commands a new dump replaces the file, so that a start never has many to apply."""
 _LOOK_SECONDS: Final = 0.02
-_WAY_OUT: Final = (
-    "put the whole folder back from a backup; `cleancut epoch state latest --offline` still reads its epochs"
-)
 
 
 class LedgerJournal:
@@ -51,15 +50,14 @@ class LedgerJournal:
         self._space = space or DiskSpace()
         self._thread = ThreadPoolExecutor(1, "cleancut-journal")
         self._compacts = compacts
-        self._files = (FolderFiles if writable else _FilesToRead)(folder / COORDINATOR_NAME, self._space)
+        self._files = (FolderFiles if writable else FilesToRead)(folder / COORDINATOR_NAME, self._space)
         where = str(folder / COORDINATOR_NAME / JOURNAL_NAME)
-        identity: dict[str, object] = {"cluster": cluster, "coordinator": COORDINATOR_ID, "members": [COORDINATOR_ID]}
         try:
-            self._journal = DurableJournal(self._files, identity, where)
+            self._journal = DurableJournal(self._files, _identity(cluster), where)
         except CorruptJournal as error:
-            raise ObjectCorrupt("open", where, f"it is damaged at byte {error.offset}; {_WAY_OUT}") from None
+            raise ObjectCorrupt("open", where, f"it is damaged at byte {error.offset}; {way_out(folder)}") from None
         if self._journal.is_new and (folder / LOCAL_NAME).exists():
-            raise ObjectCorrupt("open", where, f"it is missing, and a program has run here; {_WAY_OUT}")
+            raise ObjectCorrupt("open", where, f"it is missing, and a program has run here; {way_out(folder)}")
         self.ledger = Ledger(cluster)
         if len(self._journal):
             self.ledger.load(self._journal[0][0].decode())
@@ -107,6 +105,21 @@ class LedgerJournal:
         self._files.close()
 
 
-class _FilesToRead(FolderFiles):
-    def truncate(self, name: str, size: int) -> None:
-        """An incomplete end stays: a process that has just started may be writing it."""
+def write_anew(folder: Path, ledger: Ledger) -> None:
+    """Put this ledger in place of the folder's. The old file stays beside it. The caller has the folder's lock."""
+    with closing(FolderFiles.made(folder / COORDINATOR_NAME)) as files:
+        with suppress(FileNotFoundError):
+            path = folder / COORDINATOR_NAME / JOURNAL_NAME
+            path.rename(path.with_suffix(f".before-{ledger.state.term}"))
+        journal = DurableJournal(files, _identity(ledger.state.cluster))
+        journal.start_with([(ledger.dump().encode(), 1, 0)])
+        journal.sync()
+
+
+def way_out(folder: Path) -> str:
+    """What to do about a ledger that is lost, damaged or old."""
+    return f"make the ledger anew from the store: cleancut recover --dir {shlex.quote(str(folder))}"
+
+
+def _identity(cluster: str) -> dict[str, object]:
+    return {"cluster": cluster, "coordinator": COORDINATOR_ID, "members": [COORDINATOR_ID]}

@@ -16,13 +16,16 @@ from coordinator.leader.collector import Pace
 from coordinator.leader.fences import StoreFence
 from coordinator.policy import MILLISECOND_NS, PolicySettings
 from coordinator.runtime.ages_file import AgesFile
+from coordinator.runtime.disasters.copies import LedgerCopies
+from coordinator.runtime.disasters.traces import read_traces
 from coordinator.runtime.embedded import reserve
 from coordinator.runtime.embedded.coordinator import COORDINATOR_ID, EmbeddedCoordinator
-from coordinator.runtime.embedded.journal import LedgerJournal
+from coordinator.runtime.embedded.journal import LedgerJournal, way_out
 from coordinator.runtime.http.errors import ApiError
 from coordinator.runtime.http.event_stream import EventLog
 from coordinator.runtime.http.leader_client import LeaderClient
 from coordinator.runtime.ledger_events import LedgerEvents
+from protocol.errors import RecoveryError
 from protocol.ids import CoordinatorId
 from protocol.keys import ClusterKeys, read_secret
 from protocol.restore.forks import read_fork
@@ -35,7 +38,7 @@ if TYPE_CHECKING:
 
     from aiohttp import web
 
-    from coordinator.ledger import EpochRecord
+    from coordinator.ledger import EpochRecord, Result
     from coordinator.runtime.api.views import LiveView
     from coordinator.runtime.driver import Driver
     from coordinator.runtime.http.access import AccessCounts
@@ -79,7 +82,12 @@ class FolderService:
             folder, config.cluster, writable=writable, compacts=not cleaning, space=self.space
         )
         self.ledger = self._journal.ledger
+        fork = read_fork(self.store, self.keys)
+        if writable and (unknown := read_traces(self.store, self.keys, fork).unknown_to(self.ledger.state)):
+            self._journal.close()
+            raise RecoveryError(f"{config.data_dir} was lost, or is an older copy: {unknown}; {way_out(folder)}")
         self.events = EventLog(secrets.token_hex(8))
+        self._historian = LedgerEvents(self.ledger, self.events)
         ages = AgesFile(config.data_dir)
         self.coordinator = EmbeddedCoordinator(
             self.ledger,
@@ -87,22 +95,28 @@ class FolderService:
             self.keys,
             policy=POLICY,
             identity=ensure_format(self.store, config.cluster, create=False),
-            fork=read_fork(self.store, self.keys),
+            fork=fork,
             ages=Ages(ages.read()),
             fences={STORE_FENCE: StoreFence(self.store, config.cluster)},
             keep=self._journal.keep,
-            applied=LedgerEvents(self.ledger, self.events).applied,
+            applied=self._applied,
             keep_ages=(lambda _: None) if cleaning else ages.write,
             collects=Pace(by_itself=not cleaning),
         )
         self.driver: Driver = self.coordinator
         self.clock = self.coordinator.clock
         self.changes = self.coordinator.changes
+        self._copies = None if cleaning else LedgerCopies(self.ledger, self.driver, self.store, self.keys)
         self.forward: LeaderClient = _NoLeader(COORDINATOR_ID, lambda: None, seconds_max=0)
         self.group = self.listener = _Alone()
         self.caught_up = True
         self.leader_url = None
         self._runner: web.AppRunner | None = None
+
+    def _applied(self, entry: str, result: Result) -> None:
+        self._historian.applied(entry, result)
+        if self._copies is not None:
+            self._copies.changed()
 
     def _use_reserve(self) -> None:
         if self.coordinator.cleaning_waits and self.space.lacking.startswith(("ENOSPC", "EDQUOT")):
@@ -121,6 +135,8 @@ class FolderService:
 
     async def close(self) -> None:
         """End."""
+        if self._copies is not None:
+            await self._copies.close()
         self.events.close()
         await self.coordinator.close()
         self._journal.close()

@@ -585,6 +585,7 @@ class _Core:
                 for peer in sorted(self._config.peers)
             },
             "guards": dict(replica.guards.counts),
+            "rejoining_peers": [peer for peer in sorted(self._config.peers) if self.transport.rejoins(peer)],
             "certificates": dict(self.transport.certificates),
             "refused_connections": dict(self.transport.refused),
         }

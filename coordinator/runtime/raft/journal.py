@@ -35,7 +35,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias, overload
 from protocol.errors import StoreError
 from protocol.limits import RAFT_JOURNAL_REWRITE_BYTES_MIN
 from protocol.system.failpoints import fp
-from protocol.system.files import read_if_there
+from protocol.system.files import FolderFiles, read_if_there
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -75,6 +75,13 @@ class CorruptJournal(StoreError):
 
 class JournalPoisoned(StoreError):
     """A write has failed. This process must not acknowledge anything any more."""
+
+
+class FilesToRead(FolderFiles):
+    """For reading the journal of a process that may be running."""
+
+    def truncate(self, name: str, size: int) -> None:
+        """An incomplete end stays: that process may be writing it."""
 
 
 class _Batch(NamedTuple):

@@ -176,6 +176,11 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
         """Whether a peer's connection is up."""
         return peer in self._connections
 
+    def rejoins(self, peer: CoordinatorId) -> bool:
+        """Whether a peer is connected, and had no data when it connected."""
+        connection = self._connections.get(peer)
+        return connection is not None and connection.peer_rejoining
+
     # What connections call.
 
     def is_member(self, name: str) -> bool:

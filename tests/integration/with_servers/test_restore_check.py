@@ -136,6 +136,7 @@ async def test_the_plan_is_the_same_by_api_and_command_for_latest_and_by_number_
             await connected(made, participants)
             agents = [participant.agents[0] for participant in participants]
             files = {path: path.read_bytes() for path in (tmp_path / "store").rglob("*") if path.is_file()}
+            files.pop(tmp_path / "store/shop/ledger.json")  # it follows the registrations, a moment later
             assert files
             counts = [participant.statistics()["turns"] for participant in participants]
             before_it = await made.get("/v1/status")

@@ -1,0 +1,194 @@
+"""``cleancut recover``.
+
+The ledger of a program that runs alone is written into its folder. That of a cluster goes into the store, where each
+coordinator finds it at its next start (`coordinator.runtime.disasters.admission`). So the command runs once, on any machine.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from coordinator.cli.commands.backup import copy_epochs
+from coordinator.cli.commands.store_copy import open_target
+from coordinator.cli.exits import Exit, Failure
+from coordinator.cli.output import listed, moment, note, plural, print_json, say
+from coordinator.cli.own_data import coordinators_in, first_listening, folder_of_session, own_ledgers
+from coordinator.cli.progress import epoch_progress
+from coordinator.cli.settings import Session, looks_at_cluster, parse_places
+from protocol.errors import ConfigError, ObjectMissing
+from protocol.system.folder import DESCRIPTION_NAME, LOCAL_NAME, SECRET_NAME, STORE_NAME, FolderLock, read_description
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from coordinator.runtime.disasters.backup_files import Index
+    from coordinator.runtime.disasters.recovery import Recovered
+    from protocol.ids import ClusterName
+    from protocol.keys import ClusterKeys
+
+
+@click.command(short_help="Go on after data was lost, or from a backup.")
+@click.option(
+    "--from",
+    "backup",
+    type=click.Path(path_type=Path),
+    help="A folder of `cleancut backup`. What is missing in --dir and in the store comes back from it first.",
+)
+@click.option("--config", type=click.Path(path_type=Path), help="A coordinator's settings file, in place of --dir.")
+@looks_at_cluster
+def recover(session: Session, *, backup: Path | None, config: Path | None) -> None:
+    """Make the coordinators' ledger anew from the store, with its savepoints, and go on from the newest whole epoch.
+
+    This is for coordinators that have lost their data or have an older copy of it, and for a store that was lost or put back.
+    Stop the program, or all coordinators, and run it once. At the next start everybody goes back to that epoch, and the
+    participants handle the input in their logs again. Nothing is deleted, and what is left counts before a backup.
+
+    \b
+    The coordinators' data is lost:
+      cleancut recover --dir ./shop
+    The store is lost, or everything:
+      cleancut recover --from /backup/shop --dir ./shop
+    """  # noqa: D301 - click wants the character itself
+    from coordinator.config import load_config
+    from coordinator.runtime.disasters.backup_files import bring_back, files_of
+    from coordinator.runtime.disasters.copies import copy_of
+    from coordinator.runtime.disasters.recovery import make_anew
+    from coordinator.runtime.embedded.journal import write_anew
+    from protocol.epochs.ledger_copy import write_copy
+    from protocol.ids import cluster_name
+
+    index = None if backup is None else _index_of(backup)
+    alone, brought = None, []
+    if config is not None:
+        configs = [settings := load_config(config, env=os.environ)]
+        session = Session(given=dataclasses.replace(session.given, secret_file=settings.secret_file, folder=None))
+        cluster, url = settings.cluster, settings.store
+        _demand_stopped((peer.http.host, peer.http.port) for peer in map(settings.member, settings.members))
+    else:
+        folder = folder_of_session(session)
+        files = folder if backup is None or index is None else files_of(backup, index.number)
+        described = _take(folder, files)
+        if backup is not None and index is not None:
+            brought = bring_back(backup, index, folder)
+        cluster, url = cluster_name(session.description.get("cluster", "")), session.description.get("store", "")
+        alone, configs = folder if described.get("embedded") else None, coordinators_in(folder, cluster)
+    if (keys := session.keys) is None or not url:
+        raise ConfigError("--dir", f"its {DESCRIPTION_NAME} must name the store and the secret")
+    if backup is not None:
+        _fill_store(session, backup, url, cluster, keys)
+
+    store = session.open_store(url, cluster)
+    with epoch_progress("reading") as progress:
+        try:
+            made = make_anew(store, keys, cluster, own_ledgers(cluster, alone, configs), progress)
+        except ObjectMissing as error:
+            hint = "mount the store, or bring it back from a backup with --from"
+            raise Failure(Exit.NOT_FOUND, f"nothing to go on from: {error.key}: {error.reason}", hint) from None
+    if alone is not None:
+        write_anew(alone, made.ledger)
+    write_copy(store, keys, copy_of(made.ledger.state, recovered_at=0 if alone else time.time_ns()))
+    _tell(session, made, index, brought)
+    note(
+        "start the program"
+        if alone
+        else "start all coordinators; participants that still run end, and must start again"
+    )
+
+
+def _index_of(backup: Path) -> Index:
+    from coordinator.runtime.disasters.backup_files import read_index
+
+    index = read_index("--from", backup)
+    if index is None:
+        hint = "for a copy of a store: `cleancut store copy COPY STORE`, then `cleancut recover` without --from"
+        raise Failure(Exit.NOT_FOUND, f"{backup} holds no finished backup of `cleancut backup`", hint)
+    return index
+
+
+def _take(folder: Path, files: Path) -> dict[str, Any]:
+    """Make sure that nothing runs on the folder, and that it is of the cluster whose files these are. Returns its description."""
+    is_there = (folder / DESCRIPTION_NAME).exists()
+    described = read_description("--dir", folder if is_there else files)
+    if "grown_into" in described:
+        raise Failure(Exit.REFUSED, f"{folder} has grown into the cluster in {described['grown_into']}", "name that")
+    if len({each.read_bytes().strip() for each in (folder / SECRET_NAME, files / SECRET_NAME) if each.exists()}) > 1:
+        problem = f"{folder} has another secret than the backup, so it is of another cluster"
+        raise Failure(Exit.REFUSED, problem, "move it away, or name a new folder", code="exists")
+    if not described.get("embedded"):
+        places = (
+            parse_places("coordinators", ",".join(described["coordinators"])) if "coordinators" in described else ()
+        )
+        _demand_stopped((place.host, place.port) for place in places)
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if described.get("embedded"):
+        lock = FolderLock(folder)
+        if not lock.acquire():
+            raise Failure(Exit.REFUSED, f"{folder} is in use by {lock.holder}", "end the program first", code="in-use")
+        click.get_current_context().call_on_close(lock.release)
+    return described
+
+
+def _demand_stopped(addresses: Iterable[tuple[str, int]]) -> None:
+    if address := first_listening(addresses):
+        raise Failure(Exit.REFUSED, f"a coordinator runs at {address}", "stop all coordinators first", code="in-use")
+
+
+def _fill_store(session: Session, backup: Path, url: str, cluster: ClusterName, keys: ClusterKeys) -> None:
+    """Copy the backup's epochs into the store, and mend what is damaged there."""
+    from protocol.epochs.digests import EPOCHS_PREFIX, FORMAT_KEY
+    from protocol.storage import connect
+    from protocol.storage.urls import folder_of
+
+    source = session.open_store(str(backup / STORE_NAME), cluster)
+    if (folder := folder_of(url)) is not None:
+        Path(folder).mkdir(mode=0o700, parents=True, exist_ok=True)
+    target = connect(url, cluster, writable=True)
+    if not any(target.list(EPOCHS_PREFIX)):
+        target.delete(FORMAT_KEY)  # a process that has started on the empty store has given it a new identity
+    copied = copy_epochs(source, open_target(session, source, url, cluster, repair=True), keys, repair=True)
+    for number, why in copied.damaged.items():
+        note(f"epoch {number} is damaged in the backup: {why}")
+
+
+def _tell(session: Session, made: Recovered, index: Index | None, brought: list[str]) -> None:
+    state = made.ledger.state
+    logs = [Path(name).name for name in brought if Path(name).parts[0] == LOCAL_NAME]
+    warnings = [f"epoch {number} is damaged, and was passed over: {why}" for number, why in made.damaged.items()]
+    if made.lost_epochs:
+        warnings.append(f"lost with the store: {plural(len(made.lost_epochs), 'epoch')}, up to {made.lost_epochs[-1]}")
+    if made.lost_savepoints:
+        warnings.append(f"savepoints whose epochs are lost: {', '.join(made.lost_savepoints)}")
+    if not made.knows_savepoints:
+        warnings.append(
+            "the store has no copy of the ledger, so savepoints may be missing, and all epochs are kept: pin them again, "
+            "then set the rules with `cleancut policy set`"
+        )
+    if made.horizon:
+        warnings.append(
+            f"steps and outputs between epochs {state.base} and {made.horizon} are forgotten by retention: they may happen again"
+        )
+    if index is not None and (logs or state.base <= index.epoch):
+        theirs = f"the logs of {listed(logs)} are the backup's: later input is lost, and " if logs else ""
+        warnings.append(
+            f"the backup is of {moment(index.taken_at)}; {theirs}steps and outputs since then may be done again"
+            + ("" if logs else " where an effect ledger or sink has forgotten them")
+        )
+    savepoints = {name: each.epoch for name, each in sorted(state.savepoints.items())}
+    if session.as_json:
+        document = {"cluster": state.cluster, "epoch": state.base, "savepoints": savepoints}
+        print_json({**document, "brought_back": brought, "warnings": warnings})
+    else:
+        base = state.epochs.get(state.base)
+        place = "the start" if base is None else f"epoch {base.epoch} of {moment(base.started_at // 1_000_000)}"
+        say(f"{state.cluster} goes on from {place}")
+        say(
+            f"kept: {plural(len(made.ledger.retirement.kept()), 'epoch')}; savepoints: {', '.join(savepoints) or 'none'}"
+        )
+    for warning in warnings:
+        note(warning)

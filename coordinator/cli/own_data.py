@@ -1,0 +1,73 @@
+"""What the folder of a program or cluster has of its coordinators, for ``backup`` and ``recover``."""
+
+from __future__ import annotations
+
+import socket
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from protocol.errors import SnapshotError, UnsupportedVersion
+from protocol.settings import read_path
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+    from pathlib import Path
+
+    from coordinator.cli.settings import Session
+    from coordinator.config import CoordinatorConfig
+    from coordinator.ledger import Ledger
+
+_CONNECT_SECONDS: Final = 2.0
+
+
+def folder_of_session(session: Session) -> Path:
+    """The folder that was named."""
+    if session.given.folder is not None:
+        return session.given.folder
+    if not session.env.get("CLEANCUT_DIR"):
+        raise click.UsageError("name the folder of the program or cluster with --dir")
+    return read_path("CLEANCUT_DIR", session.env["CLEANCUT_DIR"])
+
+
+def coordinators_in(folder: Path, cluster: str) -> list[CoordinatorConfig]:
+    """The settings of the cluster's coordinators. Other files are passed over."""
+    from coordinator.config import load_config
+
+    found = []
+    for path in sorted(folder.glob("*.toml")):
+        with suppress(SnapshotError):
+            found.append(load_config(path, env={}))
+    return [config for config in found if config.cluster == cluster]
+
+
+def own_ledgers(cluster: str, alone: Path | None, configs: Iterable[CoordinatorConfig]) -> list[Ledger]:
+    """The ledgers on this machine that can still be read: that of a program that runs alone, or those of coordinators."""
+    from coordinator.runtime.disasters.raft_folder import read_ledger
+    from coordinator.runtime.embedded.journal import LedgerJournal
+
+    def read(config: CoordinatorConfig | None) -> Ledger:
+        if config is not None:
+            return read_ledger(config)
+        assert alone is not None
+        with closing(LedgerJournal(alone, cluster, writable=False)) as journal:
+            return journal.ledger
+
+    found = []
+    for config in configs if alone is None else (None,):
+        try:
+            found.append(read(config))
+        except UnsupportedVersion:
+            raise
+        except (SnapshotError, OSError):
+            continue  # then the store's copy counts
+    return found
+
+
+def first_listening(addresses: Iterable[tuple[str, int]]) -> str:
+    """The first of the coordinators' addresses that takes a connection; "": none does."""
+    for host, port in addresses:
+        with suppress(OSError), socket.create_connection((host, port), _CONNECT_SECONDS):
+            return f"{host}:{port}"
+    return ""

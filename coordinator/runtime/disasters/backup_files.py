@@ -1,0 +1,228 @@
+"""The files of a backup beside its store: settings, keys, and the participants' logs, copied while they are written.
+
+::
+
+    DEST/backup.json    what the last backup that was finished holds
+    DEST/files-N/       its files; those that have not changed are hard links to the ones before
+    DEST/store/         the epochs of all backups
+
+A log's files are only appended to, replaced as a whole, or deleted. So if a folder has the same files before and after it was
+read, the copy is what a crash could have left. A SQLite database is read in one transaction.
+
+What is copied later is newer, and must be what may be newer after a crash, too. So epochs come before all files, a
+participant's input before its effect ledger, that ledger's log before its archive, and a `FileSink`'s index before its file.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sqlite3
+import stat
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from protocol.errors import ConfigError, StoreError
+from protocol.system.files import write_durably
+from protocol.system.folder import LOCAL_NAME
+from protocol.system.fsync import sync
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+INDEX_NAME: Final = "backup.json"
+BACKUP_FORMAT: Final = 1
+_ATTEMPTS: Final = 100
+_SQLITE_HEAD: Final = b"SQLite format 3\0"
+_BESIDE_SQLITE: Final = ("-wal", "-shm", "-journal")
+_SINK_INDEX: Final = ".cleancut"
+_EFFECTS_NAME: Final = "effects"
+
+
+class Index(msgspec.Struct, frozen=True, kw_only=True):
+    """``backup.json``."""
+
+    format: int = BACKUP_FORMAT
+    cluster: str
+    number: int
+    """Of its folder ``files-N``."""
+    epoch: int
+    """The newest one; 0: there was none yet."""
+    taken_at: int
+    """Wall clock, ms."""
+    files: dict[str, list[int]]
+    """Path -> what tells whether the original has changed."""
+
+
+def read_index(setting: str, backup: Path) -> Index | None:
+    """None: no backup was finished there. Raises `ConfigError`."""
+    try:
+        index = msgspec.json.decode((backup / INDEX_NAME).read_bytes(), type=Index)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise ConfigError(setting, f"{backup / INDEX_NAME} is damaged: {error}") from None
+    if index.format != BACKUP_FORMAT:
+        raise ConfigError(setting, f"{backup} has format {index.format}; this build reads {BACKUP_FORMAT}")
+    return index
+
+
+def files_of(backup: Path, number: int) -> Path:
+    """Where a backup has its files."""
+    return backup / f"files-{number}"
+
+
+class FileBackup:
+    """One copy of a folder's files. The last one stays whole until `finish`.
+
+    Args:
+        folder: Of the program or cluster.
+        backup: DEST.
+        last: Its index.
+        without: What is left out of the folder.
+    """
+
+    def __init__(self, folder: Path, backup: Path, last: Index | None, without: Collection[Path]) -> None:
+        self._folder, self._backup, self._last = folder, backup, last
+        self._without = {path.resolve() for path in without}
+        self._number = 1 if last is None else last.number + 1
+        self._into = files_of(backup, self._number)
+        self._files: dict[str, list[int]] = {}
+        self.copied = self.bytes = 0
+        self.left_out: list[Path] = []
+        """Links to folders."""
+
+    def copy(self) -> None:
+        """Raises `OSError` and `StoreError`."""
+        shutil.rmtree(self._into, ignore_errors=True)
+        self._copy_folder(Path())
+
+    def finish(self, *, cluster: str, epoch: int, taken_at: int) -> None:
+        """Make this copy the backup."""
+        sync(self._backup)
+        index = Index(cluster=cluster, number=self._number, epoch=epoch, taken_at=taken_at, files=self._files)
+        write_durably(self._backup / INDEX_NAME, msgspec.json.encode(index))
+        for old in self._backup.glob("files-*"):
+            if old != self._into:
+                shutil.rmtree(old)
+
+    def _copy_folder(self, relative: Path) -> None:
+        source, target = self._folder / relative, self._into / relative
+        target.mkdir(mode=0o700)
+        is_logs = relative.parts[:1] == (LOCAL_NAME,)
+        for _ in range(_ATTEMPTS):
+            files = self._list(source)
+            for gone in {each.name for each in target.iterdir()} - files.keys():
+                (target / gone).unlink()
+                self._files.pop(str(relative / gone), None)
+            whole = [self._copy_file(relative / name) for name in sorted(files, key=lambda name: _rank(source / name))]
+            if not is_logs or (all(whole) and self._list(source) == files):
+                break
+        else:
+            raise StoreError("backup", str(source), "its files change faster than they can be copied")
+        with suppress(FileNotFoundError):  # a folder of old logs may go meanwhile
+            inner = [each for each in source.iterdir() if each.is_dir() and each.resolve() not in self._without]
+            for each in sorted(inner, key=lambda each: (each.name == _EFFECTS_NAME, each.name != "turns", each.name)):
+                if each.is_symlink() and not (is_logs or each.name == LOCAL_NAME):
+                    self.left_out.append(each)
+                else:
+                    self._copy_folder(relative / each.name)
+        sync(target)
+
+    def _list(self, source: Path) -> dict[str, int]:
+        """Name -> inode, of the files that count."""
+        found = {}
+        with suppress(FileNotFoundError):
+            for path in source.iterdir():
+                with suppress(FileNotFoundError):
+                    status = path.stat()
+                    if stat.S_ISREG(status.st_mode) and path.resolve() not in self._without:
+                        found[path.name] = status.st_ino
+        beside = {name + ending for name in found for ending in _BESIDE_SQLITE}
+        return {name: inode for name, inode in found.items() if name not in beside and not name.startswith(".tmp-")}
+
+    def _copy_file(self, relative: Path) -> bool:
+        """False: it is gone."""
+        source, target, name = self._folder / relative, self._into / relative, str(relative)
+        try:
+            status = source.stat()
+            version = [status.st_ino, status.st_size, status.st_mtime_ns]
+            with suppress(FileNotFoundError):
+                ahead = source.with_name(source.name + "-wal").stat()
+                version += [ahead.st_size, ahead.st_mtime_ns] if ahead.st_size else []
+            if self._files.get(name) == version:
+                return True
+            target.unlink(missing_ok=True)
+            if not self._link(name, version):
+                (_copy_database if _is_database(source) else shutil.copyfile)(source, target)
+                target.chmod(stat.S_IMODE(status.st_mode))
+                os.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns))
+                sync(target)
+                self.copied += 1
+                self.bytes += target.stat().st_size
+        except FileNotFoundError:
+            return False
+        self._files[name] = version
+        return True
+
+    def _link(self, name: str, version: list[int]) -> bool:
+        if self._last is None or self._last.files.get(name) != version:
+            return False
+        try:
+            os.link(files_of(self._backup, self._last.number) / name, self._into / name)
+        except OSError:
+            return False  # it is missing there, or this file system has no hard links
+        return True
+
+
+def _is_database(path: Path) -> bool:
+    with suppress(FileNotFoundError), path.open("rb") as file:
+        return file.read(len(_SQLITE_HEAD)) == _SQLITE_HEAD
+    return False
+
+
+def _rank(path: Path) -> tuple[bool, bool, str]:
+    return path.suffix != _SINK_INDEX, _is_database(path), path.name
+
+
+def _copy_database(source: Path, target: Path) -> None:
+    try:
+        with (
+            closing(sqlite3.connect(f"{source.absolute().as_uri()}?mode=ro", uri=True)) as database,
+            closing(sqlite3.connect(target)) as copy,
+        ):
+            database.backup(copy)
+    except sqlite3.Error as error:
+        raise StoreError("backup", str(source), str(error)) from None
+
+
+def bring_back(backup: Path, index: Index, folder: Path) -> list[str]:
+    """Copy what the folder lacks, and return these names. What it has is newer, and stays.
+
+    A participant's folder comes back as a whole or not at all, because logs of two ages do not fit together.
+
+    Raises:
+        StoreError: The backup lacks a file.
+    """
+    files, brought = files_of(backup, index.number), []
+    if missing := next((name for name in index.files if not (files / name).is_file()), None):
+        raise StoreError("recover", str(files / missing), "the backup has lost this file")
+    for name in sorted(
+        {Path(*each.parts[: 2 if each.parts[0] == LOCAL_NAME else None]) for each in map(Path, index.files)}
+    ):
+        target = folder / name
+        if target.exists() and not (target.is_dir() and not any(target.iterdir())):
+            continue
+        target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        new = target.with_name(f".tmp-{target.name}")
+        shutil.rmtree(new, ignore_errors=True)
+        (shutil.copytree if (files / name).is_dir() else shutil.copy2)(files / name, new)
+        for path in (*new.rglob("*"), new):
+            sync(path)
+        new.rename(target)
+        sync(target.parent)
+        brought.append(str(name))
+    return brought

@@ -1,0 +1,70 @@
+"""``ledger.json``: a copy of the coordinators' ledger in the store, from which `cleancut recover` makes a lost one anew.
+
+It has what no manifest has: savepoints, the policy, rollbacks, and where agents have run. It may be a moment older than the
+ledger, and knows only some of the epochs.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+
+from protocol.epochs.digests import LEDGER_KEY
+from protocol.errors import ObjectCorrupt, ObjectMissing, UnsupportedVersion
+from protocol.limits import RAFT_SNAPSHOT_BYTES_MAX
+
+if TYPE_CHECKING:
+    from protocol.keys import ClusterKeys
+    from protocol.ports import ObjectStore
+
+COPY_FORMAT: Final = 1
+
+
+class Numbers(NamedTuple):
+    """The newest numbers that a ledger has given out. Each only grows, so the later of two ledgers compares greater."""
+
+    incarnation: int
+    session: int
+    epoch: int
+    term: int
+
+
+class LedgerCopy(msgspec.Struct, frozen=True, kw_only=True):
+    """The object."""
+
+    format: int = COPY_FORMAT
+    numbers: Numbers
+    recovered_at: int = 0
+    """Wall clock, ns, at which `cleancut recover` made this ledger for the coordinators to begin with; 0: a leader wrote it."""
+    ledger: str
+    """Its dump."""
+    signature: str = ""
+
+
+def write_copy(store: ObjectStore, keys: ClusterKeys, copy: LedgerCopy) -> None:
+    """Sign a copy, and put it in place of the last one. Raises `StoreError`."""
+    signed = msgspec.structs.replace(copy, signature=keys.sign_manifest(_signed_bytes(copy)))
+    store.replace(LEDGER_KEY, msgspec.json.encode(signed))
+
+
+def read_copy(store: ObjectStore, keys: ClusterKeys | None) -> LedgerCopy | None:
+    """The store's copy; None: it has none, or one that is damaged or of another secret.
+
+    Raises:
+        UnsupportedVersion: A later build wrote it.
+        StoreError: The store failed.
+    """
+    try:
+        copy = msgspec.json.decode(store.get(LEDGER_KEY, size_max=RAFT_SNAPSHOT_BYTES_MAX), type=LedgerCopy)
+    except (ObjectMissing, ObjectCorrupt, msgspec.MsgspecError, ValueError, RecursionError):
+        return None
+    if keys is not None and not keys.verify_manifest(_signed_bytes(copy), copy.signature):
+        return None
+    if copy.format != COPY_FORMAT:
+        raise UnsupportedVersion(f"{LEDGER_KEY} has format {copy.format}; this build reads {COPY_FORMAT}")
+    return copy
+
+
+def _signed_bytes(copy: LedgerCopy) -> bytes:
+    return b"cleancut ledger\0" + msgspec.json.encode(msgspec.structs.replace(copy, signature=""))

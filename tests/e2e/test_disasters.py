@@ -1,0 +1,182 @@
+"""Real processes lose their data, or get an older copy of it (P12)."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from simulations.real.demo.ports import free_ports
+from tests.e2e.test_one_folder import cleancut, lines, start  # noqa: F401
+from tests.waiting import block_until
+
+pytestmark = pytest.mark.timeout(240)
+# ruff: noqa: F811
+
+FEW = "--keep-last 2 --keep-hourly 0 --keep-daily 0"
+
+
+def orders(program, more=""):
+    return sorted(program.order(more)["buyer/a"])
+
+
+def has(program, names):
+    block_until(lambda: orders(program) == list(names))
+
+
+def cluster(start, cleancut, count):
+    """Makes it. The result starts coordinators by number."""
+    ports = free_ports(2 * count)
+    listed = ",".join(f"c{n}=127.0.0.1:{ports[2 * n]}:{ports[2 * n + 1]}" for n in range(count))
+    cleancut(f"keys init shop --coordinators {listed}", None)
+
+    def coordinators(*numbers):
+        started = [start("coordinator.runtime.service", "--config", f"shop/c{n}.toml", program="-m") for n in numbers]
+        for each in started:
+            each.stdout.readline()
+        return started
+
+    return coordinators
+
+
+def crash(*processes):
+    for each in processes:
+        each.crash()
+
+
+def test_a_program_whose_ledger_is_old_or_lost_refuses_and_then_goes_on_with_all_that_it_had(start, cleancut):
+    program = start("shop")
+    program.order("a")
+    cleancut("epoch trigger")
+    shutil.copy("shop/coordinator/journal", "old")
+    program.order("b")
+    gold = cleancut("epoch trigger --name gold")["epoch"]
+    cleancut(f"policy set {FEW}")
+    program.order("c")
+    assert cleancut("recover", code=6)["error"]["code"] == "in-use"
+    program.crash()
+    shutil.copy("old", "shop/coordinator/journal")
+    assert "is an older copy" in start("shop").end()
+    assert cleancut("recover")["savepoints"] == {"gold": gold}
+
+    program = start("shop")
+    has(program, "abc")
+    program.order("d")
+    program.end()  # in order, so the agent is suspended
+    shutil.rmtree("shop/coordinator")
+    assert "cleancut recover --dir" in start("shop").end()
+    assert cleancut("recover")["warnings"] == []
+    program = start("shop")
+    assert orders(program, "e") == list("abcde")
+    assert cleancut("policy show")["keep_last"] == 2
+    cleancut("store gc")
+    cleancut("epoch restore gold --yes")
+    has(program, "abcde")
+    assert lines("charges") == lines("receipts") == list("abcde")
+
+
+def test_one_of_three_coordinators_rejoins_and_two_that_lost_their_data_refuse(start, cleancut):
+    coordinators = cluster(start, cleancut, 3)
+    running = coordinators(0, 1, 2)
+    program = start("shop")
+    program.order("a")
+    gold = cleancut("epoch trigger --name gold")["epoch"]
+    running[0].crash()
+    shutil.rmtree("shop/data-c0")
+    [running[0]] = coordinators(0)
+    block_until(lambda: "caught up: epoch" in running[0].stderr.readline())
+    program.order("b")
+    assert cleancut("recover", code=6)["error"]["code"] == "in-use"
+    crash(program, *running)
+
+    for name in ("c0", "c1"):
+        shutil.rmtree(f"shop/data-{name}")
+    for empty in coordinators(0, 1):
+        assert "c0, c1 have no data" in empty.end()
+    assert cleancut("recover --config shop/c1.toml", None)["savepoints"] == {"gold": gold}
+    running = coordinators(0, 1)
+    program = start("shop")
+    has(program, "ab")
+    # The third comes late with its old files, and is needed for the quorum at once.
+    cleancut("epoch pin gold again")
+    coordinators(2)
+    running[0].crash()
+    assert cleancut("epoch trigger --timeout 60")["epoch"] > gold
+    cleancut("epoch verify gold")
+    assert lines("charges") == ["a", "b"]
+
+
+def test_without_the_stores_copy_of_the_ledger_the_epochs_are_enough_and_all_are_kept(start, cleancut, monkeypatch):
+    monkeypatch.setenv("CLEANCUT_POLICY_KEEP_LAST", "2")
+    coordinators = cluster(start, cleancut, 1)
+    [coordinator] = coordinators(0)
+    program = start("shop")
+    program.order("a")
+    cleancut("epoch restore latest --yes")
+    whole = cleancut("epoch trigger")["epoch"]
+    program.order("b")
+    damaged = cleancut("epoch trigger")["epoch"]
+    crash(program, coordinator)
+    shutil.rmtree("shop/data-c0")
+    Path("shop/store/cleancut/ledger.json").unlink()
+    Path(f"shop/store/cleancut/epochs/{damaged:020}.json").write_text("rot")
+    assert f"the store has epoch {whole}" in coordinators(0)[0].end()
+
+    told = cleancut("recover")
+    assert told["epoch"] == whole
+    assert f"epoch {damaged} is damaged" in told["warnings"][0]
+    coordinators(0)
+    has(start("shop"), "ab")
+    assert cleancut("policy show")["keep_all"]
+    assert lines("charges") == ["a", "b"]
+
+
+def test_a_backup_copies_what_has_changed_and_comes_back_after_retention_has_removed_its_epochs(start, cleancut):
+    program = start("shop")
+    program.order("a")
+    cleancut("epoch trigger --name gold")
+    cleancut("backup copy")
+    program.order("b")
+    saved = cleancut("backup copy")["epoch"]
+    cleancut("epoch unpin gold")
+    cleancut(f"policy set {FEW}")
+    for name in "cdef":
+        program.order(name)
+        cleancut("epoch trigger")
+    assert saved in cleancut("store gc")["epochs"] or not list(Path("shop/store").glob(f"*/epochs/*0{saved}.json"))
+    program.crash()
+    cleancut("backup other")
+    assert cleancut("backup other")["objects"] == 0
+
+    shutil.rmtree("shop/store")
+    assert "cleancut recover" in start("shop").end()
+    told = cleancut("recover --from copy")
+    assert (told["epoch"], told["brought_back"]) == (saved, [])
+    assert "forgotten by retention" in str(told["warnings"])
+    program = start("shop")
+    has(program, "abcdef")
+    cleancut("epoch trigger")
+    cleancut("store gc")
+    program.crash()
+
+    shutil.rmtree("shop")
+    assert list(cleancut("recover --from copy")["savepoints"]) == ["gold"]
+    program = start("shop")
+    assert orders(program, "g") == list("abg")
+    block_until(lambda: "g" in lines("receipts"))  # the sink's fence has seen later incarnations than the backup
+    assert "is a copy" in program.end()
+    cleancut("backup copy")
+
+
+def test_a_backup_and_a_recovery_refuse_the_wrong_folder(start, cleancut):
+    for name in ("shop", "other"):
+        start(name).end()
+    cleancut("backup copy")
+    assert "inside" in cleancut("backup shop/copy", code=2)["error"]["message"]
+    assert "must be a folder" in cleancut("backup s3://bucket/copy", code=2)["error"]["message"]
+    assert "neither empty nor a backup" in cleancut("backup other", code=6)["error"]["message"]
+    assert "a backup of cluster shop" in cleancut("backup copy", "other", code=6)["error"]["message"]
+    assert "another secret" in cleancut("recover --from copy", "other", code=6)["error"]["message"]
+    assert "no finished backup" in cleancut("recover --from other", code=3)["error"]["message"]
+    shutil.rmtree("shop/store/shop/epochs")
+    assert "nothing to go on from" in cleancut("recover", code=3)["error"]["message"]
+    assert "stays as it was" in cleancut("backup copy", code=4)["error"]["message"]

@@ -1,0 +1,134 @@
+"""A ledger that is made anew from the store, from what is left of the old one (P12)."""
+
+import copy
+
+import pytest
+
+from coordinator.ledger import Ledger, PinCommand
+from coordinator.ledger.commands import ReadmitCommand, RetireCommand
+from coordinator.ledger.recovery import candidates, numbers_of, recover, stored_record
+from coordinator.runtime.disasters.traces import Traces
+from protocol.epochs.ledger_copy import Numbers
+from protocol.epochs.manifest import ManifestMember
+from protocol.epochs.suspension import SuspendedPart
+from tests.coordinator_world import RECOVERING, SECOND, cluster
+
+DIGEST = "b3:" + "0" * 64
+NOTHING = Numbers(0, 0, 0, 0)
+ROWS = [
+    ManifestMember(participant=name, session=number, snapshot=DIGEST, agents=(f"worker/{name}",))
+    for number, name in enumerate("ab", 1)
+]
+
+
+def commit(world, *epochs):
+    for epoch in epochs:
+        world.run(1, until=world.ready)
+        world.run(1)
+        world.trigger()
+        world.run(until=lambda epoch=epoch: world.state_of(epoch) == "committed")
+
+
+@pytest.fixture
+def world():
+    made = cluster("a", "b", policy=RECOVERING)
+    commit(made, 1, 2, 3)
+    return made
+
+
+def in_store(world, *epochs):
+    records = {}
+    for each in map(world.epoch, epochs):
+        records[each.epoch] = stored_record(each.epoch, each.manifest, each.incarnation, each.started_at, members=2)
+        records[each.epoch].topology = each.topology
+    return records
+
+
+def recovered(state, stored, *, after=0, rows=ROWS):
+    ledger = Ledger(state.cluster)
+    ledger.state = state = copy.deepcopy(state)
+    epoch = candidates(state, stored)[0]
+    recover(state, stored, epoch=epoch, rows=rows, seen=NOTHING, at=stored[epoch].started_at + after)
+    ledger.load(ledger.dump())
+    return ledger
+
+
+@pytest.mark.parametrize("left", ["all", "nothing"])
+def test_everybody_is_awaited_and_nothing_runs_before_a_rollback_to_the_newest_epoch(world, left):
+    old = world.ledger.state if left == "all" else Ledger(world.ledger.state.cluster).state
+    ledger = recovered(old, in_store(world, 1, 2, 3))
+    assert (ledger.lineage.recovery_epoch, ledger.state.incarnation_begun) == (3, False)
+    assert [(each.id, each.agents) for each in ledger.participants.lost_members()] == [
+        (row.participant, row.agents) for row in ROWS
+    ]
+    assert ledger.state.sealed_manifest == world.epoch(3).manifest
+    assert ledger.lineage.ancestry.undone(incarnation=2, epoch=5), "whatever the lost ledger has begun since"
+
+
+def test_a_second_recovery_from_the_same_backup_is_ahead_of_all_that_the_first_can_have_used(world):
+    state, stored = world.ledger.state, in_store(world, 3)
+    first, second = (numbers_of(recovered(state, stored, after=seconds * SECOND).state) for seconds in (5, 65))
+    assert all(
+        old < new and new + 600 <= newer for old, new, newer in zip(numbers_of(state), first, second, strict=True)
+    )
+
+
+def test_what_an_operator_has_given_up_stays_given_up(world):
+    world.kill_participant("b")
+    world.run(2)
+    world.restore(2, allow_unclaimed=True)
+    world.run(until=lambda: world.running(2))
+    ledger = recovered(world.ledger.state, in_store(world, 1, 2, 3))
+    assert (ledger.state.base, ledger.lineage.given_up_since(2)) == (2, {"worker/b"})
+    assert [each.epoch for each in ledger.retirement.kept()] == [1, 2, 3]
+
+
+def test_epochs_and_savepoints_that_the_store_lacks_go_and_the_backups_epoch_is_kept_again(world):
+    ledger = world.ledger
+    ledger.savepoints.pin(PinCommand(epoch=3, name="lost"))
+    ledger.retirement.retire(
+        RetireCommand(epochs=((1, 1),), through=3, incarnation=1, rules=ledger.state.retention_in_force)
+    )
+    assert ledger.state.horizon == 2
+    made = recovered(ledger.state, in_store(world, 1))
+    assert ([each.epoch for each in made.retirement.kept()], made.state.savepoints, made.state.horizon) == ([1], {}, 0)
+
+
+def test_an_old_ledger_keeps_no_agent_suspended_that_has_run_again(world):
+    state = world.ledger.state
+    part = SuspendedPart(participant="c", session=9, epoch=1, started_at=1, snapshot=DIGEST, agents=("worker/c",))
+    state.suspended = (part,)
+    assert recovered(state, in_store(world, 1, 3), rows=[*ROWS, part.row()]).state.suspended == (part,)
+    assert recovered(state, in_store(world, 1, 3)).state.suspended == ()
+
+
+def test_a_running_ledger_keeps_a_backups_epoch_again_only_if_it_is_the_one_that_it_had(world):
+    ledger = world.ledger
+    ledger.retirement.retire(
+        RetireCommand(epochs=((1, 1),), through=3, incarnation=1, rules=ledger.state.retention_in_force)
+    )
+
+    def readmit(**other):
+        fields = {"epoch": 1, "manifest": world.epoch(1).manifest, "incarnation": 1, "lost": (2, 3)}
+        result = ledger.retirement.readmit(ReadmitCommand(started_at=0, members=2, **fields | other))
+        return result.get("code"), [each.epoch for each in ledger.retirement.kept()]
+
+    assert readmit(manifest=DIGEST) == ("not-committed", [2, 3])
+    assert readmit(lost=(2, 2)) == ("epoch-committed", [2, 3])
+    assert readmit() == (None, [1])
+
+
+@pytest.mark.parametrize(
+    ("epoch", "numbers", "said"),
+    [
+        (3, Numbers(1, 2, 3, 9), ""),
+        (1, NOTHING, ""),
+        (4, NOTHING, "the store has epoch 4"),
+        (3, Numbers(2, 0, 3, 0), "incarnation 2"),
+        (3, Numbers(1, 3, 3, 1), "session 3"),
+        (3, Numbers(1, 2, 4, 1), "epoch 4"),
+    ],
+)
+def test_a_ledger_is_old_if_the_store_shows_any_number_that_it_has_not_given_out(world, epoch, numbers, said):
+    unknown = Traces(epoch, numbers, None).unknown_to(world.ledger.state)
+    assert (said in unknown, bool(unknown)) == (True, bool(said))
