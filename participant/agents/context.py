@@ -35,6 +35,7 @@ from participant.agents.steps.rules import (
 from participant.agents.steps.signatures import with_checked_arguments
 from participant.state.encoding.lenient import encode_plain
 from participant.state.encoding.schema import Schema
+from participant.state.warn_once import warn_once
 from protocol.envelope import Envelope
 from protocol.errors import ConfigError, LimitExceeded, LocalProtocolError, Overloaded, Unsavable
 from protocol.ids import MESSAGE_ID_BYTES, AgentId, MessageId, agent_id
@@ -158,6 +159,8 @@ class Caller(Protocol):
 class TurnRun(Protocol):
     """What a host needs of the participant's part that has a turn take the same way again (`participant.agents.trail`)."""
 
+    undone: bool
+    """The turn has ended without a commit."""
     too_early: bool
     """The handler has asked for the time before the effect ledger was read. It is to run again, and has not failed."""
 
@@ -269,6 +272,11 @@ class Context:
     def host(self) -> ContextHost:
         """For the participant, not for handlers."""
         return self._host
+
+    @property
+    def outlived(self) -> bool:
+        """For the participant: the turn has committed, and has started tasks that may still run."""
+        return self.closed and self.run is not None and not self.run.undone
 
     @property
     def self_id(self) -> AgentId:
@@ -421,7 +429,8 @@ class Context:
             Overloaded: Too many outputs wait already, because no epoch commits or a sink takes none. Do not catch it:
                 the turn then fails, and the agent's failure policy has the message handled again.
         """
-        self.check_open()
+        if self.closed or self.calls is not None:
+            self._check_place("ctx.emit")
         host = self._host
         name = sink if isinstance(sink, str) else sink.name
         if name not in host.sinks:
@@ -702,7 +711,7 @@ class Context:
         Raises:
             LocalProtocolError: The agent has not begun on demand, or this is its ``on_start``.
         """
-        self.check_open()
+        self._check_place("ctx.forget")
         if why := self._host.forget_refused():
             raise LocalProtocolError(f"agent {self.self_id} cannot be forgotten: {why}")
         self.forgets = True
@@ -722,9 +731,18 @@ class Context:
                 f"agent {self.self_id}: the context was used after its turn; what a turn started must not outlive it"
             )
 
+    def _check_place(self, what: str) -> None:
+        """Raise if the turn is over, and warn if this is the function of a step."""
+        self.check_open()
+        if step := IN_STEP.get():
+            warn_once(
+                f"step {step} of an agent {self.self_id.partition('/')[0]} has called {what}. A finished step does not run "
+                "again, so that is lost if its turn runs again. Return what is needed from the step, and call it in the handler"
+            )
+
     def _envelope(self, target: AgentId, message: object) -> tuple[Envelope, bytes]:
-        if self.closed:
-            self.check_open()
+        if self.closed or self.calls is not None:
+            self._check_place("ctx.send or ctx.after")
         host = self._host
         name, version, body = host.registry.encode(message, host.id)
         ordinal = self._ordinal

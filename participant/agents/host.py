@@ -833,6 +833,7 @@ class AgentHost:
         if context.run is not None:
             context.run.close()
             if not done:
+                context.run.undone = True
                 context.run.write()
         if calls is not None and self.steps is not None:
             self.steps.turn_over(context, calls, done=done)

@@ -142,7 +142,7 @@ class ObjectCell(Cell):
     def current(self) -> Any:  # noqa: ANN401 - of the declared type
         """The turn's working copy; outside of a turn a copy of the committed value."""
         if self.mutable and not self.state.in_turn():
-            return MISSING if self.stored is MISSING else self.form.load(self.stored)
+            return MISSING if self.stored is MISSING else self.state.copied(self, self.form.load(self.stored))
         if self.live is MISSING:
             if self.stored is MISSING:
                 return MISSING
@@ -324,7 +324,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
         if self.form is None:
             return cast("V", stored)
         if self.mutable and not self.state.in_turn():
-            return cast("V", self.form.load(stored))
+            return cast("V", self.state.copied(self, self.form.load(stored)))
         value = self.live.get(key, MISSING)
         # As in `ObjectCell.current`.
         if value is MISSING or (self.mutable and not self.form.is_form_of(stored, value)):

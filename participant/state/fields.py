@@ -56,6 +56,11 @@ class TurnContext(Protocol):
 
     closed: bool
 
+    @property
+    def outlived(self) -> bool:
+        """It has committed, and has started tasks that may still run."""
+        ...
+
 
 TURN_CONTEXT: Final[ContextVar[TurnContext | None]] = ContextVar("cleancut turn", default=None)
 """The turn in which the code that runs now was started; a driver sets it. Tasks inherit it: so a task that outlives its turn
@@ -104,6 +109,12 @@ class AgentState:
             return False
         context = TURN_CONTEXT.get()
         return context is None or not context.closed or not self.adopted
+
+    def copied(self, cell: Cell, value: T) -> T:
+        """A mutable value was read outside of a turn, which gives a copy. A task of an earlier turn may mean to change it."""
+        if (context := TURN_CONTEXT.get()) is not None and context.outlived:
+            self.kept.given_late(cell, value)
+        return value
 
     def begin(self) -> None:
         """Open a turn."""

@@ -12,6 +12,7 @@ Theory of operation:
       watched, until it is released.
     * A turn that has changed such an object, and not the field, gets the warning. A turn that changes both has
       probably copied the one into the other.
+    * A task that has outlived its turn gets copies of the fields that it reads. If it has changed one, the next turn warns.
 
 Objects inside a value are looked at only in the first turns that use the field, and then ever more rarely, since that
 costs several microseconds. The same holds for the elements of arrays.
@@ -43,13 +44,15 @@ _ALONE: Final = _counts([[]])[0]
 class _Reference:
     """An object that a field has handed out."""
 
-    __slots__ = ("cell", "key", "objects", "own", "stored", "turns", "watch")
+    __slots__ = ("cell", "key", "late", "objects", "own", "stored", "turns", "watch")
 
     def __init__(self, cell: Cell, key: object, value: object) -> None:
         self.cell = cell
         self.key = key
         self.objects = [value]
         self.watch: Watch | None = None
+        self.late = False
+        """A task has got it after the end of its turn."""
         self.turns = 0
         """That have committed since it was kept."""
         self.own = _ALONE
@@ -113,16 +116,32 @@ class Kept:
             self.references[id(value)] = _Reference(cell, key, value)
         return True
 
+    def given_late(self, cell: Cell, value: object) -> None:
+        """A task that has outlived its turn has got this copy."""
+        if len(self.references) < NEAR_MAX:
+            late = self.references[id(value)] = _Reference(cell, None, value)
+            late.late, late.watch = True, quick_watch(value)
+
     def begin(self) -> None:
         """A turn begins."""
         for at, each in [*self.references.items()]:
-            if not each.begin():
-                del self.references[at]
+            if each.late or not each.begin():
+                self._drop(at)
+
+    def _drop(self, at: int) -> None:
+        each = self.references.pop(at)
+        if each.late and each.watch is not None and not each.watch.unchanged():
+            warn_once(
+                f"a task of an agent {each.cell.state.agent_id.partition('/')[0]} has changed self.{each.cell.name} after the "
+                "end of the turn that started it. That is not saved. Await the task in the handler, or let it send the agent "
+                "a message with participant.ingest",
+                each.cell.spec,
+            )
 
     def committed(self) -> None:
         """A turn has committed."""
-        for each in self.references.values():
-            if each.watch is None:
+        for each in [*self.references.values()]:
+            if each.watch is None or each.late:
                 continue
             each.turns += 1
             cell = each.cell
@@ -145,8 +164,9 @@ class Kept:
 
     def rolled_back(self) -> None:
         """A turn has failed, so none of its changes was to be saved."""
-        for each in self.references.values():
-            each.forget_parts()
+        for each in [*self.references.values()]:
+            if not each.late:
+                each.forget_parts()
 
 
 def _cannot_change(cls: Any) -> bool:  # noqa: ANN401 - any class

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+from collections.abc import Collection
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final
 
@@ -26,8 +27,37 @@ _ENCODE_ERRORS: Final = (msgspec.MsgspecError, TypeError, ValueError, OverflowEr
 
 def _hook_out(value: Any) -> Any:  # noqa: ANN401 - msgspec's hook takes and gives anything
     if is_pydantic(type(value)):
-        return value.model_dump(mode="json")
+        plain = value.model_dump(mode="json")
+        if _has_sets(value.__class__):
+            with contextlib.suppress(TypeError):  # a set of models
+                return _with_sorted_sets(plain, value.model_dump())
+        return plain
     raise TypeError(type_name(value))
+
+
+@functools.lru_cache(1024)
+def _has_sets(model: Any) -> bool:  # noqa: ANN401 - a pydantic class
+    waiting, seen = [model.__pydantic_core_schema__], set[int]()
+    while waiting:
+        if isinstance(each := waiting.pop(), dict | list | tuple) and id(each) not in seen:
+            seen.add(id(each))
+            if isinstance(each, dict) and each.get("type") in ("set", "frozenset"):
+                return True
+            waiting += each.values() if isinstance(each, dict) else each
+    return False
+
+
+def _with_sorted_sets(plain: Any, value: Any) -> Any:  # noqa: ANN401 - a model as JSON, and as Python
+    """A set of texts has another order in each process. One of numbers has not, and recorded steps rest on its order."""
+    if not isinstance(plain, dict | list) or not isinstance(value, Collection) or len(plain) != len(value):
+        return plain
+    if isinstance(value, set | frozenset):
+        return plain if all(type(each) in {int, float} for each in value) else sorted(plain, key=_encode)
+    if isinstance(plain, list):
+        return list(map(_with_sorted_sets, plain, value))
+    if isinstance(value, dict):
+        return dict(zip(plain, map(_with_sorted_sets, plain.values(), value.values()), strict=True))
+    return plain
 
 
 def _hook_of_intents(value: Any) -> Any:  # noqa: ANN401 - as above

@@ -599,7 +599,7 @@ def encode_result(schema: Schema, value: object, agent: str, step: str, codec: C
     if codec is not None:
         try:
             value = codec.encode(value)
-        except Exception as error:
+        except (Exception, SystemExit) as error:
             raise Unsavable(agent, what, type_name(value), f"its codec raised {describe(error)}") from error
     return _bounded(encode_equal(schema, value, agent, what), value, agent, step, STEP_RESULT_BYTES_MAX)
 

@@ -97,6 +97,8 @@ class Run:
         self._ledger = cast("TrailLedger | None", None if host.steps is None else host.steps.trails)
         self.order = Order(self._seen)
         self.matcher = _NO_MATCHES
+        self.undone = False
+        """See `TurnRun`."""
         self.too_early = False
         """The handler has asked for something that the effect ledger may have, before that was read."""
         self.tokens: dict[Position, str] = {}
@@ -488,6 +490,7 @@ class Run:
 
     def failed(self, error: BaseException, *, for_good: bool) -> None:
         """See `TurnRun`."""
+        self.undone = True
         trail = self.order.trail
         if trail is None:
             return

@@ -33,7 +33,7 @@ from participant.effects.ledger import Claimed
 from participant.effects.reach import shown
 from participant.hooks import StepInfo
 from participant.runtime.steps.time_limit import TimeLimit
-from participant.runtime.turns.exits import contained
+from participant.runtime.turns.exits import EXITS, contained
 from protocol.errors import FencedError, Unsavable, describe
 from protocol.system.failpoints import fp
 
@@ -427,7 +427,7 @@ class StepCaller:
             work = partial(contextvars.copy_context().run, function, *arguments, **keywords)
             found = await limit.in_thread(work, check)
             return await found if hasattr(found, "__await__") else found
-        except SystemExit as error:
+        except EXITS as error:
             raise contained(error) from error
         finally:
             IN_STEP.reset(inside)

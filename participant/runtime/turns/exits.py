@@ -11,7 +11,7 @@ import signal
 import threading
 import traceback
 from itertools import pairwise
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from types import FrameType
@@ -21,17 +21,27 @@ class ExitCalled(RuntimeError):
     """Code of a turn has called ``sys.exit``. Its cause is the `SystemExit`."""
 
 
-def contained(error: SystemExit) -> ExitCalled:
+EXITS: Final = (SystemExit, BaseExceptionGroup)
+"""What to catch for `contained`. A task group of anyio puts the exit of its body into a group."""
+
+
+def contained(error: SystemExit | BaseExceptionGroup[BaseException]) -> ExitCalled:
     """The error to raise in place of one that was caught.
 
     Raises:
         SystemExit: The same one, if it is meant for the process.
+        BaseExceptionGroup: The same one, if it has no exit, or something else that is no `Exception`.
     """
+    if isinstance(error, BaseExceptionGroup):
+        exits, others = error.split(SystemExit)
+        if exits is None or not isinstance(others, Exception | None):
+            raise error
+        return contained(exits.exceptions[0])
     trace = list(traceback.walk_tb(error.__traceback__))
     if _in_forked_child() or _from_signal_handler([frame for frame, _ in trace]):
         raise error
-    frame, line = trace[-1]
-    place = f"{frame.f_code.co_qualname} ({frame.f_code.co_filename}:{line})"
+    places = [f"{frame.f_code.co_qualname} ({frame.f_code.co_filename}:{line})" for frame, line in trace[-1:]]
+    place = places[0] if places else "a group of errors"
     failure = ExitCalled(f"SystemExit({error.code!r:.200}) in {place}; a turn cannot end the process")
     failure.__cause__ = error
     return failure

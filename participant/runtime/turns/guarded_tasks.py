@@ -12,12 +12,15 @@ from collections.abc import Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from participant.agents.context import Context
 from participant.agents.lanes import LANE, NO_LANE
 from participant.agents.steps.rules import IN_STEP
 from participant.runtime.replay.loop_hooks import in_own_lane, watch_timers
-from participant.runtime.turns.exits import contained
+from participant.runtime.turns.exits import EXITS, contained
 from participant.runtime.turns.watch import WATCH
 from participant.state.fields import TURN_CONTEXT
+from participant.state.warn_once import warn_once
+from protocol.errors import LocalProtocolError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator
@@ -72,8 +75,11 @@ class _Guarded(Coroutine[Any, Any, Any]):
         # As `_resume`, without its call: a task comes here after each wait.
         try:
             return self._inner.send(value)
-        except SystemExit as error:
+        except EXITS as error:
             raise contained(error) from error
+        except LocalProtocolError as error:
+            _say_if_too_late(error)
+            raise
 
     def throw(self, *error: Any) -> object:  # noqa: ANN401 - in either of its forms
         return self._resume(self._inner.throw, *error)
@@ -91,5 +97,19 @@ class _Guarded(Coroutine[Any, Any, Any]):
     def _resume(self, how: Callable[..., object], *arguments: object) -> object:
         try:
             return how(*arguments) if self._watch is None else self._watch.run(how, *arguments)
-        except SystemExit as error:
+        except EXITS as error:
             raise contained(error) from error
+        except LocalProtocolError as error:
+            _say_if_too_late(error)
+            raise
+
+
+def _say_if_too_late(error: LocalProtocolError) -> None:
+    """Nobody awaits a task that has outlived its turn, so its error would stay unseen for as long as it is kept."""
+    turn = TURN_CONTEXT.get()
+    if isinstance(turn, Context) and turn.outlived and not IN_STEP.get():
+        kind = turn.self_id.partition("/")[0]
+        warn_once(
+            f"a task that a handler of an agent {kind} has started was refused after the end of its turn: "
+            f"{str(error).removeprefix(f'agent {turn.self_id}: ')}. Await the task in the handler"
+        )

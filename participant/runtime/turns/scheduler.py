@@ -38,7 +38,7 @@ from participant.logs.turns.writer import Committed
 from participant.runtime.base.part import Part
 from participant.runtime.turns.blocking import BlockingTurns
 from participant.runtime.turns.calls import CallRunner
-from participant.runtime.turns.exits import contained
+from participant.runtime.turns.exits import EXITS, contained
 from participant.runtime.turns.guarded_tasks import guard_tasks
 from participant.runtime.turns.watch import WATCH
 from participant.state.fields import TURN_CONTEXT
@@ -579,7 +579,7 @@ class TurnScheduler(Part):
                     self._hand_over(runner, turn, _Worker(coroutine, watched and watched[1]), variables)
                     return False
                 result = turn.commit(now)
-            except SystemExit as error:
+            except EXITS as error:
                 raise contained(error) from error
         except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - the user's code: its failure policy decides
             self._failed(runner, turn, error)
@@ -768,7 +768,7 @@ class TurnScheduler(Part):
         try:
             try:
                 await (worker.coroutine if self._hooks is None else self._hooks.finish(turn, worker.coroutine))
-            except SystemExit as error:
+            except EXITS as error:
                 raise contained(error) from error
         except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - the user's code: its failure policy decides
             # If the turn is still open, the handler has cancelled itself, or something that it awaited was cancelled.

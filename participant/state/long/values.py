@@ -61,7 +61,9 @@ class LongCell(ObjectCell):
         """See `ObjectCell`."""
         stored, parts = self.stored, self._long.parts
         if not parts or not self.state.in_turn():
-            return self.spec.schema.decode(joined(stored)) if type(stored) is Split else super().current
+            if type(stored) is Split:
+                return self.state.copied(self, self.spec.schema.decode(joined(stored)))
+            return super().current
         if not self.touched:
             empty: Any = {} if self.form.is_map else []
             value = self.spec.schema.decode(stored.shell) if type(stored) is Split else empty

@@ -10,9 +10,10 @@ import sys
 import threading
 from dataclasses import dataclass
 
+import anyio
 import pytest
 
-from participant import Agent, BlockingContext, Context, DeadLetter, Participant, Retry, handler, value
+from participant import Agent, BlockingContext, Codec, Context, DeadLetter, Participant, Retry, handler, value
 from participant.runtime.base.threads import DaemonThreads
 from participant.runtime.steps import time_limit
 from participant.testing import Cluster
@@ -57,7 +58,15 @@ async def below_step():
     await asyncio.gather(slow_tool())
 
 
+async def in_anyio_group():
+    async with anyio.create_task_group():
+        await slow_tool()
+
+
 WAYS = {
+    "anyio": lambda ctx: in_anyio_group(),
+    "anyio in a task": lambda ctx: asyncio.create_task(in_anyio_group()),
+    "anyio in a step": lambda ctx: ctx.step(in_anyio_group),
     "handler": lambda ctx: slow_tool(),
     "task": lambda ctx: asyncio.create_task(slow_tool()),
     "gather": lambda ctx: asyncio.gather(slow_tool(), slow_tool()),
@@ -101,6 +110,14 @@ async def test_an_exit_in_a_tool_is_the_failure_of_its_message(message):
         assert await cluster.call("tools/main", Plain()) == 1
         (letter,) = cluster.dead_letters
         assert "SystemExit(2) in ArgumentParser.exit" in letter.reason
+
+
+async def test_so_is_one_in_the_codec_of_a_step(monkeypatch):
+    monkeypatch.setitem(WAYS, "codec", lambda ctx: ctx.step(int, codec=Codec(sys.exit, int)))
+    async with Cluster(Tools("main")) as cluster:
+        await cluster.send("tools/main", Awaits("codec"))
+        assert await cluster.call("tools/main", Plain()) == 1
+        assert "its codec raised SystemExit" in cluster.dead_letters[0].reason
 
 
 async def test_an_exit_in_the_constructor_of_an_agent_on_demand_holds_up_only_that_agent(tmp_path):

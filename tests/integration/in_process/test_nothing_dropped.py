@@ -12,6 +12,8 @@ import pytest
 
 from cleancut import Agent, Participant, handler, keyed, message, value
 from cleancut.testing import Cluster
+from participant.sinks import MemorySink
+from participant.state.warn_once import warn_once
 from tests.waiting import until
 
 
@@ -305,3 +307,80 @@ async def test_it_is_done_at_each_waking(tmp_path):
             await until(lambda: not team.agents)
             found.append(await team.call("mailer/a", Go(), timeout=30))
     assert found[1:] == EACH_TIME
+
+
+# --- what a step or a late task does with its turn --------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("what", "call"),
+    [
+        ("ctx.send", lambda ctx: ctx.send("other/a", Go())),
+        ("ctx.after", lambda ctx: ctx.after(3600, Go())),
+        ("ctx.emit", lambda ctx: ctx.emit("out", 1)),
+    ],
+)
+async def test_a_step_that_sends_or_emits_is_named_and_the_handler_beside_it_is_not(what, call, caplog):
+    class Other(Agent, kind="other"):
+        @handler
+        def on_go(self, ctx, go: Go):
+            pass
+
+    async def turn(_chat, ctx):
+        running = asyncio.ensure_future(ctx.step(time.sleep, 0))
+        call(ctx)
+        await running
+        assert "has called" not in caplog.text
+        await ctx.step(lambda: call(ctx), name=what)
+
+    async with Cluster([chat_with(turn), Other("a")], sinks=[MemorySink("out")]) as cluster:
+        await cluster.call("chat/a", Go(), timeout=30)
+    assert re.search(f"step {what} of an agent chat has called .*{what}", caplog.text)
+
+
+LATE = {
+    "sends": ("the context was used after its turn", lambda chat, ctx: ctx.send("chat/a", Go())),
+    "takes a step": ("the context was used after its turn", lambda chat, ctx: ctx.step(print)),
+    "assigns": ("tokens was written outside of a turn", lambda chat, ctx: setattr(chat, "tokens", 1)),
+    "appends": ("has changed self.notes after the end", lambda chat, ctx: chat.notes.append("x")),
+    "appends by key": ("has changed self.chats after the end", lambda chat, ctx: chat.chats["ann"].append("x")),
+    "reads": ("", lambda chat, ctx: (chat.notes, chat.chats["ann"])),
+}
+
+
+@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize("how", LATE)
+async def test_what_a_task_does_after_its_turn_is_named_unless_that_turn_has_failed(how, fails, caplog):
+    (said, act), over, tasks = LATE[how], asyncio.Event(), []
+    warn_once.cache_clear()
+
+    async def turn(chat, ctx):
+        async def late():
+            await over.wait()
+            act(chat, ctx)
+
+        if not tasks:
+            tasks.append(asyncio.create_task(late()))
+            if fails:
+                raise ConnectionError
+
+    async with Cluster(chat_with(turn)) as cluster:
+        await cluster.call("chat/a", Go(), timeout=30)
+        over.set()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        await cluster.call("chat/a", Go(), timeout=30)
+    warnings = [each for each in caplog.messages if each.startswith("a task")]
+    assert [said in each for each in warnings] == ([True] if said and not fails else [])
+
+
+async def test_so_is_a_step_that_was_started_and_not_awaited(caplog):
+    tasks = []
+    warn_once.cache_clear()
+
+    async def turn(_chat, ctx):
+        tasks.append(asyncio.create_task(ctx.step(print)))
+
+    async with Cluster(chat_with(turn)) as cluster:
+        await cluster.call("chat/a", Go(), timeout=30)
+        await asyncio.gather(*tasks, return_exceptions=True)
+    assert "was refused after the end of its turn" in caplog.text

@@ -4,9 +4,11 @@ import functools
 from dataclasses import dataclass, field
 from typing import Any
 
+import msgspec
+import pydantic
 import pytest
 
-from participant.agents.steps.arguments import all_arguments
+from participant.agents.steps.arguments import all_arguments, encoded_intent
 from participant.effects.entries import UNKNOWN_ARGUMENTS
 
 
@@ -90,3 +92,22 @@ def test_a_function_that_calls_itself_has_an_end():
 
     assert told(again, 3) == b""
     assert told(again) == b""
+
+
+class Filter(pydantic.BaseModel):
+    tags: frozenset[str] = frozenset()
+    years: set[int] = set()
+
+
+class Search(pydantic.BaseModel):
+    words: list[str]
+    filters: dict[str, list[Filter | None]]
+
+
+def test_the_texts_in_a_set_of_a_model_are_sorted_and_all_else_keeps_its_order():
+    """Texts have other hashes in each process."""
+    tags, years = sorted("abcdefghijklmnop"), {8, 1, 2024}
+    search = Search(words=["z", "a"], filters={"all": [None, Filter(tags=tags, years=years)]})
+    found = msgspec.msgpack.decode(encoded_intent("a/b", "search", search))
+    as_before = search.model_dump(mode="json")["filters"]["all"][1]["years"]
+    assert found == {"words": ["z", "a"], "filters": {"all": [None, {"tags": tags, "years": as_before}]}}
