@@ -14,7 +14,7 @@ A connection to the broker says nothing about a peer. So an empty payload on a c
 (back) on the broker". The peer then sends again what is not acknowledged, instead of waiting for its timeout.
 
 A broker's access rules close no connection. A refused subscription is told in the SUBACK. A refused message is told only in a
-PUBACK, so greetings have QoS 1. A refused delivery is not told at all, so each participant also greets itself.
+PUBACK, so greetings have QoS 1. A refused delivery is not told at all, so each participant also greets itself, with each ping.
 """
 
 from __future__ import annotations
@@ -26,7 +26,6 @@ import math
 import socket
 import ssl
 from collections import defaultdict, deque
-from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import SplitResult, unquote, urlsplit
 
@@ -145,7 +144,16 @@ class _Client(aiomqtt.Client):
 
     packet_bytes: int | None = None
     """The Maximum Packet Size in the broker's CONNACK."""
-    _greeting_qos = 1
+
+    def __init__(self, *arguments: Any, **more: Any) -> None:  # noqa: ANN401 - as aiomqtt's
+        super().__init__(*arguments, **more)
+        self.delivered = False
+        """Set whenever a message arrives. The owner may clear it."""
+        self.refused: set[str] = set()
+        """Topics whose last greeting the broker has refused."""
+        self._greetings: dict[int, str] = {}
+        """Packet id -> topic, until the PUBACK comes."""
+        self._greeting_qos = 1
 
     def _on_connect(self, *arguments: Any, **more: Any) -> None:  # noqa: ANN401 - as paho's
         self.packet_bytes = getattr(arguments[-1], "MaximumPacketSize", None)
@@ -155,17 +163,16 @@ class _Client(aiomqtt.Client):
         self._client.loop_read = self._read_many  # type: ignore[method-assign]  # aiomqtt calls it for a readable socket
         super()._on_connect(*arguments, **more)
 
-    @cached_property
-    def _greetings(self) -> dict[int, str]:
-        """Packet id -> topic, until the PUBACK comes."""
-        return {}
-
     def greet(self, topic: str) -> None:
-        """Publish an empty payload, and log it if the broker refuses that."""
+        """Publish an empty payload. If the broker refuses it, that is logged, and noted in `refused`."""
         self._greetings[self._client.publish(topic, b"", qos=self._greeting_qos).mid] = topic
 
     def _on_publish(self, client: Any, userdata: Any, mid: int, reason_code: Any, properties: Any) -> None:  # noqa: ANN401 - as paho's
-        if (topic := self._greetings.pop(mid, None)) and reason_code.is_failure:
+        topic = self._greetings.pop(mid, "")
+        if not reason_code.is_failure:
+            self.refused.discard(topic)
+        elif topic not in self.refused:
+            self.refused.add(topic)
             log.warning(
                 "the MQTT broker refuses our messages to %s (%s); allow them in its access rules", topic, reason_code
             )
@@ -178,6 +185,7 @@ class _Client(aiomqtt.Client):
             code = type(self._client).loop_read(self._client, max_packets)
             if len(self.messages) == waiting:
                 break
+            self.delivered = True
         return code
 
     def take_waiting(self) -> list[aiomqtt.Message]:
@@ -212,8 +220,12 @@ class MqttTransport:
         self._repeats: defaultdict[str, Repeats] = defaultdict(Repeats)
         self._written = self._confirmed = 0
         """Bytes of large frames on this connection, and how many of them came before a ping that was answered."""
-        self._may_be_deaf = False
-        """Nothing has arrived on this connection, and that has not been logged."""
+        self._deaf = False
+        self._not_delivered = (
+            f"the MQTT broker's access rules must let us read {self._root}/+/{participant}: it delivers nothing"
+        )
+        self._not_subscribed = ""
+        """Why the last attempt has failed, if it was for the subscription."""
         self._problem = ""
         """Why the broker was not reached the last time."""
         self._tasks = TaskSet(self._task_failed)
@@ -292,8 +304,13 @@ class MqttTransport:
 
     def silent_peers(self) -> dict[str, str]:
         """See `peer_watch.Watched`. Each participant answers for its own way to the broker."""
-        why = f"no connection to the MQTT broker at {self._settings.host}:{self._settings.port}"
-        return dict.fromkeys(self._peers, why) if self._client is None else {}
+        if self._client is None:
+            where = f"{self._settings.host}:{self._settings.port}"
+            return dict.fromkeys(self._peers, self._not_subscribed or f"no connection to the MQTT broker at {where}")
+        if self._deaf:
+            return dict.fromkeys(self._peers, self._not_delivered)
+        refused = [peer for peer in self._peers if self._topic(peer) in self._client.refused]
+        return {peer: f"the MQTT broker's access rules must let us write {self._topic(peer)}" for peer in refused}
 
     def statistics(self) -> dict[str, int]:
         """Frames and connections since the start."""
@@ -316,6 +333,7 @@ class MqttTransport:
                 # For example a wrong password. At the first attempt this is an error for the user; later it is tried
                 # again.
                 self._problem = str(error)
+                self._not_subscribed = self._problem if isinstance(error, _NotSubscribed) else ""
                 if self._started is not None and not self._started.done():
                     where = f"{self._settings.host}:{self._settings.port}"
                     if _refused(error):
@@ -366,7 +384,7 @@ class MqttTransport:
         self._counts["connections"] += 1
         if self._started is not None and not self._started.done():
             self._started.set_result(None)
-        self._may_be_deaf = True
+        self._deaf = False
         self._greet(self._me)
         for peer in self._peers:
             self._greet(peer)
@@ -397,18 +415,26 @@ class MqttTransport:
                 if self._sink is not None:
                     self._sink.peer_disconnected(peer, "no connection to the broker")
 
-    async def _ping(self, client: aiomqtt.Client, pings: Pings) -> None:
+    async def _ping(self, client: _Client, pings: Pings) -> None:
         written = self._written
         # The client has no call for MQTT's own ping. Every broker answers this request, and it changes nothing.
         await client.unsubscribe(f"{self._root}/{self._me}/{self._me}", timeout=math.inf)
         pings.heard, self._confirmed = True, written
-        if self._may_be_deaf:
-            self._may_be_deaf = False
-            log.warning(
-                "the MQTT broker has delivered nothing, not even our own message; its access rules must let us read %s, and write %s",
-                f"{self._root}/+/{self._me}",
-                f"{self._root}/{self._me}/+",
-            )
+        self._check_rules(client)
+
+    def _check_rules(self, client: _Client) -> None:
+        """Our last greeting to ourselves must have come by now. Greet again, since rules may change while we are connected."""
+        own = self._topic(self._me)
+        deaf = not client.delivered and own not in client.refused
+        if deaf and not self._deaf:
+            log.warning("%s, not even our own message", self._not_delivered)
+        self._deaf, client.delivered = deaf, False
+        client.refused &= {own, *map(self._topic, self._peers)}
+        for topic in sorted({own, *client.refused}):
+            client.greet(topic)
+
+    def _topic(self, peer: str) -> str:
+        return f"{self._root}/{self._me}/{peer}"
 
     async def _fail_when_silent(self, client: _Client, pings: Pings) -> None:
         clock = asyncio.get_running_loop().time
@@ -464,7 +490,7 @@ class MqttTransport:
         )
 
     def _arrived(self, message: aiomqtt.Message) -> None:
-        payload, self._may_be_deaf = message.payload, False
+        payload, self._deaf = message.payload, False
         if self._sink is None:
             return
         if len(payload) > FRAME_BYTES_MAX:
@@ -493,7 +519,7 @@ class MqttTransport:
 
     def _greet(self, peer: str) -> None:
         assert self._client is not None, "greets only while it is connected"
-        self._client.greet(f"{self._root}/{self._me}/{peer}")
+        self._client.greet(self._topic(peer))
 
     def _put(self, peer: str, frame: bytes) -> None:
         self._outbox.append((peer, frame))

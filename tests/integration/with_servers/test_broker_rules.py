@@ -1,6 +1,7 @@
 """A mosquitto whose access rules keep a participant from subscribing, reading or writing. None of that stays silent."""
 
 import json
+import signal
 from pathlib import Path
 
 import pytest
@@ -45,6 +46,7 @@ async def test_a_refused_subscription_fails_the_start_and_is_logged_and_tried_ag
     await restart(subscribe=False)
     await until(lambda: "no subscription to cleancut/shop/ch/+/a" in caplog.text)
     assert not a.send("b", b"frame")
+    assert "no subscription" in a.silent_peers()["b"]
     await restart(subscribe=True)
     await until(lambda: a.send("b", b"frame") and b_sink.frames)
 
@@ -55,11 +57,24 @@ async def test_a_file_of_rules_refuses_no_subscription_but_the_log_names_them(ne
     (tmp_path / "rules").write_text("".join(f"topic {each}\n" for each in rights))
     network.broker = Broker(tmp_path, limit=f"acl_file {tmp_path}/rules")
     await network.broker.start()
-    await network.pair()
+    a, _, b, _ = await network.pair()
     await until(lambda: "refuses our messages to cleancut/shop/ch/b/a (Not authorized)" in caplog.text)
     await until(lambda: "must let us read cleancut/shop/ch/+/b" in caplog.text)
-    assert "ch/a/" not in caplog.text
+    assert "must let us read" in b.silent_peers()["a"]
+
+    def allow(*more):
+        (tmp_path / "rules").write_text("".join(f"topic {each}\n" for each in (*rights, *more)))
+        network.broker._process.send_signal(signal.SIGHUP)
+
+    allow("read cleancut/shop/ch/+/b")
+    await until(lambda: "must let us write cleancut/shop/ch/b/a" in b.silent_peers()["a"])
+    allow("readwrite cleancut/#")
+    await until(lambda: not b.silent_peers())
+    allow("write cleancut/#")
+    await until(lambda: "must let us read" in b.silent_peers().get("a", ""))
+    assert caplog.text.count("refuses our messages") == 1
     assert "ch/+/a" not in caplog.text
+    assert not a.silent_peers()
 
 
 @pytest.mark.parametrize("limit", ["max_qos 0", "max_inflight_messages 1"])
