@@ -95,11 +95,14 @@ class _Setter:
             return self._set(when, callback, *arguments, context=context)
         if callback.__module__ == _ANYIO:
             callback = partial(_end_scope, callback)
-        lane, order = turn.current_lane(), run_of(turn).order
+        lane, run = turn.current_lane(), run_of(turn)
+        order = run.order
         timer = _Timer(order, Wait((kind, lane.name, lane.count(kind), b""), when - self._now()), callback, arguments)
         timer.handle = self._set(when, timer.run_out, context=context)
         if (task := asyncio.current_task()) is not None:
             order.add_task(task)
+        if len(order.timers) > 1:
+            run.read()  # the trail may say which of them comes first
         order.changed()
         return timer
 
@@ -132,9 +135,10 @@ class _Timer:
         order.timers[wait.of] = wait
 
     def run_out(self) -> None:
-        # Before the turn's first call, a timer decides nothing that is recorded.
-        if self._wait is not None and self._order.begun and not self._order.closed:
-            self._order.ready(self._wait)
+        # Before the turn's first call, a timer can only race against another timer.
+        order = self._order
+        if self._wait is not None and (order.begun or len(order.timers) > 1) and not order.closed:
+            order.ready(self._wait)
         else:
             self._fire()
 

@@ -94,7 +94,7 @@ class Order:
         self._ranked: dict[Position, Wait] = {}
         self._pauses: Counter[str] = Counter()
         self._calm = self._spins = 0
-        self._strayed = self._looks = False
+        self._strayed = self._looks = self._raced_early = False
         self._stuck_since: float | None = None
         self._alarm: asyncio.TimerHandle | None = None
         self._prune_at = _TASKS_LOOKED_AT
@@ -126,6 +126,12 @@ class Order:
         if len(self.tasks) > self._prune_at:
             self.tasks = {each: None for each in self.tasks if not each.done()}
             self._prune_at = 2 * len(self.tasks) + _TASKS_LOOKED_AT
+
+    def begin(self) -> None:
+        """The handler makes a call, which may rest on a race of its timers."""
+        self.begun += 1
+        if self._raced_early and self.trail is not None:
+            self.trail.due, self._raced_early = True, False
 
     def open(self, wait: Wait) -> None:
         """A call is awaited from now on."""
@@ -326,7 +332,7 @@ class Order:
 
     def _add(self, waits: Iterable[Wait]) -> None:
         assert self.trail is not None, "nothing is handed out before it is read"
-        joins, raced_sights = False, []
+        joins, raced_sights, due = False, [], self.trail.due
         for wait in waits:
             kind, lane = wait.of[:2]
             if wait.parks:
@@ -345,7 +351,10 @@ class Order:
             joins = True
             if raced:
                 raced_sights.append(sight)
-        if raced_sights:
+        if raced_sights and not self.begun:
+            # Most such turns never make a call, and then need no page.
+            self.trail.due, self._raced_early = due, True
+        elif raced_sights:
             self._seen(raced_sights)
 
 

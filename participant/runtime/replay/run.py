@@ -217,7 +217,7 @@ class Run:
             # A turn may come to one key several times.
             begun.of = str(call.kind), call.name, self._keyed[call.position], call.key
             self._keyed[call.position] += 1
-        self.order.begun += 1
+        self.order.begin()
         if self.read() is None:
             begun.placed = self.order.loop.create_future()
             self._unread.append(begun)
@@ -229,7 +229,7 @@ class Run:
         """The handler makes a call, or sleeps."""
         begun = Begun(of, None)
         begun.racy = True
-        self.order.begun += 1
+        self.order.begin()
         self.read()
         return begun
 
@@ -485,7 +485,7 @@ class Run:
     def write(self) -> None:
         """See `TurnRun`."""
         trail, message = self.order.trail, self._context.message_id
-        if trail is not None and (trail.calls or trail.sights or trail.due):
+        if trail is not None and (trail.calls or (trail.sights and (self.order.begun or self._followed)) or trail.due):
             trail.write(self._host.journals.setdefault(message, {}), message)
 
     def failed(self, error: BaseException, *, for_good: bool) -> None:

@@ -483,6 +483,36 @@ async def test_that_holds_however_often_and_however_far_the_cluster_goes_back(tm
     assert World.done == ["o1"]
 
 
+@pytest.mark.parametrize("how", HOW)
+@pytest.mark.parametrize("pauses", [(60, 0), (0, 60)])
+async def test_a_race_of_timers_before_the_first_call_ends_the_same_way(tmp_path, how, pauses):
+    left = list(pauses)
+
+    async def body(_agent, ctx, _go):
+        way = "in time"
+        try:
+            async with asyncio.timeout(0.2):
+                await asyncio.sleep(left.pop(0) + 0.001)
+        except TimeoutError:
+            way = "late"
+        World.seen.append(way)
+        return await ctx.step(pay, way), await ctx.ask("Ship?")
+
+    async with waiting_turn(tmp_path, body, how) as (cluster, again):
+        await again()
+        await until(lambda: len(World.seen) == 2)
+        assert parked(cluster) == ()
+    assert World.seen == 2 * World.done
+
+
+async def test_a_turn_that_only_has_timers_leaves_nothing_in_the_effect_ledger(tmp_path):
+    World.body = lambda *_: asyncio.wait_for(asyncio.sleep(0.001), 60)
+    async with Cluster(Clerk("main"), local=str(tmp_path)) as cluster:
+        await cluster.call("clerk/main", Go())
+        await cluster.idle()
+        assert await cluster.effects.entries(tuple(State)) == []
+
+
 async def decline(what: str) -> str:
     raise StepFailed(f"{what} is declined")
 
