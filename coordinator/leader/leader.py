@@ -265,6 +265,7 @@ class Leader:
         lease.heard(now)
         if isinstance(message, Heartbeat):
             self.collector.bases[lease.session] = message.base
+            self._members.wrote(lease.participant, message.written)
             self._epochs.heartbeat(lease.session, message.open_epochs)
         else:
             self._epochs.progress(lease, message, now)
@@ -523,6 +524,7 @@ class Leader:
         match message:
             case Heartbeat():
                 self.collector.bases[lease.session] = message.base
+                self._members.wrote(lease.participant, message.written)
                 if MISSING_AGENT in message.alerts.totals:
                     self._handovers.missing(message.alerts, now)
                 self._epochs.heartbeat(lease.session, message.open_epochs)

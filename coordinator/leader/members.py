@@ -40,6 +40,7 @@ from protocol.control.messages import (
     TopologyChanged,
 )
 from protocol.control.same_version import PROTOCOL_VERSION, other_version
+from protocol.control.written import NOTHING_WRITTEN, Written
 from protocol.errors import IllegalName
 from protocol.ids import Instant, agent_id, check_name, participant_id
 from protocol.limits import (
@@ -48,6 +49,7 @@ from protocol.limits import (
     BOOT_ID_CHARS_MAX,
     COMMAND_BYTES_MAX,
     EPOCH_FIRST_NS,
+    HEARTBEAT_NS,
     SUSPECT_NS,
     TOPOLOGY_ACCEPT_NS,
 )
@@ -68,6 +70,8 @@ if TYPE_CHECKING:
 
 _HEAD_BYTES = 256
 """The most that id, term and numbers add to the measured size of a command."""
+_SILENT_NS = 4 * HEARTBEAT_NS
+"""A process that has said nothing for so long may be dead."""
 
 
 class Members:
@@ -95,6 +99,8 @@ class Members:
         """Participant -> connection and message, for registrations that are proposed."""
         self._before: dict[str, str] = {}
         """Participant -> boot id of its last process, before that registration."""
+        self._written: dict[str, Written] = {}
+        """Participant -> what its heartbeats have said of its folder. It stays true, whoever leads."""
         self._kinds: tuple[int, tuple[str, ...]] = 0, ()
         """A topology's version, and the kinds of agents that were known then."""
         self._settled_at: Instant | None = None
@@ -149,13 +155,38 @@ class Members:
         there = self._context.leases.is_open(connection)
         if not result["ok"]:
             if there:
-                self._refuse(connection, str(result["code"]), str(result["sentence"]))
+                self._refuse(connection, *self._refusal(participant, result, now))
             return
         session = int(result["session"])
         if there:
             yield from self._attach(message, session, connection, now, before)
         else:
             self._context.leases.expect(participant, session, now)
+
+    def _refusal(self, participant: str, result: Result, now: Instant) -> tuple[str, str]:
+        """The ledger's refusal. One for now, if the process that holds the id is silent: its lease may be of any length."""
+        leases, known = self._context.leases, self._context.ledger.state.participants.get(participant)
+        holder = None if known is None or result["code"] != "id-taken" else leases.lease(known.session)
+        if holder is not None and (holder.connection is None or now - holder.heard_at > _SILENT_NS):
+            return (
+                "full",
+                f"{result['sentence']}, and is silent: its lease of {leases.lease_ns / 1e9:g} s must end first",
+            )
+        return str(result["code"]), str(result["sentence"])
+
+    def wrote(self, participant: str, written: Written) -> None:
+        """A heartbeat has said how far the participant's folder is written."""
+        if written.session:
+            self._written[participant] = written
+
+    def _known_written(self, participant: str) -> Written:
+        """See `protocol.control.written`."""
+        state, heard = self._context.ledger.state, self._written.get(participant, NOTHING_WRITTEN)
+        for epoch in sorted(state.epochs, reverse=True) if participant in state.participants else ():
+            member = state.epochs[epoch].members.get(participant)
+            if member is not None and member.snapshot:
+                return heard.plus(Written(session=member.session, epoch=epoch))
+        return heard
 
     def take_waiting(self, now: Instant) -> Iterator[int]:
         """Continue with the registrations that wait; yields sessions that were resumed."""
@@ -233,6 +264,8 @@ class Members:
         agents = tuple(sorted(message.agents))
         rest = agents[offset:]
         command = _command(message, rest, announced=offset, standby=self._stands_by(message))
+        if command.resumes is not None and message.written.lacks(self._known_written(message.participant)):
+            command = msgspec.structs.replace(command, resumes=None)  # its log of turns is an older copy
         frame = msgspec.structs.replace(command, agents=())
         fit = agents_that_fit(rest, COMMAND_BYTES_MAX - _HEAD_BYTES - command_bytes(frame))
         if fit == len(rest):
@@ -337,6 +370,8 @@ class Members:
                 line=0 if record is None else record.line,
                 ancestry=context.ledger.lineage.ancestry,
                 before=before,
+                written=self._known_written(participant) if not message.session else NOTHING_WRITTEN,
+                was_lost=record is not None and bool(record.before),
                 triggers=context.ledger.policy.triggers,
                 returns=record is not None and record.lost_as_member and not record.line,
                 lease_rule=self._effect_leases.rule_for(session),

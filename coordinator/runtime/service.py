@@ -31,6 +31,7 @@ from coordinator.runtime.http.listener import raise_open_files
 from coordinator.runtime.ledger_events import LedgerEvents
 from coordinator.runtime.logs import set_up_logs
 from coordinator.runtime.python_gc import collect_less
+from coordinator.runtime.shutdown import see_participants_off
 from protocol.errors import ConfigError, Refused, SnapshotError, StoreError, Unreachable
 from protocol.keys import ClusterKeys, read_secret, trust
 from protocol.system.disk_space import lacks_room, start_with_room
@@ -85,6 +86,7 @@ class Service:
         self._caught_up = False
         self._ended = asyncio.Event()
         self._ending = False
+        self._staying: asyncio.Task[None] | None = None
 
     # --- life ---
 
@@ -231,12 +233,22 @@ class Service:
         self._watch.cancel()
         self._catching_up.cancel()
         self._comparing.cancel()
+        if self._staying is not None:
+            self._staying.cancel()
         self.events.close()
         self.driver.hub.end()
         await self.group.stop()
         await self.driver.close()
         await self.forward.close()
         await self._runner.cleanup()
+
+    def signalled(self) -> None:
+        """End in order, after participants that are ending, too. The second time, end without them."""
+        if self._staying is None:
+            self._staying = asyncio.create_task(see_participants_off(self, _trust(self.config)))
+            self._staying.add_done_callback(lambda _: self.end())
+        else:
+            self.end()
 
     def end(self) -> None:
         """End in order. Idempotent."""
@@ -505,7 +517,7 @@ async def serve(config: CoordinatorConfig, *, owns_process: bool = False) -> int
         if owns_process:
             collect_less()
         for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, service.end)
+            loop.add_signal_handler(number, service.signalled)
         if service.scheme == "http" and not is_loopback(config.http.host):
             log.warning("the API at %s speaks HTTP: tokens can be read on the way unless a proxy adds TLS", address)
         print(f"coordinator {config.id} of {config.cluster} ready at {service.scheme}://{address}", flush=True)  # noqa: T201

@@ -487,6 +487,11 @@ class InputIndex:
         return len(self._tokens)
 
     @property
+    def newest_cut(self) -> int:
+        """The newest epoch that was cut; 0: none."""
+        return max(self._cuts, default=0)
+
+    @property
     def newest_mark(self) -> MarkRecord | None:
         """The mark of the newest committed epoch."""
         return self._marks[-1] if self._marks else None

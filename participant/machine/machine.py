@@ -95,6 +95,7 @@ from protocol.control.messages import (
     TopologyAccepted,
     TopologyChanged,
 )
+from protocol.control.written import NOTHING_WRITTEN
 from protocol.errors import ConfigError
 from protocol.ids import Epoch, Incarnation, Instant, ParticipantId, Session, Term, TopologyVersion
 from protocol.limits import CONCURRENT_EPOCHS_MAX, RECORDING_BYTES_MAX
@@ -165,6 +166,14 @@ class ParticipantMachine:
         self.process_before = ""
         """Boot id of the process that had registered before this one; "": there was none, or the coordinators have not
         told it."""
+        self.found = NOTHING_WRITTEN
+        """What the folder held when this process started. The driver sets it before the participant registers."""
+        self.known = NOTHING_WRITTEN
+        """What the coordinators knew it to hold."""
+        self.folder_lacks = False
+        """It held less. The driver deals with that in `PersistIncarnation`, before any agent is loaded."""
+        self.was_lost = False
+        """The process before this one has not left in order."""
         self._resumption: Resumption | None = None
         self._resumes_in = ""
         """Identity of the cluster to which the log belongs. Another cluster of the same name may use the same numbers."""
@@ -533,6 +542,7 @@ class ParticipantMachine:
             self._streams.session = Session(message.session)
             self.line = message.line or message.session
             self._returns = message.returns
+            self.known, self.was_lost = message.written, message.was_lost
             resumed = (
                 self._resumption is not None
                 and self.line == self._resumption.line
@@ -547,6 +557,7 @@ class ParticipantMachine:
             elif self._resumption is not None:
                 self._resumption, self._streams.resumed = None, {}
                 out.append(ForgetResumed())
+            self.folder_lacks = self._has_disk and not resumed and self.found.lacks(self.known)
         self._cuts.ended_through(message.aborted_through, now, out)
         self._cuts.stop_deferring(now, out)
         if self.topology is not None:
@@ -621,6 +632,7 @@ class ParticipantMachine:
             self._incarnation_persisted(incarnation, now, out)
 
     def _incarnation_persisted(self, incarnation: int, now: Instant, out: list[Effect]) -> None:
+        self.folder_lacks = False
         follows = self._gate.persisted(incarnation)
         if follows is not None:
             out.append(follows)
@@ -654,7 +666,7 @@ class ParticipantMachine:
             if member is None or member.session != self.session:
                 self._counts["orders_foreign"] += 1
                 return
-            if message.incarnation > self._gate.entered:
+            if message.incarnation > self._gate.entered or self.folder_lacks:
                 waits = self._joining is not None
                 self._joining = message
                 if not waits:

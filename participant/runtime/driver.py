@@ -61,11 +61,11 @@ from participant.runtime.control.requests import Requests
 from participant.runtime.control.retention import Retention
 from participant.runtime.core import Core
 from participant.runtime.disk.original import Original
-from participant.runtime.disk.processes import NOTED, FolderProcesses
 from participant.runtime.epochs.scrubber import Scrubber
 from participant.runtime.epochs.writer import EpochWriter
 from participant.runtime.hosting.arrival import Arrival
 from participant.runtime.hosting.departure import Departure
+from participant.runtime.hosting.folder_check import FolderCheck
 from participant.runtime.hosting.forgetting import Forgetting
 from participant.runtime.hosting.membership import Membership
 from participant.runtime.hosting.on_demand import OnDemand
@@ -190,7 +190,6 @@ class Driver:
         self.space = DiskSpace() if resources.folder is None else resources.folder.space
         self._room_timer: asyncio.TimerHandle | None = None
         folder = self._folder = resources.folder
-        self._processes = None if folder is None or not boot_id.endswith(NOTED) else FolderProcesses(folder, boot_id)
         self.wire = wire = resources.wire
         self.peers = PeerLink(
             self.id,
@@ -210,6 +209,17 @@ class Driver:
         # A part gets the parts that were made before it. Of a later one it gets a single function, in a lambda.
         self._make_effects(resources)
         self._make_turns(resources, boot_id)
+        self.folder_check = None
+        if folder is not None and self.input.log is not None:
+            effects = None if self.steps is None else self.steps.extras
+            self.folder_check = FolderCheck(
+                self.core,
+                folder,
+                input_log=self.input.log,
+                effects=effects,
+                boot_id=boot_id,
+                say_alerts=lambda: self.heartbeats.say_who_waits(),
+            )
         self._make_hosting(resources)
         self._make_control(resources, boot_id)
         path = None if folder is None else folder.path
@@ -238,6 +248,7 @@ class Driver:
             self.caller,
             self.activity,
             self.retention,
+            self.folder_check,
             self._original,
             PeerWatch(self.id, wire, self.clock, self.heartbeats.say_who_waits) if isinstance(wire, Watched) else None,
             program.hooks,
@@ -425,7 +436,7 @@ class Driver:
             folder=resources.folder,
             turns=turn_log,
             covers=self._covers,
-            came_late=self._came_late,
+            folder_check=self.folder_check,
             store=store,
             keys=resources.keys,
         )
@@ -495,6 +506,7 @@ class Driver:
         self.alerts = AlertCollector(scheduler.troubled, self.machine, self.clock)
         self.heartbeats: Heartbeats = Heartbeats(
             core,
+            folder_check=self.folder_check,
             control=control,
             scheduler=scheduler,
             alerts=self.alerts,
@@ -572,8 +584,9 @@ class Driver:
             ConfigError: A port is taken.
             SnapshotError: The files on the disk cannot be used, or belong to somebody else.
         """
-        if self._processes is not None:
-            begin = self._processes.begin
+        check = self.folder_check
+        if check is not None and check.processes is not None:
+            begin = check.processes.begin
             await start_with_room(asyncio.sleep, lambda: asyncio.to_thread(begin), given_up)
         if self._original is not None:
             await asyncio.to_thread(self._original.begin)
@@ -583,6 +596,8 @@ class Driver:
         if self.observer is not None:
             self.observer.begins(self)
         await self.membership.recover()
+        if check is not None:
+            self.machine.found = check.read()  # now that an older process can add nothing to a log that was replayed
         await self.wire.start(self.peers)
         if self.observer is None:  # a simulated world has neither threads nor real time
             self._loop_watch.start()
@@ -799,19 +814,6 @@ class Driver:
         """Whether the effect ledger at hand knows all steps of this one, or this one need not be asked any more."""
         covers = covered_by_none if self.steps is None else self.steps.extras.covers
         return ledger in self.config.settled_ledgers or covers(ledger)
-
-    def _came_late(self) -> None:
-        if self.steps is None:
-            return
-        self.steps.extras.came_late()
-        processes, before = self._processes, self.machine.process_before
-        if processes is not None and processes.missed(before):
-            log.warning(
-                "%s: its local folder is an older copy. Steps that were done since are found by their resolvers, or are in doubt",
-                self.id,
-            )
-            self.steps.extras.is_a_copy()
-            processes.add(before)
 
     # --- effects ------------------------------------------------------------------------------------------------------
 

@@ -348,7 +348,7 @@ class Participant:
             timeout: Seconds for leaving.
 
         Raises:
-            TimeoutError: Leaving took longer. The cluster then recovers as from a crash.
+            TimeoutError: Leaving took longer, or the coordinators have gone. The cluster then recovers as from a crash.
             SnapshotError: The participant could not start, or has ended with this error.
         """
         self._serves = True
@@ -361,7 +361,9 @@ class Participant:
     async def _leave_if_there(self, seconds: float) -> None:
         if self.session and not self._lifetime.ended.is_set():
             self._signalled = True
-            await self.leave(timeout=seconds)
+            driver = self._running()
+            driver.heartbeats.say_ending()
+            await driver.departure.hand_over(seconds=seconds, drain=True, last=True)
 
     async def _terminate(self) -> None:
         try:

@@ -30,6 +30,8 @@ DEAD_LETTERS: Final = "dead-letters"
 """An agent has dead letters."""
 DEADLOCK: Final = "deadlock"
 """A call has failed lately, because it closed a circle of agents that waited for each other."""
+LOST_INPUT: Final = "lost-input"
+"""The participant has found lately that its folder lacks input which it may have acknowledged."""
 MISSING_AGENT: Final = "missing-agent"
 """Messages wait for an agent that nobody hosts."""
 OUTPUT_IN_DOUBT: Final = "output-in-doubt"
@@ -50,6 +52,7 @@ KINDS: Final = (
     STOPPED,
     DEAD_LETTERS,
     OUTPUT_IN_DOUBT,
+    LOST_INPUT,
     UNDONE_CALLS,
     DEADLOCK,
     SUSPENDED,

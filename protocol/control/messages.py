@@ -22,6 +22,7 @@ from protocol.control.operator_requests import ConsultRequest, ReadReply
 from protocol.control.restarts import Restart
 from protocol.control.same_version import PROTOCOL_VERSION
 from protocol.control.triggers import Triggers
+from protocol.control.written import NOTHING_WRITTEN, Written
 from protocol.epochs.suspension import SuspendedPart
 from protocol.errors import MalformedFrame, printable
 from protocol.limits import CONTROL_BYTES_MAX
@@ -71,6 +72,8 @@ class Register(Control, frozen=True, kw_only=True, tag="register"):
     """It wants to continue from its log of turns; None: it has no log, or cannot read it."""
     hosts: tuple[str, ...] = ()
     """Kinds whose agents it begins on demand."""
+    written: Written = NOTHING_WRITTEN
+    """What its folder held when the process started."""
 
 
 class WaitingAgent(msgspec.Struct, frozen=True, kw_only=True):
@@ -99,6 +102,9 @@ class Heartbeat(Control, frozen=True, kw_only=True, tag="heartbeat"):
     """For people, as `waiting`."""
     restart: Restart | msgspec.UnsetType = msgspec.UNSET
     """For people. Unset: turns are not logged."""
+    written: Written = NOTHING_WRITTEN
+    ending: bool = False
+    """A signal has told it to leave. Coordinators that are told to end wait for it."""
 
 
 class RenewLease(Control, frozen=True, kw_only=True, tag="renew-lease"):
@@ -324,6 +330,10 @@ class Registered(Control, frozen=True, kw_only=True, tag="registered"):
     """Boot id of the last process that had registered under this id before; "": there was none, or this leader does not know."""
     returns: bool = False
     """An earlier process has run the agents. If this one joins without a rollback, they begin again with the same ids."""
+    written: Written = NOTHING_WRITTEN
+    """What its folder must hold, as far as the leader knows."""
+    was_lost: bool = False
+    """The session before this one has not left in order."""
     triggers: Triggers | None = None
     """None: the leader wants no `Activity`."""
     lease_rule: LeaseRule = "none"

@@ -15,6 +15,7 @@ from protocol.epochs.digests import manifest_key
 from protocol.ids import Epoch
 from simulations.faults.blocked_loops import block_loop
 from simulations.faults.deploys import deploy
+from simulations.faults.disks import lose_disk
 from simulations.faults.operators.forking import take_fork
 from simulations.faults.operators.operator import REASON
 from simulations.faults.operators.requests import Wish
@@ -677,15 +678,6 @@ def _lose_local(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> 
     return cluster.disk_of(fault.who).lose(how, log=LOG_NAME)
 
 
-def _lose_disk(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
-    """A participant dies, and comes back with an empty disk."""
-    if not cluster.crash_participant(fault.who, fault.for_ns):
-        return False
-    cluster.stop_machine(fault.who)
-    cluster.workload.disk_lost(fault.who)
-    return cluster.disk_of(fault.who).lose_all()
-
-
 def _rot_local(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
     """A participant dies, and its log of turns is damaged; with `other`, its own checkpoint."""
     if fault.other:
@@ -884,7 +876,7 @@ KINDS: Final[dict[str, tuple[_Begin, _End | None]]] = {
     "twin": (_twin, None),
     "queued-orders": (_queued_orders, _end_queued_orders),
     "crash-together": (_crash_together, None),
-    "disk-lost": (_lose_disk, None),
+    "disk-lost": (lambda cluster, fault, _: lose_disk(cluster, fault), None),
     "deploy": (deploy, None),
     "local-lost": (_lose_local, None),
     "local-rot": (_rot_local, None),

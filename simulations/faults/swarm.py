@@ -597,6 +597,7 @@ def _draw(kind: str, options: Options, random: Prng) -> Fault:
     elif kind == "disk-lost":
         fault.who = who
         fault.for_ns = log_uniform(random, 20 * MS, 2 * SECOND)
+        fault.rate = stream(fault.for_ns, "older copy").below(2)
     elif kind == "crash-together":
         fault.for_ns = log_uniform(random, 20 * MS, SECOND)
     elif kind in {"stop", "half-open-control", "stranger"}:

@@ -288,3 +288,10 @@ def fork_delivers(patcher: Patcher) -> None:
     from participant.sinks import dry_run
 
     patcher.method(dry_run, "dry_run_sinks", lambda _: lambda sinks, _folder: tuple(sinks))
+
+
+def older_copy_unnoticed(patcher: Patcher) -> None:
+    """A folder is taken for the newest one, whatever the coordinators know of it."""
+    from protocol.control.written import Written
+
+    patcher.method(Written, "lacks", lambda _: lambda _self, other: False)

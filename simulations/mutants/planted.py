@@ -1424,6 +1424,14 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "shard-never-released": Mutant(
         what="a host that joins gets no shards", patch=at_shards.never_released, **_SHARDS, world=_SLOW
     ),
+    "older-copy-unnoticed": Mutant(
+        what="an older copy of a participant's disk is taken for the disk",
+        patch=at_outside.older_copy_unnoticed,
+        recovery=True,
+        workload="orders",
+        world={"losses": True},
+        faults=tuple(Fault(kind="disk-lost", at_ns=n * SECOND, for_ns=200 * MS, who=f"p{n}", rate=1) for n in (1, 2)),
+    ),
     "begins-without-doubt": Mutant(
         what="an agent that begins again beside another effect ledger repeats its steps",
         patch=at_shards.begins_without_doubt,

@@ -81,6 +81,14 @@ def test_who_is_away_while_all_go_back_to_an_epoch_without_it_loses_no_input(tur
         assert outcome.probes["rollback.applied"]
 
 
+@pytest.mark.parametrize("seed", [0, 2])
+def test_a_disk_comes_back_as_an_older_copy_and_nothing_is_charged_again(seed):
+    older = Fault(kind="disk-lost", at_ns=2 * SECOND, for_ns=300 * MS, who="p1", rate=1)
+    outcome = run(world(seed, older, losses=True))
+    assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
+    assert outcome.probes["disk.older_copy"] == 1
+
+
 def test_frozen_twin_that_wakes_beside_its_successor_does_nothing_any_more():
     frozen = Fault(kind="twin", at_ns=2 * SECOND, for_ns=6 * SECOND, who="p2")
     outcome = run(world(4, frozen, faults_ns=10 * SECOND))

@@ -81,7 +81,7 @@ class Api:
         """The cluster at a glance.
 
         Returns:
-            `views.status`, and ``waiting``: `coordinator.runtime.participants.waiting_agents.WaitingAgents.document`, and ``alerts``: `coordinator.runtime.participants.alerts.alerts`. Both are null if no leader answers. ``restarts``: a list of `coordinator.runtime.api.restarts.restart` for participants that log their turns, the slowest first. ``takeover``: `coordinator.runtime.api.takeover.takeover`; null unless several participants log their turns. ``retention``: `coordinator.runtime.api.retention.retention_status`. ``elections``: `coordinator.runtime.api.elections.elections`, null with one coordinator. ``quorum``: whether most coordinators are reached, and one leads. ``problems``: a list of `coordinator.runtime.api.health.check`, empty if all is well.
+            `views.status`, and ``waiting``: `coordinator.runtime.participants.waiting_agents.WaitingAgents.document`, and ``alerts``: `coordinator.runtime.participants.alerts.alerts`. Both are null if no leader answers. ``restarts``: a list of `coordinator.runtime.api.restarts.restart` for participants that log their turns, the slowest first. ``takeover``: `coordinator.runtime.api.takeover.takeover`; null unless several participants log their turns. ``ending``: the participants that are leaving because of a signal. ``retention``: `coordinator.runtime.api.retention.retention_status`. ``elections``: `coordinator.runtime.api.elections.elections`, null with one coordinator. ``quorum``: whether most coordinators are reached, and one leads. ``problems``: a list of `coordinator.runtime.api.health.check`, empty if all is well.
         """
         answer = await self._reader.of_leader(request)
         if answer is None:
@@ -99,7 +99,11 @@ class Api:
             leader=service.leader_id,
             version=__version__,
             sealed_for=service.sealed_for,
-        ) | self._alerts.here() | {"retention": retention_status(service), "elections": self._elections()}
+        ) | self._alerts.here() | {
+            "ending": service.driver.hub.ending,
+            "retention": retention_status(service),
+            "elections": self._elections(),
+        }
         quorum = has_quorum(document) and document["leader"] is not None
         return {**document, "quorum": quorum, "problems": failed_checks(document)}
 

@@ -16,6 +16,7 @@ from protocol.control.alerts import (
     DISK_FULL,
     FAILED_START,
     KINDS,
+    LOST_INPUT,
     MISSING_AGENT,
     OUTPUT_IN_DOUBT,
     RETRYING,
@@ -87,6 +88,12 @@ _WORDS: Final = {
         "their callers may hold replies that count no more: post each again with its token, and compare; "
         "the logs of {participant} and of the leader have all tokens",
     ),
+    LOST_INPUT: Words(
+        "participant may have lost input",
+        "participants may have lost input",
+        "send again what {participant} had acknowledged: with its token, input that is not lost is not taken twice. "
+        "This alert ends after a day, or when {participant} is restarted",
+    ),
     DEADLOCK: Words(
         "circle of calls",
         "circles of calls",
@@ -138,7 +145,7 @@ def alert(participant: str, found: Alert) -> dict[str, Any]:
     """Something that holds work up, and what to do about it."""
     hint = words_of(found.kind).hint.format(participant=participant, agent=shlex.quote(found.agent), peer=found.peer)
     return {
-        # disk-full, blocked-loop, unreachable-peer, failed-start, cannot-wake, stopped, dead-letters, output-in-doubt, undone-calls, deadlock, suspended, missing-agent or retrying
+        # disk-full, blocked-loop, unreachable-peer, failed-start, cannot-wake, stopped, dead-letters, output-in-doubt, lost-input, undone-calls, deadlock, suspended, missing-agent or retrying
         "kind": found.kind,
         "participant": participant,  # that reports it
         "agent": found.agent or None,  # that it concerns; null: none

@@ -95,7 +95,7 @@ class Connection:
     """One WebSocket of one participant."""
 
     __slots__ = (
-        "_allowance", "_closing", "_last", "_news", "_waiting", "alerts", "bound_to", "id", "participant", "restart",
+        "_allowance", "_closing", "_last", "_news", "_waiting", "alerts", "bound_to", "ending", "id", "participant", "restart",
         "session", "silence", "waiting_bytes",
     )  # fmt: skip
 
@@ -111,6 +111,7 @@ class Connection:
         self.alerts: Alerts | str = "no heartbeat yet"
         """Those of its newest heartbeat, or why they are not known."""
         self.restart: Restart | None = None
+        self.ending = False
         """That of its newest heartbeat."""
         self.silence: asyncio.Timeout | None = None
         """The time limit for its next message, while that is waited for."""
@@ -306,6 +307,11 @@ class ParticipantHub:
         if session not in self._blocked:
             return alerts
         return bounded((Alerts() if isinstance(alerts, str) else alerts).plus([self._blocked[session][0]]))
+
+    @property
+    def ending(self) -> list[str]:
+        """Participants that a signal has told to leave, and that are still connected."""
+        return sorted(each.participant for each in self._by_session.values() if each.ending)
 
     def restart_of(self, session: int) -> Restart | None:
         """What a session has said about its restart."""
@@ -508,7 +514,7 @@ class ParticipantHub:
         if isinstance(message, Heartbeat):
             self.waiting.heard(connection.participant, message)
             self._take_alerts(connection, message.alerts)
-            connection.restart = message.restart or None
+            connection.restart, connection.ending = message.restart or None, message.ending
         self._listener.message_arrived(connection.id, message)
         return connection.closing is None
 

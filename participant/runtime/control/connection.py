@@ -65,8 +65,8 @@ PING_SECONDS: Final = 1.0
 ALERTS_SECONDS: Final = 1.0
 """A heartbeat is sent about this often, whatever else is sent."""
 ID_TAKEN_SECONDS: Final = (1.5 * LEASE_NS + RECONNECT_NS) / 1e9
-"""So long is ``id-taken`` tried again: the id may belong to a process that was killed, until its lease ends. After
-that, another process really uses the id."""
+"""So long is ``id-taken`` tried again: the id may belong to a process that was just killed. Once that one is silent, the
+leader says ``full``, for as long as its lease runs. So after this time another process really uses the id."""
 SEARCH_TRIES: Final = 30
 """So many followers in a row are passed quickly and in silence, if their hints cannot be followed. A load balancer needs a few
 tries to lead to the leader."""
@@ -437,6 +437,7 @@ class ControlClient:
             case "not-leader":
                 return answer.leader.rstrip("/")
             case "full":
+                self._id_taken_since = None
                 raise ConnectionRefusedError(answer.sentence)
             case "wrong-version" if WAY_OUT not in answer.sentence:  # a coordinator of version 1 names no way out
                 raise Refused(answer.code, f"this participant speaks {answer.sentence}: {WAY_OUT}")

@@ -124,6 +124,7 @@ class CoordinatorLink:
             hosts=program.hosted,
             dry_run=self._dry_run,
             durability=config.durability,
+            written=machine.found,
             resumes=machine.resumption if not machine.session else None,
         )
 
@@ -146,6 +147,7 @@ class CoordinatorLink:
             and self._input_log is not None
         ):
             self._input_log.keeps(message.kept, message.horizon)
+        self._departure.alone_since = None
         core.feed(ControlArrived(message=message))
         if isinstance(message, EpochCommitted) and not core.lifetime.closed:
             self._retention.told(message)
@@ -161,6 +163,7 @@ class CoordinatorLink:
 
     def control_disconnected(self, reason: str) -> None:
         """The connection is lost. It comes back by itself."""
+        self._departure.alone_since = self._core.clock.now()
         log.info("connection to the coordinators lost: %s", reason)
         self._events.tell(Lost(reason=reason))
 

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from participant.runtime.control.retention import Retention
     from participant.runtime.core import Core
     from participant.runtime.epochs.scrubber import Scrubber
+    from participant.runtime.hosting.folder_check import FolderCheck
     from participant.runtime.outside.replies import Replies
     from participant.runtime.turn_log.own_checkpoints import OwnCheckpoints
     from participant.runtime.turns.scheduler import TurnScheduler
@@ -28,6 +29,7 @@ class Heartbeats:
         self,
         core: Core,
         *,
+        folder_check: FolderCheck | None,
         control: Control,
         scheduler: TurnScheduler,
         alerts: AlertCollector,
@@ -37,6 +39,8 @@ class Heartbeats:
         checkpoints: OwnCheckpoints | None,
     ) -> None:
         self._core = core
+        self._folder_check = folder_check
+        self._ending = False
         self._control = control
         self._scheduler = scheduler
         self._alerts = alerts
@@ -57,12 +61,21 @@ class Heartbeats:
         if beat is None:
             return None
         alerts = self._alerts.collect()
+        if self._folder_check is not None:
+            beat = msgspec.structs.replace(beat, written=self._folder_check.written())
+        if self._ending:
+            beat = msgspec.structs.replace(beat, ending=True)
         if self._checkpoints is not None:
             restart = msgspec.structs.replace(self._checkpoints.restart(), answered=len(self._replies.answered.unsaved))
             beat = msgspec.structs.replace(beat, restart=restart)
         return msgspec.structs.replace(
             beat, waiting=listed, waiting_count=count, questions=questions, alerts=alerts, base=self._retention.base
         )
+
+    def say_ending(self) -> None:
+        """Report at once, and from now on, that a signal has come. The coordinators may have got one, too."""
+        self._ending = True
+        self.say_who_waits()
 
     def say_who_waits(self) -> None:
         """Report at once which agents wait for people. The next heartbeat may come much later."""

@@ -52,6 +52,10 @@ class FolderProcesses:
         if self._known is not None:
             self._known = known
 
+    def has(self, boot_id: str) -> bool:
+        """Whether an earlier process has used this folder, or the one that it is a copy of."""
+        return boot_id in (self._known or ())
+
     def missed(self, boot_id: str) -> bool:
         """Whether the process that had registered before this one has used another folder, as far as the list can tell."""
         known = self._known

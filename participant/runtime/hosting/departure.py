@@ -34,6 +34,8 @@ _TURNS_UNTIL: Final = 2 / 3
 _OUTPUTS_UNTIL: Final = 5 / 6
 _FOLLOW_UP_SECONDS: Final = 1.0
 """Messages that come after the call are handled for so long. Under load they never end."""
+_ALONE_NS: Final = 5 * 10**9
+"""A process that ends waits so long for coordinators that do not answer. An election or a restart takes less."""
 _LOOK_SECONDS: Final = 0.1
 """A turn that begins to wait for an answer wakes nobody, so conditions are also looked at this often."""
 
@@ -66,6 +68,9 @@ class Departure:
         self._one_caller = asyncio.Lock()
         self.waits = False
         """Whether `look` is of use."""
+        self.alone_since: int | None = None
+        """When the connection to the coordinators was lost; None: there is one."""
+        self._last = False
         self.over = False
         """The coordinators have let the participant go."""
 
@@ -83,17 +88,24 @@ class Departure:
                 core.feed(LeaveRequested())
             await core.lifetime.wait(core.lifetime.ended)
 
-    async def hand_over(self, *, seconds: float, drain: bool) -> None:
-        """Leave, and have the agents kept. See `Participant.leave`."""
+    async def hand_over(self, *, seconds: float, drain: bool, last: bool = False) -> None:
+        """Leave, and have the agents kept. See `Participant.leave`.
+
+        With `last` the process ends afterwards in any case. It does not wait for coordinators that have gone.
+        """
+        self._last = last
         began = asyncio.get_running_loop().time()
         try:
             async with asyncio.timeout(seconds), self._one_caller:
                 await self._hand_over(lambda share: began + share * seconds, drain=drain)
         except TimeoutError:
             missing = "it is no member" if self._core.machine.topology is None else "no epoch has taken its agents"
+            why = f" within {seconds:g} s: {missing}; `cleancut doctor` says why"
+            if self._in_vain():
+                self._scheduler.halt()
+                why = ", since no coordinator answers: end them after the participants, or at the same moment"
             raise TimeoutError(
-                f"{self._core.id} has not left within {seconds:g} s: {missing}; `cleancut doctor` says why. "
-                "If it ends now, it is recovered as after a crash"
+                f"{self._core.id} has not left{why}. If it ends now, it is recovered as after a crash"
             ) from None
         self._core.lifetime.check()
 
@@ -116,6 +128,12 @@ class Departure:
             # Once the agents are suspended, the halted scheduler and the machine keep them so.
             self._gate.closed = self._scheduler.paused = self.waits = False
             self._core.wake()
+
+    def _in_vain(self) -> bool:
+        """Whether the process is to end, its turns have ended, and no epoch can be expected."""
+        since = self.alone_since
+        alone = since is not None and self._core.clock.now() - since >= _ALONE_NS
+        return self._last and alone and not self._scheduler.active
 
     def _settled(self) -> bool:
         """Whether this is a member, and all input that it has accepted has entered."""
@@ -180,11 +198,17 @@ class Departure:
         self._core.feed(SuspendRequested(need_ledger=need_ledger, bound=bound))
 
     async def _until(self, condition: Callable[[], bool], end: float = float("inf")) -> bool:
-        """Wait for a condition. Returns False if the loop's time has reached `end` before, or the participant has ended."""
+        """Wait for a condition. Returns False if the loop's time has reached `end` before, or the participant has ended.
+
+        Raises:
+            TimeoutError: All waiting is in vain.
+        """
         loop = asyncio.get_running_loop()
         while not self._core.lifetime.ended.is_set():
             if condition():
                 return True
+            if self._in_vain():
+                raise TimeoutError
             if loop.time() >= end:
                 break
             self._news.clear()

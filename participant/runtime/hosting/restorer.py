@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from participant.runtime.disk.folder import LocalFolder
     from participant.runtime.epochs.loader import Loaded
     from participant.runtime.epochs.writer import EpochWriter
+    from participant.runtime.hosting.folder_check import FolderCheck
     from participant.runtime.hosting.sleepers import Sleepers
     from participant.runtime.outside.input_log import InputLog
     from participant.runtime.outside.output_delivery import OutputDelivery
@@ -67,7 +68,7 @@ class Restorer(Part):
         folder: LocalFolder | None,
         turns: TurnLog | None = None,
         covers: Callable[[str], bool],
-        came_late: Callable[[], None],
+        folder_check: FolderCheck | None,
         store: ObjectStore,
         keys: ClusterKeys,
     ) -> None:
@@ -83,7 +84,7 @@ class Restorer(Part):
             input_log: Keeps outside input; None: it is not kept.
             turns: The log of turns; None: turns are not logged.
             covers: Whether the effect ledger at hand knows all steps of the one with this name.
-            came_late: Lets the effect ledger note that earlier processes may have had another one. Blocks.
+            folder_check: Deals with a folder that is not the last process's; None: there is no folder.
             folder: Keeps the incarnation; None: it is not kept.
             store: The cluster's store.
             keys: The cluster's keys.
@@ -97,7 +98,7 @@ class Restorer(Part):
         self._folder = folder
         self._turns = turns
         self._covers = covers
-        self._came_late = came_late
+        self._folder_check = folder_check
         self._began_here = False
         """Whether the agents began in this process."""
         self._identity = identity_of(None, core.cluster)
@@ -251,9 +252,9 @@ class Restorer(Part):
     async def _persist(self, life: Life, *, late: bool) -> None:
         assert self._folder is not None, "a number without a disk"
         try:
-            if late:
+            if self._folder_check is not None:
                 # This must come before the folder is taken over. After that, the folder says that a process has had it.
-                await asyncio.to_thread(self._came_late)
+                await self._folder_check.check(late=late)
             if self._turns is not None:
                 await self._turns.wait_begun()
             await asyncio.to_thread(self._folder.take_over, life)

@@ -153,8 +153,10 @@ class InputLog(Part):
         self._failed = failed
         self._bytes_max = bytes_max
         self._new_log()
-        self._begun = False
+        self.begun = False
         """Whether this process has written to the log."""
+        self.lost = ""
+        """Which acknowledged input this process has found to be lost, in words."""
         self._enters = enters
         self._mint = mint
         self._had = had
@@ -203,6 +205,16 @@ class InputLog(Part):
         """Bytes that `open` would read."""
         return self._log.size
 
+    @property
+    def durable(self) -> int:
+        """Number of the last record that is durable."""
+        return self._log.durable
+
+    @property
+    def newest_cut(self) -> int:
+        """The newest epoch whose cut the log has; 0: none."""
+        return self._index.newest_cut
+
     async def open(self) -> None:
         """Read the log.
 
@@ -222,9 +234,9 @@ class InputLog(Part):
             StoreError: As `open`.
         """
         long = self._log.size > LONG_BYTES
-        if long and not self._begun and await asyncio.to_thread(self._log.is_as_recovered):
+        if long and not self.begun and await asyncio.to_thread(self._log.is_as_recovered):
             return
-        if not self._begun and not self._closed:
+        if not self.begun and not self._closed:
             self._new_log()
             await asyncio.to_thread(self._recover)
 
@@ -368,10 +380,9 @@ class InputLog(Part):
         self._demand(ticket)
         if position >= self._log.next:
             # The disk was lost, or is an older copy. Positions that were used before must not be used again.
-            log.warning(
-                "%s: the log ends at %d and the epoch holds inputs up to %d: what was acknowledged after it is lost",
-                self._files.where, self._log.next - 1, position,
-            )  # fmt: skip
+            lost = f"the log ends at {self._log.next - 1} and the epoch holds inputs up to {position}"
+            self.lost = self.lost or f"{lost}: what was acknowledged after it is lost"
+            log.warning("%s: %s: what was acknowledged after it is lost", self._files.where, lost)
             carried = self._index.carried(self._log.next)
             self._log.start_anew([encode_record(carried)], first=position + 1)
             self._group.start()
@@ -379,6 +390,7 @@ class InputLog(Part):
             self._demand(ticket)
         elif first > position + 1:
             log.warning("%s", InputsMissing(self._files.where, wanted=position + 1, first=first))
+            self.lost = f"the restore has gone on without the inputs from {position + 1} to {first - 1}"
             self._index.forget(position + 1, first)
             self.position = first - 1
         if not (self._goes_on and self._index.joined_from(self._membership_from, life.incarnation)):
@@ -448,7 +460,7 @@ class InputLog(Part):
         await asyncio.to_thread(self._folder.take_over, life)
         self._demand(ticket)
         self._log.begin(life)
-        self._begun = True
+        self.begun = True
         # Inputs that were written and have not entered are in the log, so they enter from there.
         self._waiting.clear()
         self._waiting_bytes = 0

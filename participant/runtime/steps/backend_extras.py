@@ -37,6 +37,11 @@ class BackendExtras:
         """The ledger's name, which it knows after `prepare`; "": it has none."""
         return getattr(self._backend, "ledger_name", "")
 
+    @property
+    def durable(self) -> int:
+        """How far its log in the participant's folder is durable; 0: it has none."""
+        return getattr(self._backend, "durable_in_folder", 0)
+
 
 def _nothing() -> None:
     return None

@@ -35,6 +35,7 @@ from participant.runtime.steps.archiver import Archiver
 from participant.runtime.steps.view import LedgerView
 from protocol.errors import FencedError, StoreError
 from protocol.limits import EFFECTS_LOG_REWRITE_BYTES_MIN
+from protocol.system.folder import EFFECTS_NAME
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
@@ -47,7 +48,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.participant.steps")
 
-LOG_NAME = "effects"
+LOG_NAME: Final = EFFECTS_NAME
 NAME_FILE: Final = "name.json"
 LATE_FILE: Final = "late"
 """A file that says that the participant had other folders before."""
@@ -220,6 +221,11 @@ class LocalEffects:
     def ledger_name(self) -> str:
         """The ledger's name, once `prepare` was called."""
         return "" if self._reach is None else self._reach.name
+
+    @property
+    def durable_in_folder(self) -> int:
+        """Number of the last record that is durable; 0: the log is not open."""
+        return 0 if self._group is None else self._group.log.durable
 
     def covers(self, ledger: str) -> bool:
         """See `Reach.covers`."""

@@ -404,6 +404,22 @@ def test_second_process_under_a_live_name_is_refused():
     assert first.connection is not None
 
 
+@pytest.mark.parametrize("how", ["its machine is off", "the leader is new, too"])
+def test_a_process_may_wait_for_the_lease_of_a_silent_one(how):
+    world = cluster("a", "b")
+    first = world.participants["a"]
+    first.silent = True
+    if how == "its machine is off":
+        world.run(2.1)
+    else:
+        first.dead = True
+        world.elect(world.coordinators[1])
+    world.add("a", boot="other-process")
+    world.run(0.2)
+    assert world.participants["a"].refused == ["full"], "which a participant tries again without end"
+    assert "and is silent: its lease of" in world.participants["a"].told[0]
+
+
 def test_two_processes_that_register_one_name_at_once_get_one_session():
     world = cluster("a")
     world.add("b", boot="one")
