@@ -48,6 +48,7 @@ FOR_THE_PARTICIPANT: Final = {
         "calls",
         "check_open",
         "current_lane",
+        "outlived",
         "run",
         "epoch_requests",
         "forgets",

@@ -16,6 +16,7 @@ from participant.agents.context import Context
 from participant.agents.lanes import LANE, NO_LANE
 from participant.agents.steps.rules import IN_STEP
 from participant.runtime.replay.loop_hooks import in_own_lane, watch_timers
+from participant.runtime.turns.default_pool import split_default_pool
 from participant.runtime.turns.exits import EXITS, contained
 from participant.runtime.turns.watch import WATCH
 from participant.state.fields import TURN_CONTEXT
@@ -35,6 +36,7 @@ def guard_tasks() -> None:
     factory = loop.get_task_factory()
     if type(factory) is not _Factory:
         loop.set_task_factory(_Factory(factory))
+        split_default_pool(loop)
 
 
 class _Factory:

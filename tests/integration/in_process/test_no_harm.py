@@ -8,6 +8,7 @@ import contextvars
 import decimal
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 import anyio
@@ -291,6 +292,39 @@ async def test_the_limit_of_a_step_counts_from_when_it_has_a_thread(limit, hangs
         taken.set()
         assert ("took longer than 1 s" if hangs else "paid") in await call
         agent.may_end.set()
+
+
+@pytest.mark.parametrize("in_step", [False, True])
+async def test_a_turn_that_takes_all_threads_of_asyncio_holds_up_no_step_of_another_agent(
+    in_step, tmp_path, monkeypatch
+):
+    taken, free = threading.Event(), threading.Event()
+
+    async def hang():
+        await asyncio.gather(*(asyncio.to_thread(lambda: (taken.set(), free.wait())) for _ in range(40)))
+
+    monkeypatch.setitem(WAYS, "hang", lambda ctx: ctx.step(hang) if in_step else hang())
+    monkeypatch.setitem(WAYS, "pay", lambda ctx: ctx.step(int))
+    async with Participant(hosts=[Tools], folder=tmp_path / "team") as team:
+        try:
+            await team.ingest("tools/ann", Awaits("hang"))
+            await until(taken.is_set)
+            await team.call("tools/bob", Awaits("pay"), timeout=20)
+            assert await asyncio.wait_for(asyncio.to_thread(int), 20) == 0
+        finally:
+            free.set()
+
+
+async def test_a_default_pool_of_the_program_serves_the_turns(monkeypatch):
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(thread_name_prefix="own"))
+    names = []
+    monkeypatch.setitem(
+        WAYS, "name", lambda ctx: asyncio.to_thread(lambda: names.append(threading.current_thread().name))
+    )
+    async with Cluster(Tools("main")) as cluster:
+        await cluster.call("tools/main", Awaits("name"))
+        await WAYS["name"](None)
+    assert [name[:3] for name in names] == ["own", "own"]
 
 
 # --- a beginning that calls its caller --------------------------------------------------------------------------------
