@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 import msgspec
+from blake3 import blake3
 
-from protocol.ids import AgentId
+from protocol.ids import MESSAGE_ID_BYTES, AgentId
 
 OUTSIDE: Final = AgentId("outside/ingest")
 """Source of outside input."""
@@ -33,6 +34,15 @@ class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False):
     incarnation it is work that is done again."""
     attempts: int = 0
     """How often its agent has failed to handle it. So mailboxes, cuts and logs keep the count with the message."""
+    commits: int = 0
+    """How often its handler has committed on the way. Each commit ends a turn, and begins the message's next one."""
+
+    @property
+    def turn_id(self) -> bytes:
+        """Id of the turn that handles it now. Journals and effect ledgers have this as the ``message_id`` of a step."""
+        if not self.commits:
+            return self.id
+        return blake3(b"cleancut commit" + self.id + self.commits.to_bytes(8, "big")).digest(length=MESSAGE_ID_BYTES)
 
     @property
     def is_call(self) -> bool:

@@ -332,6 +332,10 @@ PAUSES_RECORDED_MAX: Final = 64
 """Timers of one lane that a trail keeps between two ends. A lane that polls for hours must not fill the journal."""
 SIGHTS_MAX: Final = 50_000
 """A longer trail keeps no more timers. Its ends are bounded by the steps and calls that a turn may make."""
+COMMIT_WAIT_TOLD_SECONDS: Final = 30.0
+"""If ``ctx.commit()`` has waited so long for the rest of its turn, the log says for what. Most steps take less."""
+HELD_VALUES_MAX: Final = 256
+"""Values of one keyed field that a handler may hold across a commit. Each commit encodes them all."""
 REPLAY_PATIENCE_SECONDS: Final = 5.0
 """For so long a turn that runs again may sleep or do I/O of its own, before it counts as having taken another way."""
 ROLLBACK_TOLD_SECONDS: Final = 2.0

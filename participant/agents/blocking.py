@@ -1,41 +1,90 @@
-"""`BlockingContext`: what a handler with ``blocking=True`` gets as ``ctx``."""
+"""`BlockingContext`: what a handler with ``blocking=True`` gets as ``ctx``, and any other thread as ``ctx.blocking``."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from datetime import datetime, timedelta
 from random import Random  # noqa: TID251 - the turn's own
-from typing import Any, TypeVar, cast, overload
+from threading import Lock  # noqa: TID251 - it is made for threads
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast, overload
 
-from participant.agents.context import Context
 from participant.agents.steps.rules import DoubtfulStep
 
+if TYPE_CHECKING:
+    from participant.agents.context import Context
+
 T = TypeVar("T")
+P = ParamSpec("P")
 
 
 class BlockingContext:
-    """A `Context` for a handler that runs in a thread. `step`, `call`, `ask` and `in_doubt` return their results, without ``await``.
+    """A `Context` for code that runs in a thread. `step`, `call`, `ask` and `in_doubt` return their results, without ``await``.
 
     Args:
         context: The turn's context.
         wait: Makes a call on the event loop, and blocks until its result is there.
+        on_loop: Messages are made on the event loop, too. Only an agent with blocking handlers can make them elsewhere.
     """
 
-    def __init__(self, context: Context, wait: Callable[[Callable[[], Awaitable[Any]]], Any]) -> None:
-        self._context = context
+    def __init__(
+        self,
+        context: Any,  # noqa: ANN401 - a `Context`, whose module imports this one
+        wait: Callable[[Callable[[], Awaitable[Any]]], Any],
+        *,
+        on_loop: bool = False,
+    ) -> None:
+        self._context: Context = context
         self._wait = wait
+        self._on_loop = on_loop
+        self._lock = Lock()
+        self._take(context)
+
+    def _take(self, context: Context) -> None:
         self.self_id = context.self_id
         self.message_id = context.message_id
         self.source = context.source
-        self.attempt = context.attempt
         # These only add to lists of the turn, which nobody reads before its end.
-        self.send = context.send
-        self.after = context.after
-        self.uuid = context.uuid
+        self.send = self._alone(context.send)
+        self.after = self._alone(context.after)
+        self.uuid = self._alone(context.uuid)
         self.lane = context.lane
-        self.forget = context.forget
-        self.emit = context.emit
-        self.request_epoch = context.request_epoch
+        self.forget = self._alone(context.forget)
+        self.emit = self._alone(context.emit)
+        self.request_epoch = self._alone(context.request_epoch)
+
+    def _alone(self, method: Callable[P, T]) -> Callable[P, T]:
+        """A method that one thread runs at a time."""
+
+        def call(*arguments: P.args, **keywords: P.kwargs) -> T:
+            if not self._on_loop:
+                with self._lock:
+                    return method(*arguments, **keywords)
+
+            async def made() -> T:
+                return method(*arguments, **keywords)
+
+            return cast("T", self._wait(made))
+
+        return call
+
+    @property
+    def blocking(self) -> BlockingContext:
+        """This context, so that a tool can write ``current().blocking`` below any handler."""
+        return self
+
+    @property
+    def attempt(self) -> int:
+        """As `Context.attempt`."""
+        return self._context.attempt
+
+    @property
+    def committed(self) -> int:
+        """As `Context.committed`."""
+        return self._context.committed
+
+    def commit(self) -> None:
+        """As `Context.commit`."""
+        self._wait(self._context.commit)
 
     @property
     def closed(self) -> bool:

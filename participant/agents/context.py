@@ -8,21 +8,24 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
+from functools import wraps
 from random import Random  # noqa: TID251 - seeded by the turn
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol, TypeVar, cast, overload
 from uuid import UUID  # noqa: TID251 - made of the turn
 
 import msgspec
 from blake3 import blake3
 
+from participant.agents.blocking import BlockingContext
 from participant.agents.failures.policies import Retry
-from participant.agents.lanes import LANE, Lane
+from participant.agents.lanes import LANE, Lane, Lanes
 from participant.agents.messages import is_message_type
 from participant.agents.steps.rules import (
     BY_PLACE,
     DEFAULT_LIMIT,
     EVERYTHING,
     IN_STEP,
+    INNER,
     NOT_GIVEN,
     REFUSE,
     DoubtfulStep,
@@ -30,6 +33,7 @@ from participant.agents.steps.rules import (
     TurnSteps,
     ask_call,
     nanoseconds,
+    refuse_in_step,
     step_call,
 )
 from participant.agents.steps.signatures import with_checked_arguments
@@ -65,6 +69,7 @@ OUTPUTS_MAX: Final = 100_000
 _1970: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
 
 encode_envelope = msgspec.msgpack.Encoder().encode
 
@@ -136,8 +141,29 @@ class CallSettings(NamedTuple):
     diverged: str
 
 
+class Threads(Protocol):
+    """Makes calls on the event loop for other threads."""
+
+    def is_other(self) -> bool:
+        """Whether the running thread is not that of the event loop."""
+        ...
+
+    def wait(self, context: Context, call: Callable[[], Awaitable[Any]]) -> Any:  # noqa: ANN401 - the call's own
+        """Block until the call has ended."""
+        ...
+
+    def later(self, context: Context, call: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
+        """Make the call when the result is awaited, on any loop."""
+        ...
+
+
 class Caller(Protocol):
     """Makes the calls of turns."""
+
+    @property
+    def threads(self) -> Threads:
+        """Serves other threads than the event loop's."""
+        ...
 
     def call(self, context: Context, target: AgentId, message: object, settings: CallSettings) -> Awaitable[Any]:
         """See `Context.call`."""
@@ -149,6 +175,10 @@ class Caller(Protocol):
 
     def sleep(self, context: Context, ns: int) -> Awaitable[None]:
         """See `Context.sleep`."""
+        ...
+
+    def commit(self, context: Context) -> Awaitable[None]:
+        """See `Context.commit`."""
         ...
 
     def turn_over(self, context: Context, *, done: bool) -> None:
@@ -223,12 +253,27 @@ class SinkName(Protocol):
         ...
 
 
+def _from_anywhere(method: F) -> F:
+    """Let a method be called in any thread, and inside a step that is made of steps."""
+
+    @wraps(method)
+    def anywhere(self: Context, /, *arguments: object, **keywords: object) -> Awaitable[Any]:
+        caller = self._host.caller
+        if caller is not None and caller.threads.is_other():
+            return caller.threads.later(self, lambda: anywhere(self, *arguments, **keywords))
+        return method(self.acting(), *arguments, **keywords)
+
+    return cast("F", anywhere)
+
+
 class Context:
-    """What a handler gets as ``ctx``. It belongs to one turn and cannot be used after it."""
+    """What a handler gets as ``ctx``. It cannot be used after the handler has returned."""
 
     __slots__ = (
+        "_blocking",
         "_host",
         "_lane",
+        "_lanes",
         "_ordinal",
         "_outputs",
         "_requests",
@@ -236,13 +281,18 @@ class Context:
         "attempt",
         "calls",
         "closed",
+        "committed",
         "forgets",
         "message_id",
         "run",
         "sends",
         "source",
         "taken_in",
+        "turn_id",
     )
+
+    within = ""
+    """The token of the step whose function has this context (`participant.agents.inner`); "": a handler has it."""
 
     # One context is made for each message, so it must be cheap: positional arguments, and rare lists are made when
     # needed.
@@ -252,6 +302,10 @@ class Context:
         """See `Envelope.taken_in`."""
         self.message_id = message_id
         """Id of the message being handled: the same whenever it is handled again."""
+        self.turn_id = message_id
+        """See `Envelope.turn_id`."""
+        self.committed = 0
+        """How often `commit` has taken effect for this message, in this run of the handler and in earlier ones."""
         self.source = source
         """The agent that sent it; ``outside/ingest`` for outside input."""
         self.attempt = attempt
@@ -263,6 +317,8 @@ class Context:
         """Steps and questions of the turn; None: it has none."""
         self.run: TurnRun | None = None
         self._lane: Lane | None = None
+        self._lanes: Lanes | None = None
+        self._blocking: BlockingContext | None = None
         self._timers: list[tuple[int, Envelope, bytes]] | None = None
         self._requests: list[str] | None = None
         self._outputs: list[tuple[bytes, str, bytes]] | None = None
@@ -347,6 +403,7 @@ class Context:
         timeout: float | None = CALL_SECONDS,
         diverged: Literal["refuse", "replay", "anew"] = "refuse",
     ) -> Awaitable[Any]: ...
+    @_from_anywhere
     def call(
         self,
         target: str,
@@ -374,14 +431,13 @@ class Context:
             CallFailed: The message has become a dead letter, or there is no channel to the agent and back.
             CallDeadlock: This call closes a circle of agents that wait for each other.
             CallTimeout: No answer came in time. The other agent still handles the message.
-            LocalProtocolError: The call has diverged, or is made inside a step or after the turn.
+            LocalProtocolError: The call has diverged, is made after the turn, or inside a step that must not be repeated.
             SnapshotError: As for `send`.
         """
         self.check_open()
         host, known = self._host, agent_id(target)
         assert host.caller is not None, "calls need a scheduler"
-        if IN_STEP.get():
-            raise LocalProtocolError(f"agent {host.id}: a call inside of step {IN_STEP.get()}; call beside it")
+        refuse_in_step(host.id, "a call")
         if diverged not in {"refuse", "replay", "anew"}:
             raise ValueError(f"call: diverged is {diverged!r}; it must be refuse, replay or anew")
         settings = CallSettings(answer, None if timeout is None else nanoseconds(timeout, "call"), diverged)
@@ -445,9 +501,10 @@ class Context:
         ordinal = len(self._outputs)
         if ordinal >= OUTPUTS_MAX:
             raise LimitExceeded(f"agent {host.id}: more than {OUTPUTS_MAX} outputs in one turn")
-        self._outputs.append((output_id(self.message_id, host.id_bytes, ordinal), name, data))
+        self._outputs.append((output_id(self.turn_id, host.id_bytes, ordinal), name, data))
 
     @with_checked_arguments
+    @_from_anywhere
     def step(
         self,
         function: Callable[..., Any],
@@ -488,6 +545,7 @@ class Context:
                 end, or that the agent may have made at a participant whose effect ledger is not known here. It returns
                 the result, `DidNotHappen()` or `InDoubt()`.
             idempotent: The call may be repeated: the other side acts on a token only once, or the function only reads.
+                Or the function is made of steps: only with this can it take steps, call agents and ask questions.
             repeatable: True: the call may be repeated because its answer varies anyway, as a model's does. It has the
                 effect of `idempotent`. A result that was recorded stands, also if the arguments have changed.
             codec: A `Codec` for a result that cannot be saved as it is.
@@ -513,7 +571,7 @@ class Context:
                 parked, even if the handler catches this.
             ValueError: The key is empty or None, or another setting makes no sense.
             Unsavable: The intent, the key or the result cannot be saved.
-            LocalProtocolError: A step inside a step, after the turn, or in a participant without an effect ledger.
+            LocalProtocolError: Inside a step that must not be repeated, after the turn, or without an effect ledger.
         """
         calls, steps = self._calls_begun()
         call = step_call(
@@ -557,6 +615,7 @@ class Context:
         intent: object = EVERYTHING,
         diverged: OnDiverged = "refuse",
     ) -> Awaitable[Any]: ...
+    @_from_anywhere
     def ask(
         self,
         question: object,
@@ -585,7 +644,7 @@ class Context:
             QuestionExpired: Nobody answered in time.
             Parking: An answered question has diverged: the turn is parked.
             Unsavable: The question cannot be saved, or the recorded answer is not of this type.
-            LocalProtocolError: Inside a step, after the turn, or in a participant without an effect ledger.
+            LocalProtocolError: Inside a step that must not be repeated, after the turn, or without an effect ledger.
         """
         calls, steps = self._calls_begun()
         call = ask_call(
@@ -597,9 +656,9 @@ class Context:
         """The time, in UTC. A turn that runs again gets the same time at the same place.
 
         Raises:
-            LocalProtocolError: Inside a step, or after the turn.
+            LocalProtocolError: Inside a step that must not be repeated, or after the turn.
         """
-        return _1970 + timedelta(microseconds=self._caller_for("now()").now(self) // 1000)
+        return _1970 + timedelta(microseconds=self._caller_for("now()").now(self.acting()) // 1000)
 
     @property
     def random(self) -> Random:
@@ -608,17 +667,24 @@ class Context:
         Each lane has its own, so ask ``ctx`` for it in the task that draws.
         """
         self._caller_for("random")
+        if (context := self.acting()) is not self:
+            return context.random
         lane = self.current_lane()
         if lane.random is None:
-            lane.random = Random(self._seed("random", lane))  # noqa: S311 - as the docstring says
+            lanes = self._lanes = self._lanes or Lanes()
+            made = Random(self._seed("random", lane.name))  # noqa: S311 - as the docstring says
+            lane.random = lanes.randoms.setdefault(lane.name, made)
         return lane.random
 
     def uuid(self) -> UUID:
         """A new UUID. A turn that runs again gets the same one at the same place. It is not for secrets."""
         self._caller_for("uuid()")
+        if (context := self.acting()) is not self:
+            return context.uuid()
         lane = self.current_lane()
-        return UUID(bytes=self._seed(f"uuid {lane.count('uuid')}", lane), version=4)
+        return UUID(bytes=self._seed(f"uuid {lane.count('uuid')}", lane.name), version=4)
 
+    @_from_anywhere
     def sleep(self, duration: float | str | timedelta) -> Awaitable[None]:
         """Wait for a time. Its end stays the same through restarts. The agent handles nothing else meanwhile.
 
@@ -627,7 +693,7 @@ class Context:
 
         Raises:
             ValueError: It is no duration of 0 seconds to a century.
-            LocalProtocolError: Inside a step, or after the turn.
+            LocalProtocolError: Inside a step that must not be repeated, or after the turn.
         """
         seconds: object = duration.total_seconds() if isinstance(duration, timedelta) else duration
         if isinstance(duration, str):
@@ -649,7 +715,7 @@ class Context:
         tasks are started. Give names where that order varies, as in frameworks: ``with ctx.lane(tool_call.id):``.
         """
         self._caller_for("lane()")
-        before = LANE.set(self.current_lane().named(str(name)))
+        before = LANE.set((INNER.get() or self).current_lane().named(str(name)))
         try:
             yield
         finally:
@@ -661,15 +727,64 @@ class Context:
         lane = LANE.get() or self._lane
         if lane is None:
             lane = self._lane = Lane()
-        return lane
+        if not self.committed:
+            return lane
+        lanes = self._lanes = self._lanes or Lanes()
+        return lanes.like(lane)
 
-    def _seed(self, what: str, lane: Lane) -> bytes:
-        parts = ("cleancut chance", self.message_id, self._host.id_bytes, lane.name, what)
+    def acting(self) -> Context:
+        """For the participant, not for handlers: this context, or that of the step in whose function the code runs."""
+        inner = self if self.within else INNER.get()
+        if inner is None or self.closed or inner.host is not self._host:
+            return self
+        return cast("Any", INNER.get() or inner).use()  # type: ignore[no-any-return]
+
+    @_from_anywhere
+    def commit(self) -> Awaitable[None]:
+        """End this turn and begin the next one for the same message, without leaving the handler. Await it.
+
+        State, sends, timers and outputs take effect, and the turn's finished steps are forgotten. The caller goes on
+        waiting, and no other message comes between. After a crash, a rollback, a move or a failed attempt, the handler
+        starts from its top with the state of the last commit. So it must know from that state, or from `committed`, where
+        to go on. If other tasks of the turn are in steps, questions, calls or `sleep`, the commit waits for their ends.
+
+        Raises:
+            Unsavable: A part of the state cannot be saved. Nothing has taken effect.
+            Parking: An earlier run has done a step to which this one has not come. The turn is parked.
+            LocalProtocolError: Inside a step, after `forget`, or after the turn.
+        """
+        if self.within or IN_STEP.get():
+            raise LocalProtocolError(
+                f"agent {self.self_id}: ctx.commit() inside of step {IN_STEP.get()}, which belongs to the turn that would "
+                "end; commit in the handler, or call the function without ctx.step"
+            )
+        return self._caller_for("commit()").commit(self)
+
+    def begin_after_commit(self, message: Envelope) -> None:
+        """For the participant, not for handlers."""
+        self.turn_id, self.committed, self.attempt = message.turn_id, message.commits, 1
+        self.sends, self._ordinal, self.calls = [], 0, None
+        self._timers = self._requests = self._outputs = None
+        self._lanes = Lanes(self._lanes)
+        for name, random in self._lanes.randoms.items():
+            random.seed(self._seed("random", name))
+
+    @property
+    def blocking(self) -> BlockingContext:
+        """This context for any thread below the turn: ``ctx.blocking.step(...)`` returns its result, without ``await``."""
+        if self._blocking is None:
+            caller = self._host.caller
+            assert caller is not None, "turns have a scheduler"
+            self._blocking = BlockingContext(self, lambda call: caller.threads.wait(self, call), on_loop=True)
+        return self._blocking
+
+    def _seed(self, what: str, lane: str) -> bytes:
+        parts = ("cleancut chance", self.within or self.turn_id, self._host.id_bytes, lane, what)
         return blake3(msgspec.msgpack.encode(parts)).digest(length=16)
 
     def _caller_for(self, what: str) -> Caller:
         self.check_open()
-        if step := IN_STEP.get():
+        if (step := IN_STEP.get()) and INNER.get() is None:
             raise LocalProtocolError(
                 f"agent {self.self_id}: ctx.{what} inside of step {step}, which does not run again; use Python's own there"
             )
@@ -748,7 +863,7 @@ class Context:
         ordinal = self._ordinal
         if ordinal >= SENDS_MAX:
             raise LimitExceeded(f"agent {host.id}: more than {SENDS_MAX} messages in one turn")
-        identity = child_id_with(host.hasher, self.message_id, host.id_bytes, ordinal)
+        identity = child_id_with(host.hasher, self.turn_id, host.id_bytes, ordinal)
         envelope = Envelope(identity, host.id, target, name, version, body, self.taken_in)
         data = encode_envelope(envelope)
         if len(data) > MESSAGE_BYTES_MAX:

@@ -42,4 +42,5 @@ def left_to_next(host: AgentHost) -> list[tuple[Envelope, bytes]]:
 
 def pass_journals(old: AgentHost, new: AgentHost) -> None:
     """A message that has failed before keeps its finished steps and calls."""
-    new.journals.update((each.id, old.journals[each.id]) for each, _ in new.mailbox if each.id in old.journals)
+    turns = (each.turn_id for each, _ in new.mailbox)
+    new.journals.update((turn, old.journals[turn]) for turn in turns if turn in old.journals)

@@ -59,6 +59,7 @@ from participant.agents.trail import past_after
 from participant.agents.unmade import NO_STATE
 from participant.effects.parked import Parked
 from participant.effects.reach import added
+from participant.state.held import commit_and_keep
 from protocol.envelope import MIGRATION_TYPE, Envelope
 from protocol.epochs.journal import TRAIL, FinishedStep, OpenQuestion
 from protocol.errors import LocalProtocolError, UndecodableMessage, describe
@@ -150,7 +151,7 @@ class WaitingQuestion:
 class Turn:
     """The handling of one message. It ends with exactly one `commit`, `rollback` or `abandon`."""
 
-    __slots__ = ("_handler", "_host", "context", "data", "envelope", "message")
+    __slots__ = ("_handler", "_host", "context", "data", "envelope", "failed_before", "message")
 
     def __init__(
         self,
@@ -167,6 +168,8 @@ class Turn:
         self.envelope = envelope
         self.data = data
         self.context = context
+        self.failed_before = 0
+        """Attempts that count although a commit came after them (`participant.agents.commits`)."""
 
     @property
     def may_await(self) -> bool:
@@ -204,11 +207,12 @@ class Turn:
             return result  # type: ignore[no-any-return]  # a handler may also be a plain function that returns an awaitable
         return None
 
-    def commit(self, now: int) -> TurnResult:
+    def commit(self, now: int, *, so_far: bool = False) -> TurnResult:
         """Make state, sends and timers take effect together. Pass any error to `rollback`.
 
         Args:
             now: Driver time, nanoseconds. Timers run from here.
+            so_far: The handler goes on (`participant.agents.commits`), and its message stays at the head.
 
         Raises:
             Unsavable: A value was changed in place into something that cannot be saved.
@@ -225,9 +229,12 @@ class Turn:
                 raise LocalProtocolError(f"agent {host.id}: the handler has gone on after ctx.now() had cancelled it")
             calls.check_over(host.id, run.given_up() if run is not None and calls.running else 0)
         state = host.state
-        used = host.may_step and bool(state.touched)
-        state.commit()
-        context.closed = True
+        used = (host.may_step and bool(state.touched)) or so_far or context.committed
+        if so_far:
+            commit_and_keep(state)
+        else:
+            state.commit()
+            context.closed = True
         steps: Sequence[FinishedStep] = ()
         if calls is not None:
             if state.logged:
@@ -236,10 +243,11 @@ class Turn:
         # `on_restored` runs once more after each crash, which must not make the agent another one.
         if used and not self.envelope.type.startswith(RESERVED_PREFIX):
             host.past = past_after(host.past, self.envelope)
-        host.turn = None
-        host.mailbox.popleft()
+        if not so_far:
+            host.turn = None
+            host.mailbox.popleft()
         if host.undone is not None:
-            host.undone.turn_over(context.message_id)
+            host.undone.turn_over(context.turn_id)
         host.turns += 1
         due = None
         if context.timers:
@@ -254,7 +262,7 @@ class Turn:
         )
 
     def _steps_for_log(self) -> tuple[FinishedStep, ...]:
-        message, run = self.context.message_id, self.context.run
+        message, run = self.context.turn_id, self.context.run
         steps = tuple(step for step in self._host.journals.get(message, {}).values() if step.kind != TRAIL)
         if steps or run is None or not run.in_ledger:
             return steps
@@ -300,13 +308,13 @@ class Turn:
             message=self.envelope,
             data=self.data,
             error=error,
-            attempt=self.context.attempt,
+            attempt=self.context.attempt + self.failed_before,
             now=now,
         )
         if (run := self.context.run) is not None:
             run.failed(error, for_good=type(outcome) is not RetryAfter)
             run.write()
-        journal = host.journals.get(self.envelope.id)
+        journal = host.journals.get(self.envelope.turn_id)
         if journal and (type(outcome) is not RetryAfter or host.beginning):
             give_up(journal, error)
             if type(outcome) is DeadLettered:
@@ -318,7 +326,7 @@ class Turn:
         elif type(outcome) is DeadLettered:
             host.mailbox.popleft()
             if host.undone is not None:
-                host.undone.turn_over(self.envelope.id)
+                host.undone.turn_over(self.envelope.turn_id)
         else:
             host.dead = True
             # If somebody starts the agent again, the message has all its attempts again.
@@ -623,7 +631,7 @@ class AgentHost:
         if not self.retries:
             return self.mailbox
         found = list(self.mailbox)
-        running = 1 if self.turn is not None else 0
+        running = 1 if self.turn is not None or (found and found[0][0].commits) else 0
         return [*found[:running], *self.retries, *found[running:]]
 
     def retrying(self) -> Iterator[Retrying]:
@@ -644,8 +652,8 @@ class AgentHost:
     def hold(self, failure: RetryAfter) -> None:
         """Let the message at the head wait for its next attempt, with the messages that must not overtake it."""
         in_order = self._keeps_order
-        # `on_start` and `on_restored` come before all other messages.
-        if self.beginning or (in_order and type(self.mailbox[0]) is not Fired):
+        # `on_start` and `on_restored` come before all other messages, and none comes between two turns of one.
+        if self.beginning or self.mailbox[0][0].commits or (in_order and type(self.mailbox[0]) is not Fired):
             self.wait_until = failure.at
             self.failure = failure
         else:
@@ -711,6 +719,8 @@ class AgentHost:
         self.wait_until = 0
         self.state.begin()
         context = Context(self, envelope.id, envelope.source, envelope.attempts + 1, envelope.taken_in)
+        if envelope.commits:
+            context.turn_id, context.committed = envelope.turn_id, envelope.commits
         self.turn = turn = Turn(self, handler, message, envelope, data, context)
         return turn
 
@@ -840,7 +850,7 @@ class AgentHost:
         if calls is not None and self.caller is not None:
             self.caller.turn_over(context, done=done)
         if done and (self.journals or self.questions):
-            self.forget_journal(context.message_id)
+            self.forget_journal(context.turn_id)
 
     def forget_journal(self, message_id: bytes) -> None:
         """Forget finished steps and open questions of a message that will never be handled again."""
@@ -860,10 +870,10 @@ class AgentHost:
     def _unhandled(self, reason: str, envelope: Envelope, data: bytes, now: int) -> DeadLettered:
         self.mailbox.popleft()
         if self.undone is not None:
-            self.undone.turn_over(envelope.id)
-        steps = tuple(self.journals.get(envelope.id, {}).values())
+            self.undone.turn_over(envelope.turn_id)
+        steps = tuple(self.journals.get(envelope.turn_id, {}).values())
         if self.journals or self.questions:
-            self.forget_journal(envelope.id)
+            self.forget_journal(envelope.turn_id)
         return DeadLettered(agent=self.id, message=envelope, data=data, reason=reason, attempts=0, at=now, steps=steps)
 
 

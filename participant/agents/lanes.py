@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final
+from weakref import WeakValueDictionary
 
 from blake3 import blake3
 
@@ -46,6 +47,25 @@ class Lane:
         if name not in anchor._named:  # noqa: SLF001 - a lane, too
             anchor._named[name] = Lane(f"{anchor.name}/{name!a}")  # noqa: SLF001 - as above
         return anchor._named[name]  # noqa: SLF001 - as above
+
+
+class Lanes:
+    """The lanes of a turn that follows a commit. They count from 0 again, as in a run that starts from the handler's top."""
+
+    __slots__ = ("_by_name", "randoms")
+
+    def __init__(self, before: Lanes | None = None) -> None:
+        self._by_name: dict[str, Lane] = {}
+        self.randoms: WeakValueDictionary[str, Random] = WeakValueDictionary() if before is None else before.randoms
+        """By lane. The handler may hold one across a commit."""
+
+    def like(self, lane: Lane) -> Lane:
+        """This turn's lane of the same name."""
+        found = self._by_name.get(lane.name)
+        if found is None:
+            anchor = lane._anchor  # noqa: SLF001 - of this module
+            found = self._by_name[lane.name] = Lane(lane.name, anchor and self.like(anchor))
+        return found
 
 
 NO_LANE: Final = Lane("none")

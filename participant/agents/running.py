@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from participant.agents.blocking import BlockingContext
 from participant.agents.context import Context
-from participant.agents.steps.rules import IN_STEP
+from participant.agents.steps.rules import IN_STEP, INNER
 from participant.state.fields import TURN_CONTEXT
 from participant.state.in_step import StepWatch
 from protocol.errors import LocalProtocolError
@@ -26,11 +26,15 @@ IN_THREAD: Final[ContextVar[BlockingContext | None]] = ContextVar("cleancut bloc
 def current() -> Context:
     """The ``ctx`` of the handler that has called this code, directly or through tasks.
 
-    Below a handler with ``blocking=True`` it is that handler's `BlockingContext`.
+    Below a handler with ``blocking=True`` it is that handler's `BlockingContext`. In the function of an
+    ``idempotent`` or ``repeatable`` step, it takes steps, calls and asks, but sends nothing.
 
     Raises:
-        LocalProtocolError: No turn runs here, the turn is over, or this is the function of a step.
+        LocalProtocolError: No turn runs here, the turn is over, or this is the function of any other step.
     """
+    if (inner := INNER.get()) is not None:
+        inner.check_open()
+        return inner
     if step := IN_STEP.get():
         raise LocalProtocolError(
             f"current() inside of step {step}: a finished step does not run again, so what it sent would be lost after "

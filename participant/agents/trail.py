@@ -130,6 +130,8 @@ class Trail:
 
     def __init__(self, in_journal: list[Page], in_ledger: list[Page], failures: int, past: int) -> None:
         self._past = past
+        self.turn_id, self.name = b"", ""
+        """Its turn, and the name of its pages."""
         self.sights: list[Sight] = []
         self.at = 0
         """So many of the sights has this run seen."""
@@ -208,6 +210,10 @@ class Trail:
             self.due = True
         return self._times[of]
 
+    def has_slept(self) -> bool:
+        """Whether a run has begun a ``ctx.sleep``."""
+        return any(of[0] == "sleep" for of in self._times)
+
     def failed(self, forget: Callable[[Sight], bool]) -> None:
         """The attempt has failed. The next one does not see again what has made it fail."""
         self.sights[: self.at] = _without(self.sights[: self.at], forget)
@@ -238,9 +244,9 @@ class Trail:
         if not written.stale and (written.sights, written.calls, written.times) == self._lengths():
             return
         if not self._journal_pages:
-            for position in [position for position in journal if position[0] == TRAIL]:
+            for position in [position for position in journal if position[:2] == (TRAIL, self.name)]:
                 del journal[position]
-        page = FinishedStep(message, TRAIL, "", self._journal_pages, "done", self._page(written), "", b"", "")
+        page = FinishedStep(message, TRAIL, self.name, self._journal_pages, "done", self._page(written), "", b"", "")
         journal[page.position] = page
         self._journal_pages += 1
 

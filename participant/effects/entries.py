@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from protocol.ids import ClusterIdentity
 
 TOKEN_BYTES: Final = 16
+_IN_STEP: Final = "(in step "
+_TOKEN_AT: Final = -2 * TOKEN_BYTES - 1
 INTENT_BYTES: Final = 16
 PLACES_MAX: Final = 64
 """Of one entry: each is a rollback with an epoch before it."""
@@ -187,10 +189,27 @@ def effect_token(
         key: That the author gave, encoded: it counts in place of message and ordinal.
     """
     if key:
-        return _token(b"cleancut effect by key", cluster, agent, kind, name, key)
+        return _token(b"cleancut effect by key", cluster, agent, kind, plain_name(name), key)
+    if step_around(name):
+        message_id = b""  # the token of the step around it says where it belongs, and another turn may take that over
     number = b"%d" % ordinal
     text = _before_ordinal(cluster, agent, message_id, kind, name) + len(number).to_bytes(4, "big") + number
     return blake3(text).hexdigest(length=TOKEN_BYTES)
+
+
+def in_step(name: str, token: str) -> str:
+    """The name of a step, a question or a page inside the step with this token; "": it is inside none."""
+    return f"{name} {_IN_STEP}{token})".lstrip() if token else name
+
+
+def step_around(name: str) -> str:
+    """The token that `in_step` has put into a name; "": it has none."""
+    return name[_TOKEN_AT:-1] if name.endswith(")") and name[:_TOKEN_AT].endswith(_IN_STEP) else ""
+
+
+def plain_name(name: str) -> str:
+    """A name without that token."""
+    return name[: _TOKEN_AT - len(_IN_STEP)].removesuffix(" ") if step_around(name) else name
 
 
 @lru_cache(maxsize=1024)

@@ -239,6 +239,7 @@ class SimulatedCluster:
 
         stack.callback(setattr, AgentHost, "begin_turn", begin_turn)
         AgentHost.begin_turn = watched  # type: ignore[assignment, method-assign]
+        stack.enter_context(forms.following_commits())
 
     def unwind(self) -> None:
         """Clean up after the run, so that the interpreter does not complain about tasks that were left."""

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from participant.agents.agent import handler_never_awaits
+from participant.runtime.turns.scheduler import TurnScheduler
 from participant.state.cells import KeyedState
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from participant.agents.agent import Agent
     from participant.agents.host import AgentHost
 
@@ -62,6 +65,22 @@ class AwaitingForms(StateForms):
         """Keep the state of an agent whose turn may still be running when a cut comes."""
         if _may_hold(type(host.agent)):  # type: ignore[arg-type]  # a class can be hashed
             self.before[host] = self.of(host.agent)
+
+    @contextmanager
+    def following_commits(self) -> Iterator[None]:
+        """Also keep the state with which a turn begins after ``ctx.commit()``."""
+        commit = TurnScheduler.commit_so_far
+
+        def followed(self_: TurnScheduler, host: AgentHost, *, progress: bool) -> None:
+            wanted = self.of(host.agent)
+            commit(self_, host, progress=progress)
+            self.before[host] = wanted
+
+        TurnScheduler.commit_so_far = followed  # type: ignore[assignment, method-assign]
+        try:
+            yield
+        finally:
+            TurnScheduler.commit_so_far = commit  # type: ignore[method-assign]
 
     def at_cut(self, host: AgentHost) -> bytes:
         """See `StateForms`."""

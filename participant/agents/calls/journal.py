@@ -37,8 +37,8 @@ class Places:
     A call that an earlier attempt has made gets the same id, even if the calls now come in another order.
     """
 
-    def __init__(self, host: AgentHost, message: bytes) -> None:
-        self._prefix = b"cleancut call\0" + message + host.id_bytes
+    def __init__(self, host: AgentHost, message: bytes, within: str = "") -> None:
+        self._prefix = b"cleancut call\0" + message + host.id_bytes + (b"\0" + within.encode() if within else b"")
         self._counts: Counter[str] = Counter()
         self.unclaimed: dict[bytes, Request] = {}
         """Calls of earlier attempts to which this one has not come."""
@@ -46,7 +46,7 @@ class Places:
         self._in_lane: dict[tuple[Request, str], deque[bytes]] = {}
         self._placed: dict[str, deque[bytes]] = {}
         for entry in host.journals.get(message, {}).values():
-            if entry.kind == CALL:
+            if entry.kind == CALL and entry.shown == within:
                 note = decode_note(entry.result)
                 request = self.unclaimed[entry.key] = Request(note.target, entry.name, entry.intent)
                 self._equal.setdefault(request, deque()).append(entry.key)

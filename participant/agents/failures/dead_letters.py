@@ -113,7 +113,7 @@ def put_aside(host: AgentHost, letter: Letter) -> None:
     if earlier is not None and earlier.message.body != letter.message.body:
         # Its token was forgotten, and then used for another input.
         message = with_own_id(earlier.message)
-        steps = tuple(msgspec.structs.replace(step, message_id=message.id) for step in earlier.steps)
+        steps = tuple(msgspec.structs.replace(step, message_id=message.turn_id) for step in earlier.steps)
         host.letters.add(msgspec.structs.replace(earlier, message=message, steps=steps))
     host.letters.add(letter)
     host.touch()
@@ -134,13 +134,13 @@ def retry(host: AgentHost, identity: bytes) -> tuple[Envelope, bytes] | None:
     letter = drop(host, identity)
     if letter is None:
         return None
-    set_journal(host, identity, letter.steps)
+    set_journal(host, letter.message.turn_id, letter.steps)
     message = msgspec.structs.replace(letter.message, attempts=0)
     return message, encode_envelope(message)
 
 
 def set_journal(host: AgentHost, identity: bytes, steps: tuple[FinishedStep, ...]) -> None:
-    """Set the finished steps with which the next turn over a message begins."""
+    """Set the finished steps with which a turn begins. `identity`: see `Envelope.turn_id`."""
     if steps:
         host.journals[identity] = {step.position: step for step in steps}
 

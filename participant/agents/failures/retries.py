@@ -97,6 +97,8 @@ class Retries:
         Messages whose next attempt is due come first, with those that waited behind them. A message at the head whose
         sender still has one waiting here joins the queue behind it.
         """
+        if mailbox and mailbox[0][0].commits:
+            return  # no message comes between two turns of one
         due, held, behind = self._due, self._held, self._behind
         if behind and due[0][0] <= now:
             mailbox.extendleft(reversed(behind))

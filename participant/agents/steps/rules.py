@@ -74,6 +74,17 @@ STEP_NAME_CHARS_MAX: Final = 128
 
 IN_STEP: Final[ContextVar[str]] = ContextVar("cleancut step", default="")
 """Name of the step in which the running code was started; "": in none."""
+INNER: Final[ContextVar[Context | None]] = ContextVar("cleancut inner steps", default=None)
+"""The context of that step's function, if it may take steps itself (`participant.agents.inner`)."""
+
+
+def refuse_in_step(agent: str, what: str) -> None:
+    """Raise inside a step that must not be repeated, or a resolver. After a crash, nothing would come back to `what`."""
+    if (step := IN_STEP.get()) and INNER.get() is None:
+        raise LocalProtocolError(
+            f"agent {agent}: {what} inside of step {step}, which must not be repeated. If all that it does outside is in "
+            "steps of its own, say so with idempotent=True; otherwise make two steps"
+        )
 
 
 class _Everything:
@@ -317,6 +328,8 @@ class Call(msgspec.Struct, kw_only=True):
     diverged: OnDiverged
     place: str = ""
     """Its token, once the call has begun."""
+    turn_id: bytes = b""
+    """Of its turn, from then on. A step that was given up may run on after a commit."""
     holds: bytes = b""
     """This and the next three: see `Traits`."""
     owner: str = ""
@@ -350,6 +363,8 @@ class StepCall(Call, kw_only=True):
     """Time limit of one call of the function."""
     default_seconds: float | None
     """The time limit if the author has set none for the step."""
+    inside: str = ""
+    """The token with which the names of its own steps end (`participant.agents.inner`)."""
 
 
 class AskCall(Call, kw_only=True):
@@ -423,17 +438,13 @@ def step_call(
     """Check a step before anything of it takes effect, and give it its place.
 
     Raises:
-        LocalProtocolError: It is made inside another step.
+        LocalProtocolError: It is made inside a step that must not be repeated.
         TypeError: `function` is no function, or its declared result cannot be saved.
         ValueError: A setting that makes no sense, or a retry that could do a thing twice.
         Unsavable: The intent or the key cannot be encoded.
         LimitExceeded: Too many in one turn.
     """
-    inside = IN_STEP.get()
-    if inside:
-        raise LocalProtocolError(
-            f"agent {agent}: a step inside of step {inside}: what it did would be repeated or lost with it; make two steps"
-        )
+    refuse_in_step(agent, "a step")
     if not callable(function):
         raise TypeError(f"step({function!r}): give a function and its arguments, not what it returned")
     signature = _signature(function)
@@ -530,14 +541,13 @@ def ask_call(
     """Check a question, and give it its place.
 
     Raises:
-        LocalProtocolError: It is asked inside a step.
+        LocalProtocolError: It is asked inside a step that must not be repeated.
         TypeError: Answers of this type cannot be saved.
         ValueError: A setting that makes no sense.
         Unsavable: The question or the key cannot be encoded.
         LimitExceeded: Too long, or too many in one turn.
     """
-    if IN_STEP.get():
-        raise LocalProtocolError(f"agent {agent}: a question inside of step {IN_STEP.get()}; ask beside it")
+    refuse_in_step(agent, "a question")
     limit = None if timeout is None else nanoseconds(timeout, "ask")
     if diverged not in {"refuse", "replay", "ask"}:
         raise ValueError(f"ask: diverged is {diverged!r}; it must be refuse, replay or ask")

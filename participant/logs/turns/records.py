@@ -69,6 +69,10 @@ class TurnRecord(msgspec.Struct, array_like=True, tag=1, gc=False):
     """The agent's past after the turn (`participant.agents.trail.past_after`)."""
 
 
+class CommitRecord(TurnRecord, tag=30):
+    """A turn that has ended with ``ctx.commit()``. Its message stays the next to handle, and counts one more commit."""
+
+
 class EndedRecord(msgspec.Struct, array_like=True, tag=2, gc=False):
     """A message was put aside, or its agent was stopped. No turn committed."""
 
@@ -258,6 +262,7 @@ class ForgottenRecord(msgspec.Struct, array_like=True, tag=21, gc=False):
 
 Record: TypeAlias = (
     TurnRecord
+    | CommitRecord
     | WokenRecord
     | ForgottenRecord
     | CallRecord

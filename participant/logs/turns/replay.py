@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 import msgspec
 
 from participant.agents.calls import journal as call_journal
+from participant.agents.commits import count_commit
 from participant.agents.context import encode_envelope
 from participant.agents.failures import dead_letters
 from participant.agents.forgetting import forgotten_host, left_to_next, pass_journals
@@ -33,6 +34,7 @@ from participant.logs.turns.records import (
     ArrivedRecord,
     BegunRecord,
     CallRecord,
+    CommitRecord,
     DecidedRecord,
     DeliveredRecord,
     EndedRecord,
@@ -128,6 +130,11 @@ def _check_version(host: AgentHost, logged: int) -> None:
             f"agent {host.id}: its turns were logged with state_version {logged}, its class has "
             f"{host.agent.state_version}. {_WAY_OUT}"
         )
+
+
+def _turn_id(host: AgentHost, message: bytes) -> bytes:
+    """See `Envelope.turn_id`. A message that has commits is in the mailbox."""
+    return next((each.turn_id for each, _ in host.mailbox if each.id == message), message)
 
 
 class _Host:
@@ -300,7 +307,10 @@ class Replay:
         mailbox = agent.mailbox
         source = record.source
         host = agent.host
-        if mailbox and mailbox[0][0].id == record.message:
+        turn = _turn_id(host, record.message) if record.steps or host.journals or host.questions else record.message
+        if type(record) is CommitRecord:
+            self._committed_so_far(agent, record)
+        elif mailbox and mailbox[0][0].id == record.message:
             mailbox.popleft()
         elif not source or mailbox or host.timers or self._timers:
             self._take_message(agent, record)
@@ -338,12 +348,19 @@ class Replay:
         for output in record.outputs:
             self._outputs[output[0]] = (name, output)
         if record.steps:
-            self._stepped.add((self._session, record.message))
+            self._stepped.add((self._session, turn))
         host.turns += 1
         host.past = record.past
         if host.journals or host.questions:
-            host.forget_journal(record.message)
+            host.forget_journal(turn)
         self._turns += 1
+
+    def _committed_so_far(self, agent: _Host, record: CommitRecord) -> None:
+        self._put_first(agent, _turn_id(agent.host, record.message))
+        if agent.mailbox and agent.mailbox[0][0].id == record.message:
+            count_commit(agent.host)
+        else:
+            self._take_message(agent, record)  # it raises, unless the message is that of `on_restored`
 
     def _misfit(self, agent: _Host, field: str, error: Exception) -> RecoveryError:
         if field not in agent.apply:
@@ -486,6 +503,8 @@ class Replay:
                 for identity in record.outputs:
                     if self._outputs.pop(identity, None) is None:
                         self._delivered[identity] = None
+            case CommitRecord():
+                self._turn(record)
             case EndedRecord():
                 self._ended(record)
             case UndeliveredRecord() | DecidedRecord() | ResumedRecord():
@@ -541,11 +560,11 @@ class Replay:
     def _put_first(self, agent: _Host, message: bytes) -> None:
         """Let a turn that was running be the next one. After other turns it would see another state, and call otherwise."""
         mailbox = agent.mailbox
-        if mailbox and mailbox[0][0].id == message:
+        if mailbox and mailbox[0][0].turn_id == message:
             return
         self._fire(agent, message)
         for index, delivery in enumerate(mailbox):
-            if delivery[0].id == message:
+            if delivery[0].turn_id == message:
                 del mailbox[index]
                 mailbox.appendleft(delivery)
                 return
@@ -597,10 +616,11 @@ class Replay:
 
     def _ended(self, record: EndedRecord) -> None:
         agent = self._agent(record.agent)
-        self._stepped.add((self._session, record.message))
+        turn = _turn_id(agent.host, record.message)
+        self._stepped.add((self._session, turn))
         if record.stopped:
             dead_letters.stop(agent.host, record.stop_cause)
-            dead_letters.set_journal(agent.host, record.message, record.steps)
+            dead_letters.set_journal(agent.host, turn, record.steps)
             self._count(record.agent, record.message, 0)
             return
         self._take_message(agent, record)
@@ -608,7 +628,7 @@ class Replay:
             self._received[record.source] = max(record.number, self._received.get(record.source, 0))
         if came_with_token(record.sender, record.message):
             self._inputs.setdefault(record.message, NO_DIGEST)
-        agent.host.forget_journal(record.message)
+        agent.host.forget_journal(turn)
         if record.letter is not None:
             dead_letters.put_aside(agent.host, record.letter)
 

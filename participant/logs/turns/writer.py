@@ -21,6 +21,7 @@ from participant.logs.turns.records import (
     AcknowledgedRecord,
     ArrivedRecord,
     CallRecord,
+    CommitRecord,
     DeliveredRecord,
     EndedRecord,
     FailedRecord,
@@ -55,6 +56,8 @@ class Committed(NamedTuple):
     envelope: Envelope
     attempt: int
     result: TurnResult
+    so_far: bool = False
+    """See `CommitRecord`."""
 
 
 class _Origin(NamedTuple):
@@ -109,6 +112,7 @@ class TurnLogWriter:
         at: int,
         uptime: int = 0,
         past: int = 0,
+        so_far: bool = False,
     ) -> None:
         """A turn committed.
 
@@ -124,12 +128,13 @@ class TurnLogWriter:
             at: Wall clock, nanoseconds.
             uptime: Uptime of the computer, nanoseconds.
             past: The agent's past after the turn.
+            so_far: See `CommitRecord`.
         """
-        source, number = self._done(envelope.id)
+        source, number = ("", 0) if so_far else self._done(envelope.id)
         raw = msgspec.Raw
         self._waiting.append(
             encode_record(
-                TurnRecord(
+                (CommitRecord if so_far else TurnRecord)(
                     envelope.target,
                     envelope.id,
                     source,

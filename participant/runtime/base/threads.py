@@ -19,7 +19,8 @@ from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
+    from contextlib import AbstractContextManager
 
     _Work = tuple[asyncio.Future[Any], Callable[..., Any], tuple[Any, ...]]
 
@@ -28,6 +29,7 @@ T = TypeVar("T")
 
 THREADS_MAX: Final = 16
 """Threads for all participants of a process. That is enough for the uploads of two epochs, and some threads that hang."""
+_own: Final = threading.local()
 
 
 class DaemonThreads(Executor):
@@ -56,13 +58,38 @@ class DaemonThreads(Executor):
         future: Future[T] = Future()
         self._work.put((future, partial(fn, *args, **more)))
         with self._lock:
-            if not self._idle.acquire(blocking=False) and self._started < self._count:
-                self._started += 1
-                name = f"{self._name}-{self._started}"
-                threading.Thread(target=self._run, name=name, daemon=True).start()
+            if not self._idle.acquire(blocking=False):
+                self._start()
         return future
 
+    def _start(self) -> None:
+        if self._started < self._count:
+            self._started += 1
+            threading.Thread(target=self._run, name=f"{self._name}-{self._started}", daemon=True).start()
+
+    @staticmethod
+    def not_counted() -> AbstractContextManager[None]:
+        """If this thread is of such a pool, the pool may have one more meanwhile. It may be waiting for other work of it."""
+        pool: DaemonThreads | None = getattr(_own, "pool", None)
+        return contextlib.nullcontext() if pool is None else pool.one_more()
+
+    @contextlib.contextmanager
+    def one_more(self) -> Iterator[None]:
+        """Allow one more thread meanwhile."""
+        with self._lock:
+            self._count += 1
+            while self._idle.acquire(blocking=False):
+                pass  # it also counts threads that have found more work at once
+            if not self._work.empty():
+                self._start()
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._count -= 1
+
     def _run(self) -> None:
+        _own.pool = self
         while True:
             future, work = self._work.get()
             if future.set_running_or_notify_cancel():

@@ -119,7 +119,7 @@ class Failures(Part):
         cause = StopCause(reason=reason, code=_code_of(host))
         dead_letters.stop(host, cause)
         if turn_log is not None:
-            turn_log.stopped(outcome, cause, tuple(host.journals.get(outcome.message.id, {}).values()))
+            turn_log.stopped(outcome, cause, tuple(host.journals.get(outcome.message.turn_id, {}).values()))
         self._tell_stopped(host, outcome)
 
     def undelivered(self, effect: DeadLetter) -> None:

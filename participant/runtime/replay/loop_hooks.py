@@ -11,9 +11,11 @@ import contextlib
 import contextvars
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakValueDictionary
 
 from participant.agents.context import Context
 from participant.agents.lanes import LANE, NO_LANE
+from participant.agents.steps.rules import INNER
 from participant.agents.trail import LIMIT, PAUSE
 from participant.runtime.replay.order import Wait
 from participant.runtime.replay.run import run_of
@@ -31,9 +33,9 @@ _KINDS: Final = {"asyncio.futures": PAUSE, "asyncio.tasks": LIMIT, "asyncio.time
 
 
 def _turn() -> Context | None:
-    """The open turn whose handler's code runs."""
-    context = TURN_CONTEXT.get()
-    return context if type(context) is Context and not context.closed and LANE.get() is not NO_LANE else None
+    """The open turn whose handler's code runs, or the step that may be made of steps whose function does."""
+    context = INNER.get() or TURN_CONTEXT.get()
+    return context if isinstance(context, Context) and not context.closed and LANE.get() is not NO_LANE else None
 
 
 def in_own_lane(make: Callable[..., asyncio.Task[Any]], variables: contextvars.Context | None) -> asyncio.Task[Any]:
@@ -47,12 +49,16 @@ def in_own_lane(make: Callable[..., asyncio.Task[Any]], variables: contextvars.C
     if context is None:
         return make()
     order, lane = run_of(context).order, context.current_lane().task()
+    lanes = order.lanes = WeakValueDictionary() if order.lanes is None else order.lanes
+    # A task from before a commit keeps its name, as it would if the handler had started from its top.
+    while context.committed and (other := lanes.get(lane.name)) is not None and not other.done():
+        lane = context.current_lane().task()
     if variables is not None:
         with contextlib.suppress(RuntimeError):  # they are in use, so the task shares its starter's lane
             variables.run(LANE.set, lane)
     before = LANE.set(lane)
     try:
-        task = make(lane_task(context.message_id, lane.name))
+        task = lanes[lane.name] = make(lane_task(context.message_id, lane.name))
     finally:
         LANE.reset(before)
     if (starter := asyncio.current_task(order.loop)) is not None:
@@ -97,7 +103,9 @@ class _Setter:
             callback = partial(_end_scope, callback)
         lane, run = turn.current_lane(), run_of(turn)
         order = run.order
-        timer = _Timer(order, Wait((kind, lane.name, lane.count(kind), b""), when - self._now()), callback, arguments)
+        while (place := (kind, lane.name, lane.count(kind), b"")) in order.timers:
+            pass  # a timer from before a commit keeps its number
+        timer = _Timer(order, Wait(place, when - self._now()), callback, arguments)
         timer.handle = self._set(when, timer.run_out, context=context)
         if (task := asyncio.current_task()) is not None:
             order.add_task(task)

@@ -18,6 +18,7 @@ from collections import Counter
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakValueDictionary
 
 from participant.agents.trail import LIMIT, PAUSE, Sight
 from protocol.limits import PAUSES_RECORDED_MAX, REPLAY_PATIENCE_SECONDS, SIGHTS_MAX
@@ -90,6 +91,10 @@ class Order:
         """For each call that waits for the other lanes: a way to a place that may fail, and a last one."""
         self.stalled: dict[asyncio.Future[None], Callable[[], bool]] = {}
         """Each future ends when its condition holds, or when the turn has nothing else to do."""
+        self.at_rest: Callable[[], None] | None = None
+        """Called once, when no call is open and the tasks have come to rest, or when the order is closed."""
+        self.lanes: WeakValueDictionary[str, asyncio.Task[Any]] | None = None
+        """The tasks that the handler has started, by their lanes."""
         self._ready: dict[Position, Wait] = {}
         self._ranked: dict[Position, Wait] = {}
         self._pauses: Counter[str] = Counter()
@@ -117,6 +122,11 @@ class Order:
         """Whether the handler waits for a thread or a socket of its own."""
         return any(map(_waits_outside, list(self.tasks)))
 
+    def lanes_at_work(self) -> set[str]:
+        """Lanes that pause, or wait for a thread or a socket of their own."""
+        outside = (lane for lane, task in (self.lanes or {}).items() if task in self.tasks and _waits_outside(task))
+        return {*outside, *(of[1] for of in self.timers if of[0] == PAUSE)}
+
     # --- from the turn ------------------------------------------------------------------------------------------------
 
     def add_task(self, task: asyncio.Task[Any]) -> None:
@@ -143,7 +153,7 @@ class Order:
     def passes(self, wait: Wait) -> bool:
         """Whether a call that has ended may return at once, as nothing else goes on in the turn. If so, it was seen."""
         trail = self.trail
-        if trail is None or len(self.calls) > 1 or self._ready or self.unplaced or self.stalled:
+        if trail is None or len(self.calls) > 1 or self._ready or self.unplaced or self.stalled or self.at_rest:
             return False
         if self.tasks and not all(task.done() for task in self.tasks):
             return False
@@ -173,7 +183,7 @@ class Order:
 
     def changed(self) -> None:
         """The turn has made or given up a call or a timer. That matters only if something is held back."""
-        if self._ready or self.unplaced or self.stalled or (self.trail is not None and self.trail.ahead):
+        if self._ready or self.unplaced or self.stalled or self.at_rest or (self.trail and self.trail.ahead):
             self._calm = 0
             self.wake()
 
@@ -188,6 +198,18 @@ class Order:
         self.closed, self.busy = True, False
         if self._alarm is not None:
             self._alarm.cancel()
+        if self.at_rest is not None:
+            self.loop.call_soon(self.at_rest, context=contextvars.Context())
+        self._give_all()
+
+    def begin_anew(self, seen: Callable[[list[Sight]], None]) -> None:
+        """Serve the turn after a commit. The handler's tasks and timers go on."""
+        self._seen, self.trail, self.begun, self._stuck_since = seen, None, 0, None
+        self.insists = self._strayed = self._raced_early = False
+        self._pauses.clear()
+        self._give_all()
+
+    def _give_all(self) -> None:
         ready, self._ready = self._ready, {}
         for wait in ready.values():
             assert wait.give is not None, "it is ready"
@@ -227,6 +249,10 @@ class Order:
         """Let some of the turn go on. Returns False if none of it can yet."""
         if self._unstall(condition=True):
             return True
+        if self.at_rest is not None and not self.calls and not self.unplaced:
+            at_rest, self.at_rest = self.at_rest, None
+            at_rest()
+            return False
         if trail.ahead:
             return self._next_of(trail)
         if self._ranked:

@@ -19,11 +19,11 @@ from participant.agents.steps.matching import Matcher
 from participant.agents.steps.owners import is_gone
 from participant.agents.steps.rules import Parking, QuestionExpired, StepFailed, TurnSteps
 from participant.agents.trail import LIMIT, PAUSE, Made, Page, Trail, Traits, decode_page, decode_traits
-from participant.effects.entries import WITHDRAWN, Kind, State
+from participant.effects.entries import WITHDRAWN, Kind, State, in_step, plain_name, step_around
 from participant.runtime.replay.order import Order, Wait
 from protocol.calls import CALL
 from protocol.epochs.journal import TRAIL
-from protocol.errors import SnapshotError
+from protocol.errors import LocalProtocolError, SnapshotError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterator
@@ -107,6 +107,8 @@ class Run:
         """Calls that have ended before: in which order, and their intents."""
         self._ending: set[asyncio.Task[Any]] = set()
         """Tasks of steps and questions that were given up."""
+        self._failed: set[Position] = set()
+        """Those among the calls that have ended before which have no result."""
         self._unread: list[Begun] = []
         self._keyed: Counter[Position] = Counter()
         self._raised: list[tuple[Exception, Position]] = []
@@ -117,6 +119,29 @@ class Run:
         self._same_page = False
         """A page of the trail was written from the state that the agent has now."""
         self._past = host.past
+        self.follows = False
+        """The handler has come here through a commit, and not from its top."""
+        self.has_threads = False
+        self.commits = False
+        """The turn is ending with `Context.commit`."""
+        self.inner: dict[Context, Callable[[], None]] = {}
+        """Of the steps that are taking steps themselves. Each has a function that cuts it off."""
+
+    def after_commit(self) -> None:
+        """The turn has ended with `Context.commit`. The next run gets the order, which has the handler's tasks and timers."""
+        host = self._host
+        # What has followed from the answers to calls is in the state now.
+        host.past = crc32(next(reversed(self._heard)).to_bytes(4, "big"), host.past)
+        run = self._context.run = Run(self._context)
+        run.follows, run.has_threads = True, self.has_threads
+        run.order, self.order = self.order, run.order
+        self.order.trail, self.order.closed = run.order.trail, True
+        run.order.begin_anew(run._seen)
+
+    def go_on(self) -> None:
+        """The turn after a commit has begun. Timers from before it may race, and the trail says which comes first."""
+        if len(self.order.timers) > 1:
+            self.read()
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
@@ -125,13 +150,13 @@ class Run:
         if self.order.trail is None:
             context = self._context
             context.calls = context.calls or TurnSteps()
-            entries = [] if self._ledger is None else self._ledger.earlier(self._host, context.message_id)
+            entries = [] if self._ledger is None else self._ledger.earlier(self._host, context.turn_id)
             if entries is not None:
-                self._read(self._host.journals.get(context.message_id, {}), entries)
+                self._read(self._host.journals.get(context.turn_id, {}), entries)
             elif self._ledger is not None and not self._reads_later:
                 # The calls that wait for the trail may be given up, and the turn's timers wait for it, too.
                 self._reads_later = True
-                self._ledger.when_read(self._host, context.message_id, self._read_if_open)
+                self._ledger.when_read(self._host, context.turn_id, self._read_if_open)
         return self.order.trail
 
     def _read_if_open(self) -> None:
@@ -149,10 +174,18 @@ class Run:
         failures, turn = self._context.attempt - 1, self._host.turn
         self._heard[0 if turn is None else crc32(turn.envelope.body)] = None
         if journal or entries:
+            within = self._context.within
+            # The turn may not come to these again, if the step around them has its end.
+            self.calls.tokens.update(
+                (each.token, None) for each in entries if step_around(each.name) not in {"", within}
+            )
+            journal = {position: step for position, step in journal.items() if step_around(step.name) == within}
+            entries = [each for each in entries if step_around(each.name) == within]
             trail, self.matcher = self._earlier(journal, entries, failures)
         else:
             trail, self.matcher = Trail([], [], failures, self._past), Matcher((), by_order=True)
         self.order.trail = trail
+        trail.turn_id, trail.name = self._context.turn_id, in_step("", self._context.within)
         unread, self._unread = self._unread, []
         for begun in unread:
             self._place(begun)
@@ -167,11 +200,14 @@ class Run:
         known = {made.position: made for made in trail.calls}
         ends = {step.position: step.intent for step in journal.values() if step.kind in _OWN_RECORDS}
         by_order = False
+        self._failed = {step.position for step in journal.values() if step.state != State.DONE}
         # An entry that this turn has taken over from another has that turn's position.
-        own = (each for each in entries if each.kind is not Kind.TRAIL and each.message_id == self._context.message_id)
+        own = (each for each in entries if each.kind is not Kind.TRAIL and each.message_id == self._context.turn_id)
         for entry in sorted(own, key=lambda each: each.ended_at):
             position = entry.kind.value, entry.name, entry.ordinal, entry.key
             self.tokens[position] = entry.token
+            if entry.state is not State.DONE:
+                self._failed.add(position)
             # A failure is an end, too, unless somebody has had the step tried again since.
             stands = entry.ended and entry.reason != WITHDRAWN and not round_of(journal, position)
             if entry.state is State.DONE or stands:
@@ -192,18 +228,30 @@ class Run:
         )
         return trail, Matcher(known.values(), by_order=by_order or not ends.keys() <= known.keys())
 
-    def left_over(self) -> Iterator[Made]:
-        """Steps of an earlier run to which this one has not come, although it has had the same to go by."""
+    def is_behind(self) -> bool:
+        """Whether an earlier run has made steps or questions to which this one has not come, or calls and this one none."""
+        if self.matcher.left or self.order.begun:
+            return bool(self.matcher.left)
+        return self.trail.has_slept() or any(
+            each[0] == CALL for each in self._host.journals.get(self.trail.turn_id, ())
+        )
+
+    def left_over(self, *, after_failures: bool = False) -> Iterator[Made]:
+        """Steps of an earlier run to which this one has not come, although it has had the same to go by.
+
+        With `after_failures`, also those that an attempt has finished which has failed since.
+        """
         trail = self.trail
 
         def counts(made: Made) -> bool:
             traits = made.traits
             done = made.position in self._ranks or made.position in self.tokens
-            if not done or traits.failures != trail.failures:
+            stands = after_failures and made.position in self._ranks and made.position not in self._failed
+            if not done or (traits.failures != trail.failures and not stands):
                 return False
             same = traits.past == self._past and traits.heard in self._heard
             # No order of messages explains a function that was renamed.
-            return same or is_gone(traits.owner, made.position[1])
+            return same or is_gone(traits.owner, plain_name(made.position[1]))
 
         return self.matcher.left_over(counts)
 
@@ -212,6 +260,8 @@ class Run:
     def begin(self, call: Call) -> Begun:
         """The handler makes a step or a question."""
         call.lane = self._context.current_lane().name
+        if self._context.within:
+            call.name = in_step(call.name, self._context.within)
         begun = Begun(_NOWHERE, call)
         if call.key:
             # A turn may come to one key several times.
@@ -237,6 +287,9 @@ class Run:
         assert begun.call is not None, "only steps and questions are matched"
         if self.matcher.at_once(begun.call):
             self._placed(begun)
+            return
+        if self.has_threads and not self.matcher.left:
+            self._place_at_last(begun)  # or it would wait for the task that waits for its own thread
             return
         begun.placed = begun.placed or self.order.loop.create_future()
         self.order.unplaced.append((partial(self._place_if_equal, begun), partial(self._place_at_last, begun)))
@@ -309,6 +362,11 @@ class Run:
         order = self.order
         task = asyncio.current_task(order.loop)
         if order.closed:
+            if self._context.run is not self:
+                raise LocalProtocolError(
+                    f"agent {self._host.id}: a step, question or call was made before ctx.commit() and awaited after it. "
+                    "It belongs to the turn that has ended; make it after the commit, or await it before"
+                )
             self._refuse_if_parked()
         order.tasks.pop(task, None)  # type: ignore[arg-type]  # None is never there
         lane = LANE.set(NO_LANE)
@@ -358,19 +416,19 @@ class Run:
     async def _wait_for_place(self, begun: Begun) -> None:
         while self.read() is None:
             assert self._ledger is not None, "only a ledger takes time"
-            await self._ledger.wait_earlier(self._host, self._context.message_id)
-            self._cancel_if_over()
+            await self._ledger.wait_earlier(self._host, self._context.turn_id)
+            self.cancel_if_over()
         if begun.placed is not None:
             self.calls.futures.append(begun.placed)
             await begun.placed
-            self._cancel_if_over()
+            self.cancel_if_over()
 
     async def _wait_for_turn(self, begun: Begun, error: Exception | None) -> None:
         future: asyncio.Future[None] = self.order.loop.create_future()
 
         def give() -> None:
             if isinstance(error, Parking) and not self._context.closed:
-                self._park(error)
+                self.park(error)
             if not future.done():
                 future.set_result(None)
 
@@ -385,7 +443,7 @@ class Run:
         if self._context.closed:
             raise asyncio.CancelledError
 
-    def _park(self, parking: Parking) -> None:
+    def park(self, parking: Parking) -> None:
         """From here on the handler sees nothing, so the trail stays as it is for the run after the decision."""
         calls = self.calls
         if calls.parking is None:
@@ -401,8 +459,11 @@ class Run:
         if self.too_early:
             raise asyncio.CancelledError
 
-    def _cancel_if_over(self) -> None:
+    def cancel_if_over(self) -> None:
+        """Raise if the turn is parked or over."""
         if self.order.closed:
+            if self._context.run is not self:
+                raise asyncio.CancelledError
             self._refuse_if_parked()
         if self._context.closed:
             raise asyncio.CancelledError
@@ -421,11 +482,11 @@ class Run:
 
     async def keep(self, *, durable: bool) -> None:
         """Something is about to happen outside. All that has led to it must be found again after a crash."""
-        self._cancel_if_over()
+        self.cancel_if_over()
         trail = self.order.trail
         if self._ledger is not None and trail is not None and (trail.due or trail.pages):
             await self._ledger.keep(self._context, trail, durable=durable)
-            self._cancel_if_over()
+            self.cancel_if_over()
 
     def time(self, of: Position, first: int) -> int:
         """See `Trail.time`."""
@@ -465,12 +526,12 @@ class Run:
         """The turn has committed. Warn of steps that an earlier run has done, if no other turn can still come to them."""
         if not self._ranks:
             return
-        journal, asked = self._host.journals.get(self._context.message_id, {}), self.calls.asked
+        journal, asked = self._host.journals.get(self._context.turn_id, {}), self.calls.asked
         left = {
             each: step.name for each, step in journal.items() if step.kind == Kind.STEP and step.state == State.DONE
         }
         left |= {made.position: made.position[1] for made in self.left_over() if made.position in self._ranks}
-        if names := [name for position, name in left.items() if position not in asked]:
+        if names := [name for position, name in left.items() if position not in asked and not step_around(name)]:
             log.warning(
                 "agent %s: an earlier run of this turn has done %d steps to which the last one has not come, such as %s",
                 self._host.id, len(names), names[0],
@@ -484,7 +545,9 @@ class Run:
 
     def write(self) -> None:
         """See `TurnRun`."""
-        trail, message = self.order.trail, self._context.message_id
+        for inner in self.inner:
+            run_of(inner).write()
+        trail, message = self.order.trail, self._context.turn_id
         if trail is not None and (trail.calls or (trail.sights and (self.order.begun or self._followed)) or trail.due):
             trail.write(self._host.journals.setdefault(message, {}), message)
 
@@ -517,7 +580,10 @@ class Run:
 
     def close(self) -> None:
         """See `TurnRun`."""
-        self.order.close()
+        for cut_off in list(self.inner.values()):
+            cut_off()
+        if not self.commits:
+            self.order.close()
 
 
 def run_of(context: Context) -> Run:

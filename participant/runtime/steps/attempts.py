@@ -11,15 +11,18 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from participant.agents.failures.failed_steps import DONE_BUT
+from participant.agents.lanes import LANE, NO_LANE
 from participant.agents.running import watched
 from participant.agents.steps.errors import encode_error
 from participant.agents.steps.owners import is_another, with_class
 from participant.agents.steps.rules import (
     IN_STEP,
+    INNER,
     AskCall,
     DidNotHappen,
     InDoubt,
     NotDone,
+    Parking,
     StepDiverged,
     StepFailed,
     StepUndecided,
@@ -32,6 +35,7 @@ from participant.effects.entries import State
 from participant.effects.ledger import Claimed
 from participant.effects.reach import shown
 from participant.hooks import StepInfo
+from participant.runtime.steps.inner import InnerSteps
 from participant.runtime.steps.time_limit import TimeLimit
 from participant.runtime.turns.exits import EXITS, contained
 from protocol.errors import FencedError, Unsavable, describe
@@ -98,6 +102,8 @@ class StepCaller:
             lease.calls = self.calling
         self.elsewhere: set[str] = set()
         """Those among them whose agent has moved to another participant. They are not called here again."""
+        self.inner: dict[str, InnerSteps] = {}
+        """The steps that are taking steps themselves, by token."""
         self._claiming: dict[bytes, asyncio.Event | None] = {}
         """Claims without an answer, by their ids. An event is made only if somebody waits."""
 
@@ -237,13 +243,17 @@ class StepCaller:
             doubtful = True
             self.calling.add(token)
             try:
-                with self._hooked(context, call, token, attempt):
-                    value = await self._limited(call, call.function, call.arguments, self._keywords(call, token), check)
+                around = InnerSteps(context, call, token, self.inner) if call.idempotent else _NO_HOOKS
+                with self._hooked(context, call, token, attempt), around as inner:
+                    keywords = self._keywords(call, token)
+                    value = await self._limited(call, call.function, call.arguments, keywords, check, inner)
                 fp("effect.called")
             except _NotBegun:
                 if token in self.elsewhere:
                     raise asyncio.CancelledError from None  # as `StepRunner.stay` does with a step that has not begun
                 continue
+            except Parking:
+                raise  # of a step inside this one
             except StepFailed as error:
                 return await self._end(token, claim_id, State.FAILED, result=encode_error(error), reason=str(error))
             except NotDone as error:
@@ -383,6 +393,7 @@ class StepCaller:
         arguments: tuple[Any, ...],
         keywords: dict[str, Any],
         check: Callable[[], None] | None = None,
+        inner: InnerSteps | None = None,
     ) -> Any:  # noqa: ANN401 - the user's own
         """Call a function within the step's time limit.
 
@@ -393,9 +404,10 @@ class StepCaller:
             TimeoutError: The call took longer. A plain function runs on in its thread.
         """
         limit = TimeLimit(call.name, call.default_seconds if call.timeout_ns is None else call.timeout_ns / 1e9)
-        make = partial(self._call, call, function, arguments, keywords, limit, check)
+        make = partial(self._call, call, function, arguments, keywords, limit, check, inner)
         made = watched(call.name, make, (*arguments, *keywords.values()))
         if call.timeout_ns is None:
+            limit.inner = inner
             # Most calls have no limit of their own, so they do not pay for a second task.
             return await limit.within(made, "; timeout=... sets another limit")
         called = asyncio.get_running_loop().create_task(made)
@@ -417,8 +429,10 @@ class StepCaller:
         keywords: dict[str, Any],
         limit: TimeLimit,
         check: Callable[[], None] | None,
+        inner: InnerSteps | None,
     ) -> Any:  # noqa: ANN401 - the user's own
-        inside = IN_STEP.set(call.name)
+        inside, context = IN_STEP.set(call.name), INNER.set(None if inner is None else inner.context)
+        lane = LANE.set(NO_LANE if inner is None else None)
         try:
             if call.is_async if function is call.function else is_async(function):
                 if check is not None:
@@ -431,6 +445,8 @@ class StepCaller:
             raise contained(error) from error
         finally:
             IN_STEP.reset(inside)
+            INNER.reset(context)
+            LANE.reset(lane)
 
     def _keywords(self, call: StepCall, token: str) -> dict[str, Any]:
         return {**call.keywords, "token": token} if call.wants_token else call.keywords

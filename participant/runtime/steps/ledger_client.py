@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
     from participant.agents.steps.rules import Call
+    from participant.agents.trail import Trail
     from participant.effects.backend import EffectBackend
     from participant.runtime.base.clock import Clock
     from protocol.outputs.output import FencingToken
@@ -150,7 +151,13 @@ class LedgerClient:
         """The place of a call in the current turn."""
         fence = self.fence()
         return Place(
-            call.place, agent, context.message_id, self._epoch(), fence.participant, fence.incarnation, fence.session
+            call.place,
+            agent,
+            call.turn_id or context.turn_id,
+            self._epoch(),
+            fence.participant,
+            fence.incarnation,
+            fence.session,
         )
 
     def new_entry(self, agent: str, context: Context, call: Call, token: str) -> Entry:
@@ -160,7 +167,7 @@ class LedgerClient:
             token=token,
             kind=call.kind,
             agent=agent,
-            message_id=context.message_id,
+            message_id=call.turn_id or context.turn_id,
             name=call.name,
             ordinal=call.ordinal,
             intent=call.intent,
@@ -178,15 +185,15 @@ class LedgerClient:
             traits=encode(call.traits),
         )
 
-    def new_page(self, context: Context, token: str, number: int, page: bytes) -> Entry:
+    def new_page(self, context: Context, trail: Trail, token: str, number: int, page: bytes) -> Entry:
         """The entry of a page of a turn's trail."""
         fence, now = self.fence(), time_ns()
         return Entry(
             token=token,
             kind=Kind.TRAIL,
             agent=context.self_id,
-            message_id=context.message_id,
-            name="",
+            message_id=trail.turn_id,
+            name=trail.name,
             ordinal=number,
             intent=b"",
             shown="",

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from participant.agents.failures.failed_steps import round_of
-from participant.agents.steps.rules import PLAIN, StepDiverged, StepUndecided
+from participant.agents.steps.rules import PLAIN, StepDiverged, StepUndecided, TurnSteps, step_call
 from participant.effects.entries import State, intent_digest
 from participant.effects.ledger import Claimed
 from participant.runtime.replay.run import Begun, Run, run_of
@@ -79,9 +79,38 @@ class LeftOver:
             left = next((each for each in undecided if each.intent == call.intent), undecided[0])
             raise _parking(host.id, left, call, mark)
 
+    async def check_commit(self, host: AgentHost, context: Context, left_over: list[Made]) -> None:
+        """Return if a commit may leave these steps behind.
+
+        Raises:
+            Parking: It may not.
+        """
+        run = run_of(context)
+        call = step_call(
+            host.id, TurnSteps(), lambda: None, (), {},
+            name="ctx.commit", retry=None, resolve=None, idempotent=False, intent=(), diverged="refuse",
+        )  # fmt: skip
+        for made in left_over:
+            left = await self._recorded(host, context, run, call, made)
+            run.cancel_if_over()
+            if left is None:
+                continue
+            run.calls.tokens[left.token] = None
+            if not left.accepted.startswith(LEFT_OVER):
+                parking = _parking(host.id, left, call, LEFT_OVER + call.intent)
+                if left.state is State.DONE:
+                    sentence = (
+                        f"agent {host.id}: step {left.name}{left.shown} was done and is left over: the handler has started "
+                        "again, and calls ctx.commit() before it comes to that step. After the commit, the step would be "
+                        "done once more. Put what was committed before under `if not ctx.committed:`, or commit all the "
+                        f"same (`cleancut effects settle {left.token} --did-not-happen`)"
+                    )
+                    parking.args = (sentence,)
+                raise parking
+
     async def _recorded(self, host: AgentHost, context: Context, run: Run, call: StepCall, made: Made) -> Entry | None:
         """The entry of a step, if that was done or may have been."""
-        journal = host.journals.get(context.message_id, {})
+        journal = host.journals.get(context.turn_id, {})
         token = run.tokens.get(made.position) or self._token_at(
             host, context, made.position, round_of(journal, made.position)
         )

@@ -199,7 +199,7 @@ class Places:
             return call.place, ""
         wanted = Wanted(
             place=call.place,
-            message_id=context.message_id,
+            message_id=context.turn_id,
             kind=call.kind,
             name=call.name,
             key=call.key,
@@ -208,7 +208,7 @@ class Places:
             tells=call.tells,
             again=context.taken_in < self._ledger.fence().incarnation,
             replays=call.diverged == "replay",
-            anew=round_of(host.journals.get(context.message_id, {}), call.position) > 0,
+            anew=round_of(host.journals.get(context.turn_id, {}), call.position) > 0,
             is_another=lambda entry: is_another(owner_in(entry.traits), call.owner),
         )
         if undone.partial:

@@ -193,11 +193,11 @@ class Questions:
         known = host.questions.get(token)
         if known is not None:
             known.answer, known.unsure = call.answer, False
-            known.message_id, known.ordinal = context.message_id, call.ordinal
+            known.message_id, known.ordinal = context.turn_id, call.ordinal
             return known
         question = host.questions[token] = WaitingQuestion(
             token=token,
-            message_id=context.message_id,
+            message_id=context.turn_id,
             ordinal=call.ordinal,
             question=call.question,
             deadline=None if call.timeout_ns is None else now + call.timeout_ns,

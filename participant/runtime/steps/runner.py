@@ -29,12 +29,14 @@ from participant.agents.steps.rules import (
     finished_of,
     outcome_of,
 )
-from participant.effects.entries import Kind, State, effect_token, round_token
+from participant.agents.trail import decode_page
+from participant.effects.entries import Kind, State, effect_token, in_step, round_token, step_around
 from participant.effects.ledger import Claimed
 from participant.effects.undone import History
 from participant.runtime.base.part import Part
 from participant.runtime.replay.run import Begun, Run, is_busy, run_of
 from participant.runtime.steps.attempts import NameTaken, StepCaller, name_of
+from participant.runtime.steps.inner import only_waits
 from participant.runtime.steps.ledger_client import LedgerClient, LedgerListener
 from participant.runtime.steps.left_over import LEFT_OVER, LeftOver
 from participant.runtime.steps.places import Places
@@ -45,11 +47,12 @@ from protocol.limits import ROLLBACK_TOLD_SECONDS, TURN_RESULTS_BYTES_MAX
 from protocol.shards import NO_SHARDS, Shards
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Container, Coroutine, Iterable, Sequence
+    from collections.abc import Awaitable, Callable, Collection, Container, Coroutine, Iterable, Iterator, Sequence
 
     from participant.agents.context import Context
     from participant.agents.host import AgentHost
     from participant.agents.steps.rules import Call, StepCall
+    from participant.agents.trail import Trail
     from participant.effects.backend import EffectBackend
     from participant.effects.entries import Entry
     from participant.effects.ledger import Known
@@ -125,7 +128,7 @@ class StepRunner(Part):
         self.search = self._ledger.search
         self._places = Places(self._ledger, hosts)
         self._caller = StepCaller(self._ledger, self._pause, hooks, lease)
-        self._left_over = LeftOver(self._ledger, self._token_at)
+        self.left_over = LeftOver(self._ledger, self._token_at)
         self.questions = Questions(self._ledger, hosts, clock, self, listener.question_asked)
         self.trails = Trails(self._ledger, self._places, cluster, self.spawn)
         self._running: dict[str, asyncio.Task[FinishedStep]] = {}
@@ -180,24 +183,43 @@ class StepRunner(Part):
         run = cast("Run | None", context.run)
         if done and run is not None and not calls.failed:
             run.say_what_is_left()
-        if done and not self._closed and (calls.tokens or (run is not None and run.in_ledger)):
+        if not done or self._closed:
+            return
+        calls.tokens.update(dict.fromkeys(self._inner_tokens(context)))
+        trail = run.trail if run is not None and run.in_ledger else None
+        if calls.tokens or trail is not None:
             # If the newest epoch has not cut here yet, the entry is kept for one epoch longer than needed.
-            self.spawn(self._close_turn(context, calls, self._epoch(), self._fence().incarnation))
+            self.spawn(self._close_turn(context, calls, trail, self._epoch(), self._fence().incarnation))
+
+    def _inner_tokens(self, context: Context) -> Iterator[str]:
+        """Of what was done inside of the turn's steps, also by earlier attempts."""
+        host = cast("AgentHost", context.host)
+        journal = host.journals.get(context.turn_id, {})
+        for step in [step for step in journal.values() if step.kind in _KINDS and step_around(step.name)]:
+            if step.kind == Kind.TRAIL:
+                yield from self.trails.tokens(context, context.turn_id, step.name, decode_page(step.result).number)
+            else:
+                yield self._token_at(host, context, step.position, round_of(journal, step.position))
 
     # --- from the participant -----------------------------------------------------------------------------------------
 
     @property
     def turns_waiting(self) -> int:
         """Number of running turns that only wait, for an answer or for time to pass."""
-        return sum(not is_busy(context) for context in self._waiting)
+        return len(self.agents_waiting())
 
     def agents_waiting(self) -> set[str]:
         """The agents of these turns."""
-        return {context.self_id for context in self._waiting if not is_busy(context)}
+        nested = {each.context.top for each in self._caller.inner.values()}
+        waiting = (context for context in self._waiting if not context.within and not is_busy(context))
+        return {context.self_id for context in (*waiting, *filter(only_waits, nested))}
 
     def agents_in_steps(self) -> set[str]:
         """Agents with a step that runs, even if its turn has ended."""
-        return set(self._doing.values())
+        inner = self._caller.inner
+        return {
+            agent for token, agent in self._doing.items() if token not in inner or not only_waits(inner[token].context)
+        }
 
     async def agents_with_undone(self) -> set[str]:
         """See `Places.agents_with_undone`."""
@@ -295,7 +317,7 @@ class StepRunner(Part):
         # The ledger must know of all rollbacks first. Otherwise it could delete entries that a rollback has made
         # necessary again.
         await self._reopen()
-        if dead := {letter.message.id for host in self._hosts for letter in host.letters.all()}:
+        if dead := {letter.message.turn_id for host in self._hosts for letter in host.letters.all()}:
             # The retry of a dead letter must find the calls that it began: they may have been carried out.
             oldest = await self.search(lambda view: view.first_closed(dead, oldest))
         return await self._ledger.ask(lambda: self.backend.prune(oldest, self._ledger.fence()))
@@ -434,7 +456,7 @@ class StepRunner(Part):
             if host.beginning:
                 token = await self._past_failures(host, context, calls, call)
             run = run_of(context)
-            finished = host.journals.get(context.message_id, {}).get(call.position)
+            finished = host.journals.get(context.turn_id, {}).get(call.position)
             if finished is not None and run.looks_further(begun):
                 finished = None
             if finished is not None:
@@ -448,7 +470,7 @@ class StepRunner(Part):
                 if calls.recorded:
                     finished = await self._keyed_otherwise(host, context, calls, call, token)
                 if finished is None and run.is_new(call):
-                    await self._left_over.check(host, context, begun, call, token)
+                    await self.left_over.check(host, context, begun, call, token)
                 if run.in_ledger or context.closed or calls.parking is not None or run.too_early:
                     await run.keep(durable=False)
                 try:
@@ -489,7 +511,7 @@ class StepRunner(Part):
 
         This is needed if the effect ledger at hand does not know the call. None: there is no such call.
         """
-        journal = host.journals.get(context.message_id, {})
+        journal = host.journals.get(context.turn_id, {})
         alike = calls.recorded.get((call.kind, call.name, call.intent, not call.key), ())
         found = next((journal[each] for each in alike if each in journal and each not in calls.asked), None)
         if found is None:
@@ -511,12 +533,14 @@ class StepRunner(Part):
         if task is None:
             name = with_class(call.name, call.owner) if call.key else ""
             longer = name and self._token_at(host, context, (call.kind, name, 0, call.key), 0)
+            call.inside = self._inside(host, context, call, token)
             work = self._caller.perform(
                 host.id, context, call, token, unheard=host.unheard, unclear=unclear, longer=longer
             )
             task = self._begin_step(token, call, work)
         elif token in self._late and call.idempotent:
             # An earlier attempt of the turn has given this call up, so it may hang.
+            call.inside = self._inside(host, context, call, token)
             again = self._caller.make_again(host.id, context, call, token)
             task = self._begin_step(token, call, self._first(token, task, again))
         self._late.discard(token)
@@ -534,14 +558,23 @@ class StepRunner(Part):
         self._ends[task].append(ended)
         try:
             await ended
-            finished = task.result()
         finally:
             waiters.remove(waiter)
             if token in self._pausing:
                 calls.waiting -= 1
+        if joins and task.cancelled() and call.idempotent and not (self._closed or context.closed):
+            # It was made of steps, and has ended with the run that began it.
+            return await self._finished(host, context, calls, call, token, unclear)
+        finished = task.result()
         if joins and call.key and (known := await self.entry(token)) is not None:
             self._caller.check_owner(host.id, call, known)
         return finished
+
+    def _inside(self, host: AgentHost, context: Context, call: StepCall, token: str) -> str:
+        """See `StepCall.inside`. It is the same in each round, so that a retry finds the inner steps that were done."""
+        if token == call.place and round_of(host.journals.get(context.turn_id, {}), call.position):
+            return self._token_at(host, context, call.position, 0)
+        return token
 
     def _begin_step(
         self, token: str, call: StepCall, work: Coroutine[Any, Any, FinishedStep]
@@ -649,7 +682,7 @@ class StepRunner(Part):
             intent=(token, call.intent),
             diverged="replay",
             # This question has a name, so that the agent's own questions keep their places.
-            name=f"diverged {token} {call.intent.hex()}",
+            name=in_step(f"diverged {token} {call.intent.hex()}", context.within),
         )
         run = run_of(context)
         run.note(question)
@@ -666,7 +699,7 @@ class StepRunner(Part):
         host = self._begin(context, calls, call)
         token = call.place
         try:
-            finished = host.journals.get(context.message_id, {}).get(call.position)
+            finished = host.journals.get(context.turn_id, {}).get(call.position)
             while finished is None:
                 token, _ = await self._places.token(host, context, call)
                 calls.come_to(call.place, token)
@@ -729,15 +762,16 @@ class StepRunner(Part):
         await self._caller.wait_claimed()
         await self._places.learn(history, undone)
 
-    async def _close_turn(self, context: Context, calls: TurnSteps, after: int, incarnation: int) -> None:
+    async def _close_turn(
+        self, context: Context, calls: TurnSteps, trail: Trail | None, after: int, incarnation: int
+    ) -> None:
         """Tell the ledger that a turn has ended, unless the cluster was rolled back meanwhile.
 
         After a rollback the turn may run again. If its entries were closed in the later incarnation, they would be
         deleted with the old epochs, and the turn would do its steps once more.
         """
         tokens = tuple(calls.tokens)
-        if context.run is not None and context.run.in_ledger:
-            trail = run_of(context).trail
+        if trail is not None:
             tokens += tuple(await self.trails.close(context, trail, lambda: self._fence().incarnation == incarnation))
 
         async def close() -> None:
@@ -755,10 +789,10 @@ class StepRunner(Part):
         context.check_open()
         host = cast("AgentHost", context.host)
         if not calls.asked:
-            for position, each in host.journals.get(context.message_id, {}).items():
+            for position, each in host.journals.get(context.turn_id, {}).items():
                 calls.recorded.setdefault((each.kind, each.name, each.intent, bool(each.key)), []).append(position)
-        position = call.position
-        number = round_of(host.journals.get(context.message_id, {}), position)
+        position, call.turn_id = call.position, context.turn_id
+        number = round_of(host.journals.get(context.turn_id, {}), position)
         call.place = self._token_at(host, context, position, number)
         calls.tokens[call.place] = None
         calls.asked.add(position)
@@ -769,13 +803,13 @@ class StepRunner(Part):
 
     def _place(self, host: AgentHost, context: Context, call: Call, ahead: int = 0) -> str:
         """The token of a call's place, in its current round or a later one."""
-        number = round_of(host.journals.get(context.message_id, {}), call.position) + ahead
+        number = round_of(host.journals.get(context.turn_id, {}), call.position) + ahead
         return self._token_at(host, context, call.position, number)
 
     def _token_at(self, host: AgentHost, context: Context, position: Position, number: int) -> str:
         kind, name, ordinal, key = position
         return round_token(
-            effect_token(self._cluster(), host.lineage, context.message_id, _KINDS[kind], name, ordinal, key), number
+            effect_token(self._cluster(), host.lineage, context.turn_id, _KINDS[kind], name, ordinal, key), number
         )
 
     async def _begun_anew(
@@ -793,7 +827,7 @@ class StepRunner(Part):
     async def _past_failures(self, host: AgentHost, context: Context, calls: TurnSteps, call: StepCall) -> str:
         """Move a step of an agent's beginning to the first round in which it can succeed. Returns that round's token."""
         while True:
-            known = host.journals.get(context.message_id, {}).get(call.position)
+            known = host.journals.get(context.turn_id, {}).get(call.position)
             entry = await self.entry(call.place) if known is None else None
             if entry is not None and entry.state is not State.RELEASED:
                 # A call without an end may have happened, so it counts as done.
@@ -804,7 +838,7 @@ class StepRunner(Part):
 
     def _next_round(self, host: AgentHost, context: Context, calls: TurnSteps, call: Call, end: FinishedStep) -> None:
         self._keep(host, context, call, end)
-        journal = host.journals[context.message_id]
+        journal = host.journals[context.turn_id]
         next_round(journal, journal[call.position])
         call.place = self._place(host, context, call)
         calls.tokens[call.place] = None
@@ -824,14 +858,14 @@ class StepRunner(Part):
     def _keep(self, host: AgentHost, context: Context, call: Call, finished: FinishedStep) -> None:
         """Add a finished step to the journal of its turn, which cuts save."""
         position = finished.position
-        if (finished.message_id, position) != (context.message_id, call.position):
+        if (finished.message_id, position) != (context.turn_id, call.position):
             # Another turn has done this step.
             finished = msgspec.structs.replace(
-                finished, message_id=context.message_id, ordinal=call.ordinal, key=call.key
+                finished, message_id=context.turn_id, name=call.name, ordinal=call.ordinal, key=call.key
             )
             position = finished.position
-        if not context.closed:
-            host.journals.setdefault(context.message_id, {})[position] = finished
+        if not context.closed and call.turn_id == context.turn_id:
+            host.journals.setdefault(context.turn_id, {})[position] = finished
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
         """Do something in the background that no turn waits for."""

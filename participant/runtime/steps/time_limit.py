@@ -18,6 +18,8 @@ from protocol.limits import STEP_THREADS_MAX
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
+    from participant.runtime.steps.inner import InnerSteps
+
 T = TypeVar("T")
 
 log = logging.getLogger("cleancut.participant.steps")
@@ -32,7 +34,7 @@ os.register_at_fork(after_in_child=_threads.reset)
 class TimeLimit:
     """The limit of one call, which begins now or when it has its thread. None for `seconds`: it has no limit."""
 
-    __slots__ = ("_began", "_loop", "_queued_at", "_seconds", "_step", "_timer")
+    __slots__ = ("_began", "_loop", "_queued_at", "_seconds", "_step", "_timer", "inner")
 
     def __init__(self, step: str, seconds: float | None) -> None:
         self._loop = asyncio.get_running_loop()
@@ -41,6 +43,8 @@ class TimeLimit:
         self._queued_at = self._loop.time()
         self._began: float | None = self._queued_at
         """None: the call waits for a thread."""
+        self.inner: InnerSteps | None = None
+        """The limit does not hold once this is used: inner steps have their own, and a question may stay open for days."""
 
     def in_thread(self, work: Callable[[], T], check: Callable[[], None] | None = None) -> Awaitable[T]:
         """Make the call in a thread, unless `check` raises there."""
@@ -79,6 +83,8 @@ class TimeLimit:
         raise TimeoutError(f"step {self._step} took longer than {self._seconds:g} s{advice}")
 
     def _look(self, timeout: asyncio.Timeout, seconds: float) -> None:
+        if self.inner is not None and self.inner.used:
+            return
         began, now = self._began, self._loop.time()
         if began is not None:
             timeout.reschedule(began + seconds)

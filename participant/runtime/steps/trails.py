@@ -107,11 +107,13 @@ class Trails:
         """Write the last page of a turn that has ended, if `still` holds. Returns the tokens of all its pages."""
         while trail.due and still():
             await self._write(context, trail, still)
-        return [self._token(context, number) for number in range(trail.pages)]
+        return self.tokens(context, trail.turn_id, trail.name, trail.pages)
 
     async def _write(self, context: Context, trail: Trail, still: Callable[[], bool]) -> None:
         number, page = trail.for_ledger()
-        entry = self._ledger.new_page(context, self._token(context, number), number, page)
+        entry = self._ledger.new_page(
+            context, trail, self._token(context, trail.turn_id, trail.name, number), number, page
+        )
 
         async def write() -> bool:
             answer = await self._ledger.backend.claim(entry, self._ledger.fence()) if still() else None
@@ -124,9 +126,13 @@ class Trails:
             if not written:
                 trail.lost()
 
-    def _token(self, context: Context, number: int) -> str:
+    def tokens(self, context: Context, turn_id: bytes, name: str, pages: int) -> list[str]:
+        """The tokens of a trail's pages."""
+        return [self._token(context, turn_id, name, number) for number in range(pages)]
+
+    def _token(self, context: Context, turn_id: bytes, name: str, number: int) -> str:
         lineage = cast("AgentHost", context.host).lineage
-        return effect_token(self._cluster(), lineage, context.message_id, Kind.TRAIL, "", number)
+        return effect_token(self._cluster(), lineage, turn_id, Kind.TRAIL, name, number)
 
     def _of(self, context: Context) -> _Writing:
         if context not in self._writing:

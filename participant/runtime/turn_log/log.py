@@ -560,7 +560,7 @@ class TurnLog(Part):
         clocks = read_clocks()
         ways = self.route([delivery for turn in turns for delivery in turn.result.sends], machine)
         start = 0
-        for envelope, attempt, result in turns:
+        for envelope, attempt, result, so_far in turns:
             end = start + len(result.sends)
             self._logger.writer.turn(
                 envelope,
@@ -573,13 +573,14 @@ class TurnLog(Part):
                 at=clocks.wall,
                 uptime=clocks.uptime,
                 past=result.past,
+                so_far=so_far,
             )
             if result.steps:
                 self._note_stepped(envelope)
             start = end
 
     def _note_stepped(self, message: Envelope) -> None:
-        self.stepped.append((self.base.session, message.id))
+        self.stepped.append((self.base.session, message.turn_id))
 
     def called(self, agent: str, entry: FinishedStep | None, ways: list[tuple[str, int, bytes]]) -> None:
         """See `CallRecord`. Call this just before the machine gets the messages."""

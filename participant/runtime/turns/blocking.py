@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from participant.agents.blocking import BlockingContext
 from participant.agents.running import IN_THREAD
 from participant.runtime.turns.watch import watched
-from protocol.errors import LocalProtocolError
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -58,7 +57,9 @@ class _HandlerThread(threading.Thread):
 
     def __init__(self, handler: Callable[[BlockingContext], object], context: Context) -> None:
         super().__init__(name=f"turn of {context.self_id}", daemon=True)
-        blocking = BlockingContext(context, self._wait)
+        assert context.host.caller is not None, "turns have a scheduler"
+        self._other, self._turn = context.host.caller.threads, context
+        blocking = BlockingContext(context, self._wait, on_loop=False)
         self._call = watched(lambda: handler(blocking))
         self._variables = contextvars.copy_context()
         self._variables.run(IN_THREAD.set, blocking)
@@ -89,7 +90,7 @@ class _HandlerThread(threading.Thread):
 
     def _wait(self, call: Callable[[], Awaitable[Any]]) -> Any:  # noqa: ANN401 - the call's own
         if threading.current_thread() is not self:
-            raise LocalProtocolError(f"{self.name}: only the handler's own thread may take steps and ask questions")
+            return self._other.wait(self._turn, call)
         # First the new future, then the look at the flag: `abandon` goes the other way, so one of them sees the other.
         self._answer = Future()
         if self._abandoned:

@@ -23,8 +23,10 @@ from participant.agents.calls.circles import Probe, Prober, Wait, decode_probe, 
 from participant.agents.calls.errors import CallDeadlock, CallFailed, CallTimeout
 from participant.agents.calls.journal import Places, Request
 from participant.agents.context import too_long
+from participant.agents.inner import top_of
 from participant.effects.entries import intent_digest
 from participant.runtime.replay.run import Begun, is_busy, run_of
+from participant.runtime.turns.other_threads import OtherThreads
 from protocol.calls import ANSWER_TYPE, CALL, PROBE_TYPE, Answer, CallNote, decode_note, encode, noted
 from protocol.control.alerts import DEADLOCK, Alert, one_line
 from protocol.envelope import OUTSIDE, Envelope
@@ -93,8 +95,9 @@ class _Caller:
 
     host: AgentHost
     context: Context
-    places: Places
     prober: Prober
+    places: dict[Context, Places] = field(default_factory=dict)
+    """Of the turn, and of those of its steps that call."""
     count: int = 0
     timed: int = 0
     """How many of its waits have a timeout."""
@@ -105,10 +108,10 @@ class _Caller:
 
     @property
     def entries(self) -> int:
-        return sum(position[0] != TRAIL for position in self.host.journals[self.context.message_id])
+        return sum(position[0] != TRAIL for position in self.host.journals[self.context.turn_id])
 
     def entry(self, name: str, request: bytes) -> FinishedStep:
-        return self.host.journals[self.context.message_id][CALL, name, 0, request]
+        return self.host.journals[self.context.turn_id][CALL, name, 0, request]
 
     def wake(self, request: bytes) -> None:
         _, future = self.waits.pop(request, (None, None))
@@ -127,6 +130,9 @@ class CallRunner:
 
     def __init__(self, clock: Clock, send: Callable[[list[Delivery]], None], in_handler: Callable[[], bool]) -> None:
         self.around = Surroundings(clock)
+        self.threads = OtherThreads()
+        self.commit: Callable[[Context], Awaitable[None]]
+        """The scheduler sets it."""
         self._clock = clock
         self._send = send
         self._in_handler = in_handler
@@ -146,21 +152,23 @@ class CallRunner:
         name, version, body = host.registry.encode(message, host.id)
         caller = self._callers.get(host.id)
         if caller is None:
-            caller = self._callers[host.id] = _Caller(host, context, Places(host, context.message_id), Prober(host))
+            caller = self._callers[host.id] = _Caller(host, top_of(context), Prober(host))
+        if (places := caller.places.get(context)) is None:
+            places = caller.places[context] = Places(host, context.turn_id, context.within)
         caller.count += 1
         if caller.count > CALLS_PER_TURN_MAX:
             raise LimitExceeded(f"agent {host.id}: more than {CALLS_PER_TURN_MAX} calls in one turn")
         request = Request(target, name, intent_digest(host.registry.spellings(name, version, body)[0]))
         placed, lane = self._in_handler(), context.current_lane().name
-        identity, first = self._made_before(caller, request, settings.diverged, lane, placed=placed), None
+        identity, first = self._made_before(host, places, request, settings.diverged, lane, placed=placed), None
         if identity is None:
-            identity = caller.places.new(request, placed=placed)
+            identity = places.new(request, placed=placed)
             envelope = Envelope(identity, host.id, target, name, -version, body, context.taken_in)
-            first = partial(self._ask, caller, envelope, request.intent, lane, placed=placed)
+            first = partial(self._ask, caller, envelope, request.intent, lane, context.within, placed=placed)
         run = run_of(context)
         begun = run.begin_other((CALL, "", 0, identity))
         begun.limited = settings.timeout_ns is not None and settings.timeout_ns < _CALL_NS
-        return run.through(begun, partial(self._answer, caller, begun, name, first, type(message), settings))
+        return run.through(begun, partial(self._answer, caller, context, begun, name, first, type(message), settings))
 
     def now(self, context: Context) -> int:
         """See `Caller`."""
@@ -196,19 +204,20 @@ class CallRunner:
         return cast("int", getattr(self._clock, "wall", self.around.wall)())
 
     @staticmethod
-    def _made_before(caller: _Caller, request: Request, diverged: str, lane: str, *, placed: bool) -> bytes | None:
+    def _made_before(
+        host: AgentHost, places: Places, request: Request, diverged: str, lane: str, *, placed: bool
+    ) -> bytes | None:
         """The id of the request if an earlier attempt has sent it."""
-        places = caller.places
         identity = places.same(request, lane)
         if identity is None and placed and diverged != "anew":
             identity = places.in_place(request.name)
             if identity is not None and diverged == "refuse":
-                raise _diverged(caller.host.id, request, places.unclaimed[identity])
+                raise _diverged(host.id, request, places.unclaimed[identity])
         if identity is not None:
             del places.unclaimed[identity]
         return identity
 
-    def _ask(self, caller: _Caller, request: Envelope, intent: bytes, lane: str, *, placed: bool) -> None:
+    def _ask(self, caller: _Caller, request: Envelope, intent: bytes, lane: str, within: str, *, placed: bool) -> None:
         host, data = caller.host, encode(request)
         if len(data) > MESSAGE_BYTES_MAX:
             raise too_long(request.type, len(data))
@@ -217,21 +226,24 @@ class CallRunner:
         if problem := self.around.no_way(request.target):
             raise CallFailed(f"{host.id} cannot call {request.target}: {problem}")
         note = encode(CallNote(request.target, self.around.wall(), placed, lane=lane))
-        entry = FinishedStep(caller.context.message_id, CALL, request.type, 0, "open", note, "", intent, "", request.id)
+        entry = FinishedStep(
+            caller.context.turn_id, CALL, request.type, 0, "open", note, "", intent, within, request.id
+        )
         self._write(host, entry, [(request, data)])
 
     async def _answer(
         self,
         caller: _Caller,
+        context: Context,
         begun: Begun,
         name: str,
         first: Callable[[], None] | None,
         request: type,
         settings: CallSettings,
     ) -> Any:  # noqa: ANN401 - the other handler's own type
-        if caller.context.closed or self.closed:
+        if context.closed or self.closed:
             raise asyncio.CancelledError
-        run, identity = run_of(caller.context), begun.of[3]
+        run, identity = run_of(context), begun.of[3]
         if first is not None:
             await run.keep(durable=True)
             first()
@@ -305,6 +317,7 @@ class CallRunner:
         for sleep in self._sleeps.pop(context, ()):
             sleep.cancel()
         caller = self._callers.get(context.self_id)
+        places = None if caller is None else caller.places.pop(context, None)
         if caller is None or caller.context is not context:
             return
         del self._callers[context.self_id]
@@ -313,11 +326,11 @@ class CallRunner:
         for _, future in caller.waits.values():
             future.cancel()
         caller.waits.clear()
-        if done and caller.places.unclaimed:
-            left = next(iter(caller.places.unclaimed.values()))
+        if done and places is not None and places.unclaimed:
+            left = next(iter(places.unclaimed.values()))
             log.warning(
                 "agent %s: an earlier attempt has made %d calls that the last one has not, such as %s to %s",
-                context.self_id, len(caller.places.unclaimed), left.name, left.target,
+                context.self_id, len(places.unclaimed), left.name, left.target,
             )  # fmt: skip
 
     @property
@@ -328,7 +341,7 @@ class CallRunner:
     def agents_waiting(self) -> set[str]:
         """The agents of these turns."""
         waiting = [each.context for each in self._callers.values() if each.waits]
-        waiting += (context for context, sleeps in self._sleeps.items() if sleeps)
+        waiting += (context for context, sleeps in self._sleeps.items() if sleeps and not context.within)
         return {each.self_id for each in waiting if each.calls and not each.calls.running and not is_busy(each)}
 
     def will_time_out(self, agent: str) -> bool:

@@ -30,14 +30,17 @@ from collections import deque
 from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from participant.agents.commits import begin_next
 from participant.agents.failures.deaths import verdict
 from participant.agents.failures.policies import DeadLettered, RetryAfter, Stopped
 from participant.agents.failures.retries import Retries
 from participant.effects.parked import Parked
 from participant.logs.turns.writer import Committed
 from participant.runtime.base.part import Part
+from participant.runtime.replay.run import run_of
 from participant.runtime.turns.blocking import BlockingTurns
 from participant.runtime.turns.calls import CallRunner
+from participant.runtime.turns.commits import Commits
 from participant.runtime.turns.exits import EXITS, contained
 from participant.runtime.turns.guarded_tasks import guard_tasks
 from participant.runtime.turns.watch import WATCH
@@ -135,6 +138,8 @@ class TurnScheduler(Part):
         self._threads = BlockingTurns(tasks, self._thread_ended)
         self._worker_tasks: set[asyncio.Task[Any]] = set()
         self.calls = CallRunner(clock, self._send_now, self._in_handler)
+        self._commits = Commits(self, None if steps is None else steps.left_over)
+        self.calls.commit = self._commits.commit
         self.paused = False
         """No turn begins. Running ones go on."""
         self.held = NO_SHARDS
@@ -188,6 +193,7 @@ class TurnScheduler(Part):
     def active(self) -> bool:
         """As `busy`, but without turns that only wait, for an answer or for time to pass."""
         waiting = self.calls.turns_waiting + (0 if self._steps is None else self._steps.turns_waiting)
+        waiting += len({*self._commits.resting.values()})
         return bool((self._ready and not self.paused) or self._threads.left_over) or len(self._busy) > waiting
 
     @property
@@ -228,6 +234,7 @@ class TurnScheduler(Part):
     def start(self) -> None:
         """Let turns begin. Messages that were delivered before are handled now."""
         self._running = not self._closing
+        self.calls.threads.bind()
         # Hosts may already have messages: those for `on_start`, or a restored mailbox.
         self.mailbox_bytes = sum(len(data) for runner in self._runners.values() for _, data in runner.host.unhandled())
         self._noted = {runner.host: None for runner in self._runners.values() if _is_troubled(runner.host)}
@@ -310,6 +317,8 @@ class TurnScheduler(Part):
         Returns:
             Whether there is more to run at once.
         """
+        if self._commits.resting:
+            self._commits.go_on()
         if not self._running or self.paused:
             return False
         ready = self._ready
@@ -457,6 +466,7 @@ class TurnScheduler(Part):
     def at_work(self) -> set[str]:
         """Agents with a step under way, or with a turn that does more than wait for an answer."""
         waiting, working = self.calls.agents_waiting(), self._threads.agents()
+        waiting.update(host.id for host in self._commits.resting.values())
         if self._steps is not None:
             waiting |= self._steps.agents_waiting()
             working |= self._steps.agents_in_steps()
@@ -610,9 +620,32 @@ class TurnScheduler(Part):
             if self.suspects is not None and not isinstance(error, KeyboardInterrupt | SystemExit | GeneratorExit):
                 self.suspects.ended_by(turn.envelope)
 
-    def _committed(self, runner: _Runner, turn: Turn, result: TurnResult) -> None:
+    def holds_back(self, host: AgentHost) -> bool:
+        """Whether an agent may begin no turn now."""
+        return self.paused or host.id in self.held
+
+    def commit_so_far(self, host: AgentHost, *, progress: bool) -> None:
+        """See `participant.runtime.turns.commits.Scheduler`."""
+        turn = host.turn
+        assert turn is not None, "its handler has asked"
+        run, size = run_of(turn.context), len(turn.data)
+        run.commits = True
+        try:
+            result = turn.commit(self._clock.now(), so_far=True)
+        finally:
+            run.commits = False
+        run.after_commit()
+        self.turns += 1
+        self._committed(self._runners[host.id], turn, result._replace(past=host.past), so_far=True)
+        begin_next(host, turn, progress=progress)
+        run_of(turn.context).go_on()
+        self.mailbox_bytes += len(turn.data) - size
+        self._context.copy().run(self._hand_in)
+        self._listener.wake()
+
+    def _committed(self, runner: _Runner, turn: Turn, result: TurnResult, *, so_far: bool = False) -> None:
         if self.log_turns is not None:
-            self._unlogged.append(Committed(turn.envelope, turn.context.attempt, result))
+            self._unlogged.append(Committed(turn.envelope, turn.context.attempt, result, so_far))
         sends, due, requests, outputs = result[:4]
         if sends:
             self._sends += sends
@@ -680,7 +713,7 @@ class TurnScheduler(Part):
 
         async def go_on() -> None:
             with contextlib.suppress(SnapshotError):  # the participant ends with it
-                await steps.trails.wait_earlier(host, turn.envelope.id)
+                await steps.trails.wait_earlier(host, turn.envelope.turn_id)
                 if self._runners.get(host.id) is runner and host.id not in self.held:
                     self._go_on(runner)
 

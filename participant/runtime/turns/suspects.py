@@ -129,7 +129,7 @@ class Suspects:
             suspect.watch.end()
         suspect.watch = Watch(
             suspect.slot,
-            lambda: min(len(host.journals.get(message.id, ())), NOT_COUNTED - 1),
+            partial(_progress, host, message),
             partial(_only_waits, host),
         )
         return suspect.watch
@@ -188,6 +188,13 @@ class Suspects:
         if suspect.watch is not None:
             suspect.watch.end()
         return True
+
+
+def _progress(host: AgentHost, message: Envelope) -> int:
+    """How far a message has come: the steps of its turn, or its commits if it has some. Any thread may ask."""
+    turn = host.turn
+    commits = message.commits if turn is None else turn.envelope.commits
+    return commits % NOT_COUNTED if commits else min(len(host.journals.get(message.id, ())), NOT_COUNTED - 1)
 
 
 def _only_waits(host: AgentHost) -> bool:

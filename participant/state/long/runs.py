@@ -41,6 +41,8 @@ class Run(NamedTuple):
     values: Sequence[Any] = ()
     watch: Watch | None = None
     """None: the items cannot change."""
+    borrowed: bool = False
+    """The items are those of a handler that goes on after a commit, so no later working copy gets them."""
 
     def intact(self) -> bool:
         """Whether `part` is what the blocks hold."""
@@ -62,7 +64,7 @@ class Runs:
 
     def fill(self, empty: Any) -> None:  # noqa: ANN401 - a list or dict
         """Put the items into a turn's working copy."""
-        runs = self._runs = [run if run.intact() else self._decoded(run) for run in self._runs]
+        runs = self._runs = [run if not run.borrowed and run.intact() else self._decoded(run) for run in self._runs]
         if type(empty) is list:
             for run in runs:
                 empty.extend(run.part)
@@ -78,7 +80,18 @@ class Runs:
         is_map = self._schema.container is dict
         part = self._schema.decode(b"".join(joined_blocks(run.blocks, is_map=is_map)))
         items, values = (list(part), list(part.values())) if is_map else (part, [])
-        return run._replace(part=part, items=items, values=values, watch=watch_of([*items, *values]))
+        return run._replace(part=part, items=items, values=values, watch=watch_of([*items, *values]), borrowed=False)
+
+    def borrow(self, value: Any) -> None:  # noqa: ANN401 - a list or dict
+        """Know the items of the working copy that these runs were made of, so that the next commit need not encode them."""
+        is_map, at = type(value) is dict, 0
+        all_items, all_values = (list(value), list(value.values())) if is_map else (value, [])
+        for index, run in enumerate(self._runs):
+            if run.part is None:
+                items, values = all_items[at : at + run.length], all_values[at : at + run.length]
+                watch = watch_of([*items, *values])
+                self._runs[index] = run._replace(part=items, items=items, values=values, watch=watch, borrowed=True)
+            at += run.length
 
     def changed_to(self, value: Any, encode: Callable[[Any], bytes]) -> Runs:  # noqa: ANN401 - a list or dict
         """The runs of a working copy. `encode` gets the new items, as a list or dict."""

@@ -115,6 +115,11 @@ class LongCell(ObjectCell):
         super().apply()
         self._long, self._next = self._next, _SHORT
 
+    def go_on_with(self, value: Any) -> None:  # noqa: ANN401 - of the declared type
+        """The working copy that was just committed stays the working copy."""
+        for route, runs in self._long.parts.values():
+            runs.borrow(route.follow(value))
+
     def replay(self, payload: msgspec.Raw, removed: msgspec.Raw, allowed: PickleAllowed | None) -> None:
         """See `Cell`."""
         self._long = _SHORT

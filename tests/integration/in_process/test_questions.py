@@ -378,7 +378,7 @@ async def test_questions_that_make_no_sense_are_refused():
             elif message.title == "object":
                 await ctx.ask(object())
             else:
-                await ctx.step(self.inside, ctx, intent=(), idempotent=True)
+                await ctx.step(self.inside, ctx, intent=())
 
         @staticmethod
         async def inside(ctx: Context) -> None:

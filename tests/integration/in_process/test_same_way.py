@@ -828,7 +828,7 @@ async def test_what_makes_no_sense_is_refused_by_name(tmp_path):
             with pytest.raises(ValueError, match="sleep"):
                 ctx.sleep(duration)
         with pytest.raises(LocalProtocolError, match=r"ctx.now\(\) inside of step"):
-            await ctx.step(lambda: ctx.now(), idempotent=True)  # noqa: PLW0108 - a method would have another name
+            await ctx.step(lambda: ctx.now())  # noqa: PLW0108 - a method would have another name
         return "refused"
 
     World.body = body

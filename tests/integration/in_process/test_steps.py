@@ -448,12 +448,12 @@ async def reason_of(what: Any) -> str:
 async def nothing() -> None: ...
 
 
-async def test_a_step_inside_a_step_is_refused():
+async def test_a_step_inside_a_step_that_must_not_be_repeated_is_refused():
     async def nested(ctx: Context) -> None:
         async def outer() -> None:
             await ctx.step(nothing)
 
-        await ctx.step(outer, idempotent=True)
+        await ctx.step(outer)
 
     reason = await reason_of(nested)
     assert "LocalProtocolError" in reason

@@ -1,0 +1,87 @@
+"""Begins and ends the context of a step's function. `participant.agents.inner` has the rules."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Self, cast
+
+from participant.agents.inner import InnerContext
+from participant.runtime.replay.run import is_busy, run_of
+
+if TYPE_CHECKING:
+    from participant.agents.context import Context
+    from participant.agents.host import AgentHost
+    from participant.agents.steps.rules import StepCall
+
+
+class InnerSteps:
+    """Goes around one call of the function of a step that may be repeated.
+
+    Args:
+        outer: The context in which the step was taken.
+        call: The step.
+        token: The step's token.
+        running: Gets this under the token, from the function's first step, call or question until its end.
+    """
+
+    __slots__ = ("_call", "_cut_off", "_running", "_task", "_token", "context", "used")
+
+    def __init__(self, outer: Context, call: StepCall, token: str, running: dict[str, InnerSteps]) -> None:
+        self.context = InnerContext(outer, call.name, call.inside, self._begin)
+        self._call = call
+        self._token = token
+        self._running = running
+        self._task = asyncio.current_task()
+        self._cut_off = self.used = False
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        """What the function made of being parked or cut off does not count."""
+        context, calls = self.context, self.context.calls
+        if self._cut_off:
+            raise asyncio.CancelledError
+        try:
+            if calls is not None and (error is None or calls.parking is not None):
+                calls.check_over(context.self_id, run_of(context).given_up())
+            elif calls is not None and isinstance(error, Exception):
+                run_of(context).failed(error, for_good=False)
+        finally:
+            self._end()
+
+    def cut_off(self) -> None:
+        """The turn, or the step around this one, is over."""
+        self._cut_off = True
+        self._end()
+        if self._task is not None:
+            self._task.cancel()
+
+    def _begin(self) -> None:
+        outer = self.context.outer
+        if outer.closed or outer.turn_id != self._call.turn_id:
+            self._cut_off = self.context.closed = True
+            raise asyncio.CancelledError
+        self.used = True
+        self._running[self._token] = self
+        run_of(outer).inner[self.context] = self.cut_off
+
+    def _end(self) -> None:
+        context, outer = self.context, self.context.outer
+        context.closed = True
+        if not self.used:
+            return
+        if self._running.get(self._token) is self:
+            del self._running[self._token]
+        del run_of(outer).inner[context]
+        cast("AgentHost", context.host).end_calls(context, done=False)
+        if context.calls is not None and outer.calls is not None:
+            outer.calls.tokens.update(context.calls.tokens)
+
+
+def only_waits(context: Context) -> bool:
+    """Whether a turn or a step waits for answers or for time to pass, and does nothing else, in its inner steps either."""
+    calls, run = context.calls, run_of(context)
+    if calls is None or not run.order.calls or is_busy(context):
+        return False
+    return all(map(only_waits, run.inner)) and calls.running <= calls.waiting + len(run.inner)

@@ -1,0 +1,122 @@
+"""Commits an agent's state while its handler goes on, and may still hold parts of that state.
+
+::
+
+    lines = self.lines
+    await ctx.commit()
+    lines.append(text)      # still changes the field
+
+Theory of operation:
+    * The working copy of a `value` stays the working copy of the next turn.
+    * So does that of a key of a `keyed` field, if reference counts show that the handler holds it or a part of it. The
+      others are let go, or a loop over many keys would encode all of them at each commit.
+    * A loop over the keys of a field goes on with the keys that it began with.
+"""
+
+from __future__ import annotations
+
+import enum
+import gc
+import sys
+from types import FunctionType, ModuleType
+from typing import TYPE_CHECKING, Any, Final
+
+from participant.state.cells import KeyedState, ObjectCell, PlainCell, WholeCell
+from participant.state.history import DELETED, MISSING
+from participant.state.long.values import LongCell
+from participant.state.warn_once import warn_once
+from protocol.limits import HELD_VALUES_MAX
+
+if TYPE_CHECKING:
+    from participant.state.fields import AgentState
+
+_NO_STATE: Final = (str, bytes, int, float, type(None), type, enum.Enum, FunctionType, ModuleType)
+
+
+def _counts(objects: list[Any]) -> list[int]:
+    return [*map(sys.getrefcount, objects)]
+
+
+_ALONE: Final = _counts([[]])[0]
+
+
+def commit_and_keep(state: AgentState) -> None:
+    """As `AgentState.commit`. Then open the next turn, with the working copies that the handler may hold."""
+    for cell in state.touched:
+        cell.prepare()
+    state.changes = [change for cell in state.touched if state.logged and (change := cell.change()) is not None]
+    touched, state.touched = state.touched, []
+    for cell in touched:
+        if isinstance(cell, KeyedState):
+            _apply_keyed(cell)
+        elif isinstance(cell, ObjectCell) and cell.mutable:
+            _apply_value(cell)
+        else:
+            cell.apply()
+    state.kept.committed()
+    state.kept.begin()
+
+
+def has_changed(state: AgentState) -> bool:
+    """Whether the open turn has changed the state. Raises `Unsavable`."""
+    for cell in state.touched:
+        cell.prepare()
+        changed = cell.current != cell.committed if isinstance(cell, PlainCell) else cell.change() is not None
+        if isinstance(cell, WholeCell):
+            cell.fresh = MISSING  # the handler may still change the agent
+        if changed:
+            return True
+    return False
+
+
+def _apply_value(cell: ObjectCell) -> None:
+    live, cell.live = cell.live, MISSING
+    cell.apply()
+    cell.live = live
+    cell.touch()
+    if isinstance(cell, LongCell):
+        cell.go_on_with(live)
+
+
+def _apply_keyed(cell: KeyedState[Any, Any]) -> None:
+    if _counts([cell.data])[0] > _ALONE + 1:
+        cell.data = dict(cell.data)  # an iterator has it
+    writes, live = cell.writes, cell.live
+    keys = [key for key in writes if writes[key] is not DELETED] if cell.mutable else []
+    keys = [key for key in keys if _is_held([writes[key]], own=1 + (live.get(key) is writes[key]))]
+    if len(keys) > HELD_VALUES_MAX:
+        del keys[HELD_VALUES_MAX // 2 : -HELD_VALUES_MAX // 2]
+        warn_once(
+            f"an agent {cell.state.agent_id.partition('/')[0]} holds more than {HELD_VALUES_MAX} values of self.{cell.name} "
+            f"across ctx.commit(). A change through such a reference may not be saved; read self.{cell.name}[key] again",
+            cell.spec,
+        )
+    held = {key: writes[key] for key in keys}
+    for key in held:
+        writes[key] = None
+        live.pop(key, None)
+    cell.apply()
+    if held:
+        cell.writes.update(held)
+        cell.touch()
+
+
+def _is_held(level: list[Any], *, own: int) -> bool:
+    """Whether something in the list's one value can be changed from elsewhere. The field has `own` references to it."""
+    seen: set[int] = set()
+    while level:
+        if any(count > _ALONE + own and _can_change(level[at]) for at, count in enumerate(_counts(level))):
+            return True
+        seen.update(map(id, level))
+        level, own = [part for each in level for part in _parts(each) if id(part) not in seen], 1
+    return False
+
+
+def _parts(holder: Any) -> list[Any]:  # noqa: ANN401 - any value
+    parts = vars(holder).values() if type(holder).__dictoffset__ else gc.get_referents(holder)
+    return [each for each in parts if not isinstance(each, _NO_STATE)]
+
+
+def _can_change(value: object) -> bool:
+    # What can be hashed by its content does not change: a tuple, a date, a frozen record.
+    return type(value).__hash__ in {None, object.__hash__}
