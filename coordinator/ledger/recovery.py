@@ -4,8 +4,8 @@ The recovered ledger goes on from the best that is left of the old one, which ma
 newest rollback is one that never ran. So the first thing that its leader does is a real rollback, to the same epoch.
 
 The lost ledger may have given out numbers of which no trace is left here, and participants, sinks and effect ledgers refuse
-numbers that are lower than those that they have seen. So all numbers leap, the further the older the epoch is. That also puts
-a second recovery from the same backup ahead of the first.
+numbers that are lower than those that they have seen. So all numbers leap to the time, counted in tenths of a second. A leap
+by a fixed amount would not do: a backup knows nothing of the recoveries that came after it.
 """
 
 from __future__ import annotations
@@ -32,9 +32,12 @@ if TYPE_CHECKING:
     from coordinator.ledger.records import LedgerState
     from protocol.epochs.manifest import ManifestMember
 
-LEAP_MIN: Final = 1_000
+_COUNTED_FROM_NS: Final = 1_735_689_600 * 1_000_000_000
+"""The beginning of 2025."""
 _NS_PER_NUMBER: Final = 100_000_000
 """No cluster keeps up more than ten epochs, sessions or rollbacks a second."""
+_LEAP_MIN: Final = 1_000
+"""For a number that is ahead of the time, because a clock is wrong or was."""
 _CAUSE: Final = "`cleancut recover` has made the ledger anew"
 
 
@@ -119,12 +122,10 @@ def recover(
     dropped = lineage.given_up_since(epoch)
     if (before := state.rollback) is not None and before.running:
         before.state, before.ended_at = SUPERSEDED, at
-    age = 0 if base is None else max(0, at - base.started_at)
     known = Numbers(*map(max, numbers_of(state), seen))
-    leap = LEAP_MIN + age // _NS_PER_NUMBER
-    state.incarnation, state.session, state.epoch, state.term = (number + leap for number in known)
+    state.incarnation, state.session, state.epoch, state.term = (_leap(number, at) for number in known)
     state.skipped = (*state.skipped, (known.epoch + 1, state.epoch))
-    state.topology.version += leap
+    state.topology.version = _leap(state.topology.version, at)
     state.ended_through, state.base, state.leader = state.epoch, epoch, ""
     state.rollbacks[state.incarnation] = RollbackRecord(
         incarnation=state.incarnation,
@@ -140,6 +141,11 @@ def recover(
         started_at=at,
         ended_at=at,
     )
+
+
+def _leap(number: int, at: int) -> int:
+    by_the_clock = (at - _COUNTED_FROM_NS) // _NS_PER_NUMBER
+    return by_the_clock if by_the_clock > number else number + _LEAP_MIN
 
 
 def _take_epochs(state: LedgerState, stored: Mapping[int, EpochRecord], epoch: int) -> None:

@@ -30,7 +30,7 @@ import click
     "--rejoin",
     is_flag=True,
     default=None,
-    help="The data folder was lost, the others run: start empty and take everything from them. Never for a new group.",
+    help="The data folder was lost, the others run: start empty and take everything from them. Needed only before the store has an epoch. Never for a new group.",
 )
 @click.option("--timing", type=click.Choice(["normal", "slow"]), help="Raft's timeouts; slow for loaded machines.")
 @click.option("--log-json", is_flag=True, default=None, help="One JSON document per log line.")

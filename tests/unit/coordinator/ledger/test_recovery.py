@@ -1,6 +1,7 @@
 """A ledger that is made anew from the store, from what is left of the old one (P12)."""
 
 import copy
+from itertools import pairwise
 
 import pytest
 
@@ -14,6 +15,7 @@ from protocol.epochs.suspension import SuspendedPart
 from tests.coordinator_world import RECOVERING, SECOND, cluster
 
 DIGEST = "b3:" + "0" * 64
+NOW = 1_800_000_000 * SECOND
 NOTHING = Numbers(0, 0, 0, 0)
 ROWS = [
     ManifestMember(participant=name, session=number, snapshot=DIGEST, agents=(f"worker/{name}",))
@@ -44,11 +46,11 @@ def in_store(world, *epochs):
     return records
 
 
-def recovered(state, stored, *, after=0, rows=ROWS):
+def recovered(state, stored, *, at=NOW, rows=ROWS):
     ledger = Ledger(state.cluster)
     ledger.state = state = copy.deepcopy(state)
     epoch = candidates(state, stored)[0]
-    recover(state, stored, epoch=epoch, rows=rows, seen=NOTHING, at=stored[epoch].started_at + after)
+    recover(state, stored, epoch=epoch, rows=rows, seen=NOTHING, at=at)
     ledger.load(ledger.dump())
     return ledger
 
@@ -65,12 +67,14 @@ def test_everybody_is_awaited_and_nothing_runs_before_a_rollback_to_the_newest_e
     assert ledger.lineage.ancestry.undone(incarnation=2, epoch=5), "whatever the lost ledger has begun since"
 
 
-def test_a_second_recovery_from_the_same_backup_is_ahead_of_all_that_the_first_can_have_used(world):
-    state, stored = world.ledger.state, in_store(world, 3)
-    first, second = (numbers_of(recovered(state, stored, after=seconds * SECOND).state) for seconds in (5, 65))
-    assert all(
-        old < new and new + 600 <= newer for old, new, newer in zip(numbers_of(state), first, second, strict=True)
-    )
+def test_a_recovery_from_an_old_backup_is_ahead_of_all_recoveries_that_it_does_not_know(world):
+    backup, stored = world.ledger.state, in_store(world, 3)
+    first = recovered(backup, stored, at=NOW).state
+    second = recovered(first, stored, at=NOW + SECOND).state
+    third = recovered(backup, stored, at=NOW + 2 * SECOND).state
+    with_a_wrong_clock = recovered(third, stored, at=0).state
+    for numbers in zip(*map(numbers_of, (backup, first, second, third, with_a_wrong_clock)), strict=True):
+        assert all(earlier + 10 <= later for earlier, later in pairwise(numbers))
 
 
 def test_what_an_operator_has_given_up_stays_given_up(world):
