@@ -55,8 +55,6 @@ from coordinator.runtime.http.order_log import log_orders
 from protocol.version import __version__
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
     from coordinator.runtime.api.running import RunningCoordinator
     from coordinator.runtime.raft import RaftGroup
 
@@ -347,15 +345,10 @@ class Api:
 def build_app(service: RunningCoordinator) -> web.Application:
     """All routes with access, errors and the leader header around them."""
 
-    @web.middleware
-    async def say_who_leads(
-        request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
-    ) -> web.StreamResponse:
-        response = await handler(request)
-        if not response.prepared:
-            response.headers.setdefault(LEADER, "1" if service.leads else "0")
-            response.headers.setdefault("X-Content-Type-Options", "nosniff")
-        return response
+    async def say_who_leads(_: web.Request, response: web.StreamResponse) -> None:
+        """Also in the answer that opens a participant's WebSocket."""
+        response.headers.setdefault(LEADER, "1" if service.leads else "0")
+        response.headers.setdefault("X-Content-Type-Options", "nosniff")
 
     hosts = {service.config.http.host, *service.config.hosts}
     hosts |= {service.config.member(name).http.host for name in service.config.members}
@@ -363,12 +356,12 @@ def build_app(service: RunningCoordinator) -> web.Application:
     app = web.Application(
         client_max_size=BODY_BYTES_MAX,
         middlewares=[
-            say_who_leads,
             log_orders,
             errors_middleware(log),
             access_middleware(service.keys, hosts, service.access),
         ],
     )
+    app.on_response_prepare.append(say_who_leads)
     reader = LedgerReader(service)
     api = Api(service, reader)
     app.router.add_get("/healthz", api.health)

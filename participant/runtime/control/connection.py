@@ -27,6 +27,7 @@ from urllib.parse import urlsplit
 
 from participant.runtime.base.backoff import Backoff
 from participant.runtime.base.tasks import TaskSet
+from participant.runtime.control.silence import outwait
 from participant.runtime.transports.websocket.framing import Closed
 from participant.runtime.transports.websocket.opening import NotUpgraded, connect
 from protocol.control.messages import (
@@ -61,7 +62,7 @@ LATER_SECONDS: Final = 3.0
 another `CONNECT_SECONDS`. Together that is less than the time for which a new leader waits for participants: a lease
 and `RECONNECT_NS`."""
 PING_SECONDS: Final = 1.0
-"""Time between two pings. A frozen coordinator is noticed after about 1.5 times this."""
+"""Time between two pings. A frozen coordinator is noticed after about 1.5 times this, and left once another one leads."""
 ALERTS_SECONDS: Final = 1.0
 """A heartbeat is sent about this often, whatever else is sent."""
 ID_TAKEN_SECONDS: Final = (1.5 * LEASE_NS + RECONNECT_NS) / 1e9
@@ -169,9 +170,13 @@ class WebSocketDialer:
     Args:
         token: Bearer token of role ``participant``.
         tls: How HTTPS coordinators' certificates are checked; None: with the authorities that this machine trusts.
+        urls: Where a leader is looked for while a connection is silent.
     """
 
-    def __init__(self, token: str, tls: ssl.SSLContext | None) -> None:
+    def __init__(self, token: str, tls: ssl.SSLContext | None, urls: Sequence[str] = ()) -> None:
+        self._urls = urls
+        self._spare: tuple[str, WebSocket] | None = None
+        self._watch: asyncio.Task[None] | None = None
         self._token = token
         self._tls = tls
         self._tasks = TaskSet(lambda error: log.error("pings to a coordinator have failed", exc_info=error))
@@ -182,13 +187,31 @@ class WebSocketDialer:
     async def __aexit__(self, *error: object) -> None:
         """Let go of all that is open."""
         await self._tasks.close()
+        self._take_spare("")
+
+    @property
+    def leader(self) -> str:
+        """The URL of a leader for which the last connection was given up, until the next `dial`; "": none."""
+        return "" if self._spare is None else self._spare[0]
 
     async def dial(self, url: str) -> WebSocket:
         """As `Dialer.dial`."""
+        if self._watch is not None:
+            self._watch.cancel()
+        socket = self._take_spare(url) or await self._open(url)
+        self._watch = self._tasks.spawn(self._cut_when_silent(socket, url), name="control pings")
+        return socket
+
+    def _take_spare(self, url: str) -> WebSocket | None:
+        spare, self._spare = self._spare, None
+        if spare is not None and spare[0] != url:
+            spare[1].abort()
+            return None
+        return None if spare is None else spare[1]
+
+    async def _open(self, url: str) -> WebSocket:
         try:
-            socket = await connect(
-                f"{url}/v1/participant", bytes_max=CONTROL_BYTES_MAX, token=self._token, tls=self._tls
-            )
+            return await connect(f"{url}/v1/participant", bytes_max=CONTROL_BYTES_MAX, token=self._token, tls=self._tls)
         except NotUpgraded as error:
             code, _, sentence = error.headers.get("cleancut-refusal", "").partition(": ")
             if code in {"wrong-token", "wrong-role"}:
@@ -199,12 +222,15 @@ class WebSocketDialer:
             if hint := printable(sentence) if code == "foreign-host" else _PROXY_HINTS.get(error.status):
                 raise ConnectionRefusedError(f"{error}: {hint}") from None
             raise
-        self._tasks.spawn(self._cut_when_silent(socket), name="control pings")
-        return socket
 
-    async def _cut_when_silent(self, socket: WebSocket) -> None:
-        await socket.pings(PING_SECONDS).silence()
-        socket.abort()
+    async def _cut_when_silent(self, socket: WebSocket, url: str) -> None:
+        pings = socket.pings(PING_SECONDS)
+        while True:
+            await pings.silence()
+            self._spare = await outwait(pings, (url, *self._urls), self._open)
+            if not pings.heard:
+                socket.abort()
+                return
 
 
 class ControlClient:
@@ -233,7 +259,7 @@ class ControlClient:
             raise ConfigError("coordinators", "name at least one, as host:port")
         self.urls = [_url(text) for text in coordinators]
         self.tls = tls
-        self._dialer: Dialer = dialer or WebSocketDialer(token, tls)
+        self._dialer: Dialer = dialer or WebSocketDialer(token, tls, self.urls)
         self._listener: ControlListener | None = None
         self._tasks = TaskSet(self._task_failed)
         self._outbox: deque[tuple[bytes, bool]] = deque()
@@ -297,7 +323,7 @@ class ControlClient:
                     unanswered = 0
                     problem = f"not the leader; it says {pointed or 'nobody'} is"
                 except (OSError, TimeoutError, MalformedFrame) as error:
-                    pointed = ""
+                    pointed = self._dialer.leader if isinstance(self._dialer, WebSocketDialer) else ""
                     unanswered += 1
                     problem = _problem(error)
                 except SnapshotError as error:

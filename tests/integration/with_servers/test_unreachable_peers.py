@@ -1,40 +1,15 @@
 """Participants that reach the coordinators and not each other are an alert, in the views and in their logs."""
 
 import asyncio
-from contextlib import asynccontextmanager, suppress
 
 from protocol.control.alerts import DISK_FULL, UNREACHABLE_PEER, Alert, Alerts
 from simulations.real.demo.ports import free_ports
 from tests.integration.broker import Broker
+from tests.integration.relay import Relay
 from tests.integration.with_servers.test_alerts import cleancut, metrics, told
 from tests.integration.with_servers.test_targets import Archive
 from tests.operator_world import shop
 from tests.waiting import until
-
-
-@asynccontextmanager
-async def relay(to_port):
-    """Gives its port, and an event. While that is clear, nothing passes and nothing is closed."""
-    passes, writers = asyncio.Event(), []
-    passes.set()
-
-    async def copy(reader, writer):
-        writers.append(writer)
-        with suppress(OSError):
-            while data := await reader.read(1 << 16):
-                await passes.wait()
-                writer.write(data)
-        writer.close()
-
-    async def serve(reader, writer):
-        far_reader, far_writer = await asyncio.open_connection("127.0.0.1", to_port)
-        await asyncio.gather(copy(reader, far_writer), copy(far_reader, writer))
-
-    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
-        yield server.sockets[0].getsockname()[1], passes
-        passes.set()
-        for writer in writers:
-            writer.close()
 
 
 async def listed(world, count):
@@ -51,12 +26,12 @@ async def listed(world, count):
 
 async def test_an_idle_connection_that_falls_silent_is_an_alert_with_both_addresses_until_it_heals(tmp_path, caplog):
     (port,) = free_ports(1)
-    async with relay(port) as (seen_as, passes), shop(tmp_path) as world:
+    async with Relay(port) as relay, shop(tmp_path) as world:
         one = await world.join("one", Archive("a"))
-        two = await world.join("two", Archive("b"), listen=f"127.0.0.1:{port}", advertise=f"127.0.0.1:{seen_as}")
+        two = await world.join("two", Archive("b"), listen=f"127.0.0.1:{port}", advertise=f"127.0.0.1:{relay.port}")
         await world.join("three", Archive("c"), targets=["one"])
         await until(lambda: two.statistics()["transport_connections"] == 2, "both have connected")
-        passes.clear()
+        relay.stall()
         began = asyncio.get_running_loop().time()
         found = await listed(world, 4)
         assert asyncio.get_running_loop().time() - began < 6.5, "5 s, and some for a busy machine"
@@ -68,7 +43,7 @@ async def test_an_idle_connection_that_falls_silent_is_an_alert_with_both_addres
         assert (await told(world.made, leader, "alert-raised", None))["alert"] == UNREACHABLE_PEER
         code, text = await cleancut(world.made, leader, "doctor")
         assert (code, found["one", "two"]["detail"] in text, "`advertise=`" in text) == (1, True, True)
-        passes.set()
+        relay.heal()
         await listed(world, 0)
 
 

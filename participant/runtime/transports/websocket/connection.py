@@ -62,6 +62,8 @@ class WebSocket(asyncio.BufferedProtocol):
     def __init__(self, *, client: bool, bytes_max: int, scramble: bool = True) -> None:
         self.stream: asyncio.Transport | None = None
         self.parser = Parser(masked=not client, bytes_max=bytes_max)
+        self.headers: dict[str, str] = {}
+        """Of the server's answer, by their names in lower case."""
         self.heard = False
         """Set whenever anything arrives. The owner may clear it."""
         self._mask = ZERO_MASK if client else b""

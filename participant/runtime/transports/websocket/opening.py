@@ -132,6 +132,7 @@ async def _request(socket: WebSocket, origin: _Origin, target: str, token: str) 
         raise ConnectionError("its answer is not that of a WebSocket")
     if headers.get("sec-websocket-extensions") or headers.get("sec-websocket-protocol"):
         raise ConnectionError("its answer names an extension or a subprotocol that was not asked for")
+    socket.headers = headers
     socket.begin()
 
 
