@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from participant.agents.agent import Agent as Agent, handler as handler
     from participant.agents.blocking import BlockingContext as BlockingContext
     from participant.agents.calls.errors import (
+        CallCancelled as CallCancelled,
         CallDeadlock as CallDeadlock,
         CallFailed as CallFailed,
         CallTimeout as CallTimeout,
@@ -81,7 +82,7 @@ else:
         {
             "participant.agents.agent": ("Agent", "handler"),
             "participant.agents.blocking": ("BlockingContext",),
-            "participant.agents.calls.errors": ("CallDeadlock", "CallFailed", "CallTimeout"),
+            "participant.agents.calls.errors": ("CallCancelled", "CallDeadlock", "CallFailed", "CallTimeout"),
             "participant.agents.context": ("Context",),
             "participant.agents.failures.policies": (
                 "Backoff",

@@ -18,14 +18,18 @@ if TYPE_CHECKING:
 ANSWER_TYPE: Final = "cleancut.answer"
 PROBE_TYPE: Final = "cleancut.probe"
 """Follows waiting calls from agent to agent, to find circles."""
+CANCEL_TYPE: Final = "cleancut.cancel"
+"""An order to cancel. Its body is an array of messages, each with its id and the number of its commits."""
 SIGNAL: Final = 0
-"""The version of answers and probes, and of no other message. These *signals* wait for no turn."""
+"""The version of answers, probes and orders, and of no other message. These *signals* wait for no turn."""
 CALL: Final = "call"
 
 # How a call from outside stands.
 ANSWERED: Final = "answered"
 FAILED: Final = "failed"
 """Its message is a dead letter."""
+CANCELLED: Final = "cancelled"
+"""This is also the `Answer.reason` of such a call."""
 PENDING: Final = "pending"
 NO_REPLY: Final = "no-reply"
 """Its agent has had the message, and keeps no reply to it."""
@@ -47,9 +51,9 @@ class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
     type: str = ""
     """Names the type of the value (`participant.agents.calls.answer_types`)."""
     value: bytes = b""
-    """msgpack of what the handler returned; empty: the request is a dead letter."""
+    """msgpack of what the handler returned; empty: the request is a dead letter, or was cancelled."""
     reason: str = ""
-    """Why it is one."""
+    """Why there is no value."""
 
 
 class CallNote(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -48,3 +48,8 @@ class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False):
     def is_call(self) -> bool:
         """Whether its sender waits for an answer. A field for this would make every message longer."""
         return self.version < 0
+
+    @property
+    def begins_agent(self) -> bool:
+        """Whether an agent on demand begins for it. An order to cancel may come before the input that it names."""
+        return bool(self.version) or self.source == OUTSIDE

@@ -301,6 +301,10 @@ QUESTION_BYTES_MAX: Final = 64 * KIB
 """One question: it is part of every cut while it is open."""
 CALLS_PER_TURN_MAX: Final = 10_000
 """Each cut saves the calls of a running turn, with their answers."""
+CANCEL_COMMITS_MAX: Final = 256
+"""Commits without a step that a handler may make while an order to cancel is written, and that a later run makes again."""
+EARLY_CANCELS_MAX: Final = 256
+"""Orders to cancel that one agent keeps for messages that have not come. Each cut saves them, and most never come."""
 CALL_SECONDS: Final = 900
 """The default timeout of a turn's call. It is longer than the default retries of the other agent."""
 PROBE_FIRST_NS: Final = 500_000_000

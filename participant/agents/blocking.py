@@ -91,6 +91,11 @@ class BlockingContext:
         """Whether the turn is over, as after a rollback. A long computation can look here, and return early."""
         return self._context.closed
 
+    @property
+    def cancelled(self) -> bool:
+        """As `Context.cancelled`. The next step, call, question or sleep raises; if there is none, the turn is undone."""
+        return self._context.cancelled
+
     @overload
     def step(self, function: Callable[..., Awaitable[T]], /, *arguments: Any, **settings: Any) -> T: ...  # noqa: ANN401 - as the function's
     @overload

@@ -181,6 +181,10 @@ class Caller(Protocol):
         """See `Context.commit`."""
         ...
 
+    def interrupt(self, context: Context) -> None:
+        """Raise `asyncio.CancelledError` in the handler of a cancelled turn, and cancel what it has asked others for."""
+        ...
+
     def turn_over(self, context: Context, *, done: bool) -> None:
         """End the waits of a turn. `done`: its message is not handled again."""
         ...
@@ -197,6 +201,11 @@ class TurnRun(Protocol):
     @property
     def order(self) -> HandlerAtRest:
         """Hands the turn its ends, and so knows when its handler runs."""
+        ...
+
+    @property
+    def cancelled(self) -> bool:
+        """See `Context.cancelled`."""
         ...
 
     @property
@@ -340,6 +349,14 @@ class Context:
         return self._host.id
 
     @property
+    def cancelled(self) -> bool:
+        """Whether somebody has cancelled this turn (`Participant.cancel`), and its wait has raised ``CancelledError``.
+
+        That error has other causes, too, such as a shutdown, after which the turn runs again. So tidy up only if this is set.
+        """
+        return self.run is not None and self.run.cancelled and not self.closed
+
+    @property
     def timers(self) -> list[tuple[int, Envelope, bytes]] | tuple[()]:
         """Delay in nanoseconds, and what then goes into this agent's own mailbox."""
         return self._timers or ()
@@ -429,6 +446,7 @@ class Context:
 
         Raises:
             CallFailed: The message has become a dead letter, or there is no channel to the agent and back.
+            CallCancelled: Somebody has cancelled the message.
             CallDeadlock: This call closes a circle of agents that wait for each other.
             CallTimeout: No answer came in time. The other agent still handles the message.
             LocalProtocolError: The call has diverged, is made after the turn, or inside a step that must not be repeated.
@@ -547,7 +565,8 @@ class Context:
             idempotent: The call may be repeated: the other side acts on a token only once, or the function only reads.
                 Or the function is made of steps: only with this can it take steps, call agents and ask questions.
             repeatable: True: the call may be repeated because its answer varies anyway, as a model's does. It has the
-                effect of `idempotent`. A result that was recorded stands, also if the arguments have changed.
+                effect of `idempotent`. A result that was recorded stands, also if the arguments have changed. If the wait
+                for such a step is cancelled, its function is cancelled, too.
             codec: A `Codec` for a result that cannot be saved as it is.
             intent: What must be the same when the turn runs again; default: all arguments.
             diverged: What happens when the intent is not the same. ``refuse`` parks the turn with `StepDiverged`.

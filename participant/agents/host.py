@@ -151,7 +151,7 @@ class WaitingQuestion:
 class Turn:
     """The handling of one message. It ends with exactly one `commit`, `rollback` or `abandon`."""
 
-    __slots__ = ("_handler", "_host", "context", "data", "envelope", "failed_before", "message")
+    __slots__ = ("_handler", "_host", "context", "data", "envelope", "failed_before", "message", "task")
 
     def __init__(
         self,
@@ -170,6 +170,8 @@ class Turn:
         self.context = context
         self.failed_before = 0
         """Attempts that count although a commit came after them (`participant.agents.commits`)."""
+        self.task: Any = None
+        """The task in which the driver awaits the handler."""
 
     @property
     def may_await(self) -> bool:
@@ -238,7 +240,7 @@ class Turn:
         steps: Sequence[FinishedStep] = ()
         if calls is not None:
             if state.logged:
-                steps = self._steps_for_log()
+                steps = self.steps_for_log()
             host.end_calls(context, done=True)
         # `on_restored` runs once more after each crash, which must not make the agent another one.
         if used and not self.envelope.type.startswith(RESERVED_PREFIX):
@@ -261,7 +263,8 @@ class Turn:
             context.sends, due, context.epoch_requests, outputs, context.timers, state.changes, steps, host.past
         )
 
-    def _steps_for_log(self) -> tuple[FinishedStep, ...]:
+    def steps_for_log(self) -> tuple[FinishedStep, ...]:
+        """See `TurnResult.steps`."""
         message, run = self.context.turn_id, self.context.run
         steps = tuple(step for step in self._host.journals.get(message, {}).values() if step.kind != TRAIL)
         if steps or run is None or not run.in_ledger:

@@ -39,6 +39,11 @@ class InnerContext(Context):
         self.top: Context = top_of(outer)
         self._begins: Callable[[], None] | None = begins
 
+    @property
+    def cancelled(self) -> bool:
+        """See `Context.cancelled`."""
+        return self.top.cancelled
+
     def use(self) -> InnerContext:
         """The function is about to take a step, or to do something else that is recorded."""
         self.check_open()

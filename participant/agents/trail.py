@@ -220,6 +220,13 @@ class Trail:
         self.at, self.failures = 0, self.failures + 1
         self._changed(0)
 
+    def replace_last(self, of: Position) -> None:
+        """The next run sees this in place of the last thing that this one has seen."""
+        self.at -= 1
+        self.sights[self.at :] = [Sight(of, self.sights[self.at].begun, raced=True)]
+        self._changed(self.at)
+        self.due = True
+
     def parked(self) -> None:
         """The turn waits for a decision. That may be to go back to the code that comes to all sights."""
         if self._whole is not None:

@@ -33,7 +33,7 @@ INTENT_BYTES: Final = 16
 PLACES_MAX: Final = 64
 """Of one entry: each is a rollback with an epoch before it."""
 WITHDRAWN: Final = "withdrawn"
-"""The reason of a question that has expired because its turn asks another one."""
+"""The reason of a question that has expired because its turn asks another one, or was cancelled."""
 UNKNOWN_ARGUMENTS: Final = b"?"
 """In place of a digest: nothing of what a step was called with can be compared."""
 

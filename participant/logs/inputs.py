@@ -71,7 +71,7 @@ class InputRecord(msgspec.Struct, array_like=True, frozen=True, tag="in"):
     token: bytes
     """Hash of the client's token; empty: it gave none."""
     digest: bytes
-    """Digest of target, type, version and payload."""
+    """Digest of target, type, version and payload; empty: this is an order to cancel."""
     envelope: bytes
 
 
@@ -264,6 +264,7 @@ class IndexState(msgspec.Struct, array_like=True, frozen=True):
     begun: list[tuple[int, int]]
     cuts: dict[int, int]
     passed: Passed
+    last_order: int = 0
 
 
 class InputIndex:
@@ -293,6 +294,8 @@ class InputIndex:
         self._cuts: dict[int, int] = {}
         """Oldest first."""
         self.passed = NO_RELAY
+        self.last_order = 0
+        """Position of the newest order to cancel."""
 
     def apply(self, position: int, record: LogRecord) -> None:
         """Apply one record of the log. Records come in order.
@@ -305,6 +308,8 @@ class InputIndex:
             case InputRecord():
                 if record.token:
                     self._tokens[record.token] = Known(record.digest, position)
+                elif not record.digest:
+                    self.last_order = position
             case MarkRecord():
                 self._marks.append(record)
                 self._forget_marks()
@@ -328,13 +333,21 @@ class InputIndex:
         """A copy, for `load`."""
         marks = sorted({*self._old, *self._marks}, key=lambda mark: mark.epoch)
         return IndexState(
-            dict(self._tokens), marks, self._cluster, [*self._joins], [*self._begun], dict(self._cuts), self.passed
+            dict(self._tokens),
+            marks,
+            self._cluster,
+            [*self._joins],
+            [*self._begun],
+            dict(self._cuts),
+            self.passed,
+            self.last_order,
         )
 
     def load(self, state: IndexState) -> None:
         """Begin with this, in place of the records that have made it."""
         self._tokens, self._marks, self._cluster, self._joins = state.tokens, state.marks, state.cluster, state.joins
         self._begun, self._cuts, self.passed = state.begun, state.cuts, state.passed
+        self.last_order = state.last_order
 
     def enter(self, cluster: str) -> None:
         """From here on the log belongs to this cluster. If that is another one than before, older records do not count.

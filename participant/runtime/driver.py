@@ -716,7 +716,8 @@ class Driver:
         if self.lifetime.closed:
             return
         try:
-            more = not self._loop_watch.resting() and not self._waits_for_room() and self.scheduler.run()
+            held = self._loop_watch.resting() or (self.input.log is not None and self.input.log.orders_ahead)
+            more = not held and not self._waits_for_room() and self.scheduler.run()
             machine = self.machine
             if machine.flush_wanted or self.turn_log is not None:
                 if self.turn_log is not None:

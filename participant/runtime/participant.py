@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Never, Self, TypeVar, ove
 
 from participant.agents import defined_again
 from participant.agents.agent import Agent
+from participant.agents.cancelling import WhenBusy
 from participant.agents.failures.policies import DeadLettered, Retrying
 from participant.config import ParticipantConfig, check_interpreter
 from participant.effects.backend import EffectBackend
@@ -426,7 +427,7 @@ class Participant:
 
     # --- input --------------------------------------------------------------------------------------------------------
 
-    async def ingest(self, agent: str, message: object, *, token: str = "") -> Taken:
+    async def ingest(self, agent: str, message: object, *, token: str = "", when_busy: WhenBusy = "wait") -> Taken:
         """Give a message from outside to an agent anywhere in the cluster.
 
         With a folder for local files (`local`), the input is durable when this returns. It survives crashes and
@@ -440,29 +441,52 @@ class Participant:
                 it again with the same token: it is taken once. This needs a folder for local files. The participant
                 that took an input knows its token, and so does one that takes over its agents from an epoch with this
                 input. So give the input again to the same participant, or always use the coordinators' API.
+            when_busy: What happens if the agent has other work. ``wait``: this input waits behind it. ``cancel``: the
+                current turn and all inputs that wait are cancelled first. ``refuse``: this input is refused.
 
         Raises:
             Overloaded: Too much is in flight here, waits for agents that nobody hosts, or has not been committed yet.
                 Try again later.
             Refused: The participant has not started, is leaving, or has no channel to the agent. ``token-conflict``:
-                the token came before with another agent or message.
+                the token came before with another agent or message. ``agent-busy``: see `when_busy`.
             LimitExceeded: The message is too long, or the token is not legal.
             Unsavable: The message's type is not known here, or a part of it cannot be saved.
             IllegalName: `agent` is no agent id.
             StoreError: The local disk does not work. The participant ends. While the disk is only full, this waits.
         """
-        return await self._running().input.take(agent, message, token)
+        return await self._running().caller.take(agent, message, token, when_busy)
 
     @overload
     async def call(
-        self, agent: str, message: object, *, answer: type[T], token: str = "", timeout: float | None = 60
+        self,
+        agent: str,
+        message: object,
+        *,
+        answer: type[T],
+        token: str = "",
+        timeout: float | None = 60,
+        when_busy: WhenBusy = "wait",
     ) -> T: ...
     @overload
     async def call(
-        self, agent: str, message: object, *, answer: object = None, token: str = "", timeout: float | None = 60
+        self,
+        agent: str,
+        message: object,
+        *,
+        answer: object = None,
+        token: str = "",
+        timeout: float | None = 60,
+        when_busy: WhenBusy = "wait",
     ) -> Any: ...  # noqa: ANN401 - the handler's own type
     async def call(
-        self, agent: str, message: object, *, answer: object = None, token: str = "", timeout: float | None = 60
+        self,
+        agent: str,
+        message: object,
+        *,
+        answer: object = None,
+        token: str = "",
+        timeout: float | None = 60,
+        when_busy: WhenBusy = "wait",
     ) -> Any:
         """As `ingest`, and return what the agent's handler returns, once no crash can undo its turn.
 
@@ -472,13 +496,37 @@ class Participant:
             answer: The type of the reply; as for `Context.call`.
             token: As for `ingest`. The same token gets the same reply, also after a timeout or a restart.
             timeout: Seconds; None: no limit.
+            when_busy: As for `ingest`.
 
         Raises:
+            CallCancelled: The message was cancelled.
             CallTimeout: No reply came in time. The agent still handles the message, if it was taken.
             CallFailed: The message is a dead letter, or the token came before and no reply is kept.
             SnapshotError: As for `ingest`, or the participant has ended meanwhile.
         """
-        return await self._running().caller.call(agent, message, token=token, seconds=timeout, wanted=answer)
+        return await self._running().caller.call(
+            agent, message, token=token, seconds=timeout, wanted=answer, when_busy=when_busy
+        )
+
+    async def cancel(self, agent: str, token: str | None = None) -> bool:
+        """Cancel the current turn of an agent anywhere in the cluster, or the input with this token.
+
+        The handler's wait raises ``asyncio.CancelledError``, with `Context.cancelled` set. The turn is undone, and its
+        caller gets `CallCancelled`, unless the handler catches that and returns. A message that still waits is dropped.
+        The order is as durable as an input when this returns; the turn may take a moment longer to end.
+
+        Args:
+            agent: ``kind/name``.
+            token: The token of an input. If that has not come yet, it is cancelled when it comes.
+
+        Returns:
+            Whether a message was running or waiting, and is cancelled now.
+
+        Raises:
+            Refused: Nobody hosts the agent, or its host cannot be reached. ``unknown-outcome``: the order may have arrived.
+            SnapshotError: As for `ingest`.
+        """
+        return await self._running().caller.cancel(agent, token)
 
     def ingest_nowait(self, agent: str, message: object) -> None:
         """As `ingest`, but without a wait for the disk. The input is not saved, and is lost when its work is rolled back."""

@@ -67,7 +67,7 @@ IDLE: Final = FrozenAgent()
 
 def freeze_agent(host: AgentHost, origin: int) -> FrozenAgent:
     """Copies no message, since they are immutable. That of a running turn is still in the mailbox."""
-    waiting = host.mailbox or host.retries or host.timers or host.outputs
+    waiting = host.mailbox or host.retries or host.timers or host.outputs or host.journals
     if not (waiting or host.dead or host.letters or host.replies or host.unheard or host.stored):
         return FrozenAgent(past=host.past) if host.past else IDLE
     return FrozenAgent(

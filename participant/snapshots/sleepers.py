@@ -84,6 +84,7 @@ def load_stored(host: AgentHost, saved: SavedAgent, allowed: PickleAllowed | Non
         state_version=record.state_version,
         mailbox=[data for _, data in host.mailbox],
         timers=saved.timers,
+        journal=[*saved.journal, *host.frozen_journal(0)[0]],
         dead=host.dead,
         stop_cause=host.stop_cause,
         letters=host.letters.all(),

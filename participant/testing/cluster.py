@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar
 
 from participant.agents.agent import Agent
 from participant.agents.calls.errors import CallTimeout
+from participant.agents.cancelling import WhenBusy
 from participant.agents.failures.policies import DeadLettered
 from participant.agents.message_types import RESERVED_PREFIX
 from participant.agents.messages import MessageRegistry
@@ -405,18 +406,31 @@ class Cluster:
             raise UnknownAgent(f"this cluster has no agent {agent!a}{why}")
         return found
 
-    async def send(self, agent: str, message: object, *, token: str = "") -> None:
+    async def send(self, agent: str, message: object, *, token: str = "", when_busy: WhenBusy = "wait") -> None:
         """Send a message from outside to an agent, as `Participant.ingest`. `idle` waits until it is handled."""
-        await self.participant_of(agent).ingest(agent, message, token=token)
+        await self.participant_of(agent).ingest(agent, message, token=token, when_busy=when_busy)
+
+    async def cancel(self, agent: str, token: str | None = None) -> bool:
+        """Cancel a turn or a message, as `Participant.cancel`. `idle` waits until the turn has ended."""
+        return await self.participant_of(agent).cancel(agent, token)
 
     async def call(
-        self, agent: str, message: object, *, answer: object = None, token: str = "", timeout: float | None = 60
+        self,
+        agent: str,
+        message: object,
+        *,
+        answer: object = None,
+        token: str = "",
+        timeout: float | None = 60,
+        when_busy: WhenBusy = "wait",
     ) -> Any:  # noqa: ANN401 - the handler's own type
         """Call an agent from outside, as `Participant.call`. With durability ``epoch``, an epoch is taken for the reply.
 
         The cluster's clock moves on while the call waits, so retries and timeouts happen. `timeout` is on that clock.
         """
-        call = self.participant_of(agent).call(agent, message, answer=answer, token=token, timeout=None)
+        call = self.participant_of(agent).call(
+            agent, message, answer=answer, token=token, timeout=None, when_busy=when_busy
+        )
         outcome, began = asyncio.ensure_future(call), self.clock.now()
         try:
             while not (await asyncio.wait({outcome}, timeout=_STEP_SECONDS))[0]:

@@ -11,7 +11,7 @@ Source of the handshake: `Register` -> `Registered` -> `TopologyChanged` -> `Top
 
 from __future__ import annotations
 
-from typing import TypeAlias, TypeVar
+from typing import Literal, TypeAlias, TypeVar
 
 import msgspec
 
@@ -441,7 +441,8 @@ class Ingest(Control, frozen=True, kw_only=True, tag="ingest"):
     """Unique on this connection."""
     agent: str
     name: str
-    """Registered name of the message's type."""
+    """Registered name of the message's type. `protocol.calls.CANCEL_TYPE`: this cancels the input with `token`, or else
+    the current turn. `Ingested.message` is then the one that was hit."""
     version: int = 0
     """Registered version; 0: the newest that the participant knows."""
     body: bytes
@@ -450,6 +451,9 @@ class Ingest(Control, frozen=True, kw_only=True, tag="ingest"):
     """"": none."""
     call: bool = False
     """The agent is to keep its reply."""
+    when_busy: Literal["wait", "cancel", "refuse"] = "wait"
+    encoded: bool = False
+    """The body is msgpack, as a participant has encoded it."""
 
 
 class Inspect(Control, frozen=True, kw_only=True, tag="inspect"):

@@ -18,6 +18,8 @@ Position: TypeAlias = tuple[str, str, int, bytes]
 """Identifies a step or question within its turn: kind, name, ordinal, key."""
 TRAIL: Final = "trail"
 """The kind of entries that are no steps: their results are pages of the turn's trail (`participant.agents.trail`)."""
+CANCEL: Final = "cancel"
+"""The kind of the entry which says that the message is cancelled (`participant.agents.cancelling`)."""
 
 
 class FinishedStep(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -1,4 +1,4 @@
-"""``cleancut agent list | history | move | resume | forget``: single agents. Only ``move`` is here."""
+"""``cleancut agent list | history | cancel | move | resume | forget``: single agents. ``cancel`` and ``move`` are here."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from coordinator.cli.settings import Session
     from protocol.ids import AgentId
 
+CANCEL_SECONDS: Final = 30.0
 MOVE_SECONDS: Final = 600.0
 AGAIN_SECONDS: Final = 0.2
 """Between two attempts to start an epoch while another one is under way."""
@@ -26,13 +27,42 @@ SHOWN_MAX: Final = 10
 
 @click.group()
 def agent() -> None:
-    """Single agents: where they are, what they did; move, resume or forget one."""
+    """Single agents: where they are, what they did; cancel a turn; move, resume or forget one."""
 
 
 agent.add_command(list_agents)
 agent.add_command(history)
 agent.add_command(resume)
 agent.add_command(forget)
+
+
+@agent.command(short_help="Cancel an agent's turn, or an input that waits.")
+@click.argument("name", type=AGENT, metavar="AGENT")
+@click.argument("token", required=False)
+@looks_at_cluster
+def cancel(session: Session, *, name: AgentId, token: str | None) -> None:
+    """Cancel the current turn of an agent, or the input that came with TOKEN.
+
+    The turn is undone, unless its handler tidies up and returns. It is not tried again. Steps that are under way run to their end,
+    except repeatable ones.
+    """
+    document = session.client.call(
+        "POST",
+        "agents",
+        *name.split("/", 1),
+        "cancel",
+        body={} if token is None else {"token": token},
+        repeatable=token is not None,  # said twice, it could hit the next turn
+        timeout=session.given.timeout or CANCEL_SECONDS,
+    )
+    if session.as_json:
+        print_json(document)
+    elif field(document, "cancelled"):
+        say(f"message {field(document, 'message')} of {name} is cancelled")
+    elif token is None:
+        say(f"{name} has nothing to do; nothing was cancelled")
+    else:
+        say(f"no input with this token runs or waits at {name}; if it is still to come, it is cancelled then")
 
 
 @agent.command(short_help="Move an agent to another participant.")

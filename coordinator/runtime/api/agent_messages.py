@@ -1,4 +1,4 @@
-"""Outside input over the API: ``POST /v1/agents/{kind}/{name}/messages``.
+"""Outside input over the API: ``POST /v1/agents/{kind}/{name}/messages``, and orders to cancel it.
 
 The input goes to the participant that hosts the agent, over its control connection. The participant writes it into its log and then
 answers. So an input that is acknowledged here is durable there. A client that gets no answer sends the same again, with the same token.
@@ -9,19 +9,27 @@ The leader has the connections; another coordinator passes the request on, once.
 from __future__ import annotations
 
 import asyncio
+import base64
 import json
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from coordinator.runtime.api.operator_requests import checked_agent
 from coordinator.runtime.api.replies import GRACE_SECONDS, ReplyRequests, wait_wanted
-from coordinator.runtime.http.errors import BODY_BYTES_MAX, BODY_SECONDS_MAX, ApiError, as_signed, json_answer
+from coordinator.runtime.http.errors import (
+    BODY_BYTES_MAX,
+    BODY_SECONDS_MAX,
+    ApiError,
+    as_signed,
+    json_answer,
+    read_object,
+)
 from coordinator.runtime.http.leader_client import was_passed_on
 from coordinator.runtime.participants.inputs import ANSWER_SECONDS_MAX, TRY_AGAIN
+from protocol.calls import CANCEL_TYPE
 from protocol.control.messages import Ingest
-from protocol.errors import IllegalName
-from protocol.ids import agent_id
 from protocol.limits import MESSAGE_BYTES_MAX, MIB
 from protocol.system.slow_links import seconds_for
 from protocol.values import exact_json
@@ -55,7 +63,14 @@ _HINT_OF: Final = {
     "token-conflict": "use another token for another input",
     "no-input-log": "give its participant a folder for local files (local=...)",
 }
-_KEYS: Final[dict[str, type]] = {"type": str, "version": int, "token": str}
+_KEYS: Final[dict[str, type]] = {
+    "type": str,
+    "version": int,
+    "token": str,
+    "when_busy": str,
+    "call": bool,
+    "encoded": str,
+}
 
 
 class AgentMessages:
@@ -74,16 +89,37 @@ class AgentMessages:
         Returns:
             201, or 200 if the token had come before: `AgentMessages._take`. A call is answered as by ``GET /v1/inputs/{token}``.
         """
-        try:
-            agent = agent_id(request.match_info["agent"])
-        except IllegalName as error:
-            raise ApiError(400, "bad-agent", str(error)) from None
-        wait = wait_wanted(request)
+        agent, wait = checked_agent(request.match_info["agent"]), wait_wanted(request)
         try:
             with nullcontext() if wait is None else self._replies.room():
                 return await self._take(request, agent, wait)
         finally:
             self._large.pop(id(request), None)
+
+    async def cancel(self, request: web.Request) -> web.Response:
+        """Cancel an agent's current turn, or one of its inputs. The order is durable when the answer comes.
+
+        Body:
+            token: The token of the input. If that has not come yet, it is cancelled when it comes.
+
+        Returns:
+            `AgentMessages.cancel`.
+        """
+        agent = checked_agent(request.match_info["agent"])
+        document = await read_object(request, {"token": str})
+        if document.get("token") == "":
+            raise ApiError(400, "bad-value", "token is empty", "leave it out to cancel the current turn")
+        if not self._service.leads:
+            seconds = DEPLOY_SECONDS_MAX + ANSWER_SECONDS_MAX + GRACE_SECONDS
+            return await self._service.forward.pass_on(request, body=document, seconds_max=seconds)
+        _, answer = await self._hand_over(request, agent, {**document, "type": CANCEL_TYPE, "body": None}, 0)
+        return json_answer(
+            {
+                "agent": agent,  # its id
+                "cancelled": answer.message != "",  # whether a message was running or waiting
+                "message": answer.message or None,  # its id
+            }
+        )
 
     async def _receive(self, request: web.Request) -> bytes:
         data, began = bytearray(), asyncio.get_running_loop().time()
@@ -109,6 +145,7 @@ class AgentMessages:
         """What became of a message, once its participant has answered.
 
         Refusals:
+            agent-busy: The agent has other work, and ``when_busy`` is ``refuse``.
             overloaded: Too much is in flight, or waits.
             token-conflict: The token came before with another agent or message.
             no-input-log: The participant cannot keep tokens.
@@ -122,20 +159,9 @@ class AgentMessages:
             seconds = max(DEPLOY_SECONDS_MAX + ANSWER_SECONDS_MAX, wait or 0) + GRACE_SECONDS + 2 + seconds_for(size)
             return await service.forward.pass_on(request, body=document, seconds_max=seconds, lasting=wait is not None)
         began = asyncio.get_running_loop().time()
-        leaving, end = 0, began + DEPLOY_SECONDS_MAX
-        while True:
-            member = await self._host(agent, but=leaving, end=end)
-            if member is None:
-                hint = "`cleancut participants` says who is here" if not was_passed_on(request) else ""
-                raise ApiError(404, "no-agent", f"no participant hosts {agent}", hint)
-            answer = await self._give(member.session, agent, document, size, call=wait is not None)
-            if answer.code != "leaving":
-                break
-            leaving = member.session
-        if answer.code:
-            status = _STATUS_OF.get(answer.code, 409)
-            headers = {"Retry-After": "1"} if status == 429 else {}
-            raise ApiError(status, answer.code, answer.sentence, _HINT_OF.get(answer.code, ""), headers=headers)
+        member, answer = await self._hand_over(
+            request, agent, document if wait is None else {**document, "call": True}, size
+        )
         if wait is not None:
             return await self._replies.reply(
                 agent, answer.message, began + wait, token=document.get("token", ""), ignored=answer.ignored
@@ -152,6 +178,25 @@ class AgentMessages:
             },
             status=200 if answer.duplicate else 201,
         )
+
+    async def _hand_over(
+        self, request: web.Request, agent: AgentId, document: dict[str, Any], size: int
+    ) -> tuple[Member, Ingested]:
+        leaving, end = 0, asyncio.get_running_loop().time() + DEPLOY_SECONDS_MAX
+        while True:
+            member = await self._host(agent, but=leaving, end=end)
+            if member is None:
+                hint = "`cleancut participants` says who is here" if not was_passed_on(request) else ""
+                raise ApiError(404, "no-agent", f"no participant hosts {agent}", hint)
+            answer = await self._give(member.session, agent, document, size)
+            if answer.code != "leaving":
+                break
+            leaving = member.session
+        if answer.code:
+            status = _STATUS_OF.get(answer.code, 409)
+            headers = {"Retry-After": "1"} if status == 429 else {}
+            raise ApiError(status, answer.code, answer.sentence, _HINT_OF.get(answer.code, ""), headers=headers)
+        return member, answer
 
     async def _host(self, agent: AgentId, *, but: int, end: float) -> Member | None:
         """The member that hosts an agent. While it is handed over, or the session `but` has it, wait until the time `end`."""
@@ -181,8 +226,16 @@ class AgentMessages:
             raise ApiError(503, "leaving", text, TRY_AGAIN, headers={"Retry-After": "1"})
         return member
 
-    async def _give(self, session: int, agent: AgentId, document: dict[str, Any], size: int, *, call: bool) -> Ingested:
-        hub = self._service.driver.hub
+    async def _give(self, session: int, agent: AgentId, document: dict[str, Any], size: int) -> Ingested:
+        hub, encoded = self._service.driver.hub, "encoded" in document
+        try:
+            body = (
+                base64.b64decode(document["encoded"], validate=True) if encoded else exact_json.dumps(document["body"])
+            )
+        except ValueError:
+            if not encoded:
+                raise
+            raise ApiError(400, "bad-value", "encoded is not base64") from None
         return await hub.ingests.hand_over(
             hub,
             session,
@@ -192,9 +245,11 @@ class AgentMessages:
                 agent=agent,
                 name=document["type"],
                 version=document.get("version", 0),
-                body=exact_json.dumps(document["body"]),
+                body=body,
                 token=document.get("token", ""),
-                call=call,
+                call=document.get("call", False),
+                when_busy=document.get("when_busy", "wait"),
+                encoded=encoded,
             ),
             size,
         )
@@ -219,6 +274,9 @@ def _read_input(data: bytes) -> tuple[dict[str, Any], int]:
         version: Registered version. Without it the newest.
         body: The message's fields.
         token: A name for this input. The same token again is the same input, and is handled once.
+        when_busy: If the agent has other work: ``wait`` behind it, ``cancel`` it, or ``refuse`` this input.
+        call: The agent keeps its reply, also without ``wait``.
+        encoded: In place of ``body``: the message as participants encode it, in base64. It needs ``version``.
     """
     try:
         document = _parse(data)
@@ -230,13 +288,19 @@ def _read_input(data: bytes) -> tuple[dict[str, Any], int]:
         if key == "body":
             continue
         if key not in _KEYS:
-            raise ApiError(400, "unknown-key", f"no such key: {key[:60]!a}", "known are body, token, type, version")
+            raise ApiError(
+                400, "unknown-key", f"no such key: {key[:60]!a}", f"known are {', '.join(sorted(['body', *_KEYS]))}"
+            )
         kind = _KEYS[key]
-        if not isinstance(value, kind) or isinstance(value, bool):
+        if not isinstance(value, kind) or (kind is int and isinstance(value, bool)):
             raise ApiError(400, "bad-value", f"{key} must be of type {kind.__name__}, not {type(value).__name__}")
-    if not document.get("type") or "body" not in document:
+    if not document.get("type") or ("body" in document) == ("encoded" in document):
         raise ApiError(400, "bad-value", "type and body are needed: the registered name of the message, and its fields")
-    if not 0 <= document.get("version", 0) < 1 << 31:
+    if document["type"].startswith("cleancut."):
+        raise ApiError(400, "bad-message", "types that begin with cleancut. are Cleancut's own")
+    if document.get("when_busy", "wait") not in {"wait", "cancel", "refuse"}:
+        raise ApiError(400, "bad-value", "when_busy must be wait, cancel or refuse")
+    if not ("encoded" in document) <= document.get("version", 0) < 1 << 31:
         raise ApiError(400, "bad-value", "version must be a small whole number")
     return document, len(data)
 
@@ -244,6 +308,8 @@ def _read_input(data: bytes) -> tuple[dict[str, Any], int]:
 def add_ingest_routes(app: web.Application, service: RunningCoordinator) -> None:
     """`POST /v1/agents/{kind}/{name}/messages`, and the replies to calls; the slash may be written ``%2F``."""
     replies = ReplyRequests(service)
-    app.router.add_post("/v1/agents/{agent:.+}/messages", AgentMessages(service, replies).post)
+    messages = AgentMessages(service, replies)
+    app.router.add_post("/v1/agents/{agent:.+}/messages", messages.post)
+    app.router.add_post("/v1/agents/{agent:.+}/cancel", messages.cancel)
     app.router.add_get("/v1/inputs/{token:.+}", replies.by_token)
     app.router.add_get("/v1/agents/{agent:.+}/replies/{message:[0-9a-f]+}", replies.by_message)

@@ -39,7 +39,7 @@ from protocol.control.operator_requests import (
     merged,
 )
 from protocol.errors import IllegalName
-from protocol.ids import agent_id
+from protocol.ids import AgentId, agent_id
 from protocol.limits import CONSULT_BYTES_MAX, CONSULT_ROWS_MAX, EFFECT_RESULT_BYTES_MAX, PARTICIPANTS_MAX
 from protocol.values import exact_json
 
@@ -475,7 +475,7 @@ def page_wanted(request: web.Request) -> tuple[str, str, int]:
     )
 
 
-def checked_agent(text: str) -> str:
+def checked_agent(text: str) -> AgentId:
     """An agent id from a request."""
     try:
         return agent_id(text)

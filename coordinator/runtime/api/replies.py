@@ -14,7 +14,7 @@ import msgspec
 from coordinator.runtime.api.operator_requests import checked_agent
 from coordinator.runtime.api.takeover import answered_calls
 from coordinator.runtime.http.errors import ApiError, json_answer
-from protocol.calls import ANSWERED, ELSEWHERE, FAILED, NO_REPLY, NO_REPLY_REASON, PENDING
+from protocol.calls import ANSWERED, CANCELLED, ELSEWHERE, FAILED, NO_REPLY, NO_REPLY_REASON, PENDING
 from protocol.control.answered import AnsweredCall
 from protocol.control.messages import Consult, Consulted
 from protocol.control.operator_requests import ReadReply
@@ -145,6 +145,8 @@ class ReplyRequests:
             answered_calls(self._service).add(what.message, msgspec.convert(found["unsaved"], AnsweredCall))
         if found["state"] == FAILED:
             raise ApiError(422, "call-failed", found["reason"], "after the retry, ask again with the same token")
+        if found["state"] == CANCELLED:
+            raise ApiError(409, "call-cancelled", found["reason"], "to have it handled, post it with a new token")
         if found["state"] == NO_REPLY:
             raise _no_reply()
         answered = found["state"] == ANSWERED

@@ -62,7 +62,7 @@ def allowed_roles(request: web.Request) -> frozenset[str]:
         return NOBODY_NEEDED
     if path == "/v1/participant":
         return PARTICIPATE
-    if request.method == "POST" and path.startswith("/v1/agents/") and path.endswith("/messages"):
+    if request.method == "POST" and path.startswith("/v1/agents/") and path.endswith(("/messages", "/cancel")):
         return INPUT
     if request.method == "GET" and _REPLY_PATH.fullmatch(path):
         return READ | INPUT

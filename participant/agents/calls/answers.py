@@ -15,7 +15,7 @@ from participant.agents.agent import Agent, Handler
 from participant.agents.calls.answer_types import encode_answer, returned_by, schema_of, type_named
 from participant.agents.context import too_long
 from participant.agents.message_types import class_of, subclasses_of
-from protocol.calls import ANSWER_TYPE, SIGNAL, Answer, encode
+from protocol.calls import ANSWER_TYPE, CANCELLED, SIGNAL, Answer, encode
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.errors import UndecodableMessage, describe
 from protocol.ids import MESSAGE_ID_BYTES, AgentId
@@ -72,7 +72,9 @@ def answering(entry: Handler, agent: Agent) -> Handler:
 
 
 def failure_sentence(target: str, request: bytes, reason: str) -> str:
-    """What a caller is told about a request that is a dead letter."""
+    """What a caller is told about a request that has no answer."""
+    if reason == CANCELLED:
+        return f"the call of {target} was cancelled"
     if reason == FORGOTTEN:
         return f"{target} has given the call up: {reason}"
     return f"{target} has given the call up: {reason}. `cleancut dead-letters retry {request.hex()}` gives it again"

@@ -15,6 +15,10 @@ class CallDeadlock(CallFailed):
     """The call closes a circle of agents that wait for each other."""
 
 
+class CallCancelled(CallFailed):
+    """The call has no answer, because its message was cancelled."""
+
+
 class CallTimeout(TimeoutError):
     """No answer came in time. The request is not taken back: the agent still handles it."""
 

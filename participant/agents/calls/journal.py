@@ -12,7 +12,8 @@ import msgspec
 from blake3 import blake3
 
 from participant.agents.calls.replies import KeptReplies
-from protocol.calls import ANSWER_TYPE, CALL, SIGNAL, decode_answer, decode_note, noted
+from participant.agents.cancelling import take_order
+from protocol.calls import ANSWER_TYPE, CALL, CANCEL_TYPE, SIGNAL, decode_answer, decode_note, noted
 from protocol.ids import MESSAGE_ID_BYTES
 
 if TYPE_CHECKING:
@@ -105,6 +106,8 @@ def _answered(entry: FinishedStep, answer: Answer) -> FinishedStep:
 
 def take_signal(host: AgentHost, message: Envelope) -> Answer | None:
     """Put an answer where it belongs, and return it. It is dropped if its turn is over. A probe changes nothing."""
+    if message.type == CANCEL_TYPE:
+        take_order(host, message)
     if message.type != ANSWER_TYPE:
         return None
     answer = decode_answer(message.body)

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 from protocol.envelope import OUTSIDE, Envelope
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Container, Iterator
 
     from participant.agents.failures.policies import RetryAfter
 
@@ -90,6 +90,17 @@ class Retries:
         """Make the attempts due whose reason begins with this text."""
         held = self._held
         self._due = sorted((0 if held[who].failure.reason.startswith(reason) else at, who) for at, who in self._due)
+
+    def end_pauses_of(self, messages: Container[bytes]) -> None:
+        """Make the attempts at the messages with these ids due."""
+        self._due = sorted((0 if self._held[who].messages[0][0].id in messages else at, who) for at, who in self._due)
+
+    def discard(self, messages: Container[bytes]) -> None:
+        """Drop the messages with these ids. They only wait behind others."""
+        for waiting in (*(held.messages for held in self._held.values()), self._behind or deque()):
+            others = [each for each in waiting if each[0].id not in messages]
+            waiting.clear()
+            waiting.extend(others)
 
     def keep_order(self, mailbox: deque[Message], now: int) -> None:
         """Put the next message to handle at the head of the mailbox, if there is one.

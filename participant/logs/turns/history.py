@@ -8,7 +8,7 @@ import msgspec
 
 from participant.logs.turns.records import EndedRecord, TurnRecord, decode_records
 from protocol.epochs.contents import decode_envelope, decode_value
-from protocol.epochs.journal import TRAIL
+from protocol.epochs.journal import CANCEL, TRAIL
 from protocol.errors import ObjectCorrupt
 from protocol.offline.reader import shown, shown_message, shown_step
 
@@ -57,10 +57,11 @@ def _turn(number: int, record: TurnRecord) -> dict[str, Any]:
         "at": record.at,  # older form of `at_ms`, in ns
         # that it handled
         "message": {"id": record.message.hex(), "type": record.message_type, "source": record.sender},
-        "outcome": "committed",  # committed, dead-letter or stopped
+        # committed, cancelled, dead-letter or stopped
+        "outcome": "cancelled" if any(step.kind == CANCEL for step in record.steps) else "committed",
         "attempt": record.attempt,  # from 1
         "fields": sorted(field for field, _, _ in record.changes),  # that have changed
-        "steps": [shown_step(step) for step in record.steps if step.kind != TRAIL],  # that it did
+        "steps": [shown_step(step) for step in record.steps if step.kind not in {TRAIL, CANCEL}],  # that it did
         # messages that it sent
         "sends": [shown_message(decode_envelope(envelope, name)) for _, _, envelope in record.sends],
         "timers": [  # that it set

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 import msgspec
 
 from participant.agents.calls import journal as call_journal
+from participant.agents.cancelling import mark_of, put_mark
 from participant.agents.commits import count_commit
 from participant.agents.context import encode_envelope
 from participant.agents.failures import dead_letters
@@ -358,7 +359,8 @@ class Replay:
     def _committed_so_far(self, agent: _Host, record: CommitRecord) -> None:
         self._put_first(agent, _turn_id(agent.host, record.message))
         if agent.mailbox and agent.mailbox[0][0].id == record.message:
-            count_commit(agent.host)
+            mark = mark_of(agent.host, agent.mailbox[0][0])
+            put_mark(agent.host, count_commit(agent.host)[0].turn_id, mark)
         else:
             self._take_message(agent, record)  # it raises, unless the message is that of `on_restored`
 
@@ -420,7 +422,7 @@ class Replay:
         if not self._is_here(envelope.target):
             self._unrouted.append((envelope.id, data))
             self._waiting[envelope.id] += 1
-        elif (agent := self._find(envelope.target, begin=bool(envelope.version))) is not None:
+        elif (agent := self._find(envelope.target, begin=envelope.begins_agent)) is not None:
             agent.mailbox.append((envelope, data))
             if came_with_token(envelope.source, envelope.id):
                 self._inputs[envelope.id] = message_digest(envelope, digests_with(agent.host.registry))

@@ -44,7 +44,7 @@ class OnDemand:
         """Wake or begin the target of a message. None: it is an answer or a probe, which nobody waits for."""
         core = self._core
         agent = message.target
-        if (host := self._sleepers.wake(agent)) is not None or not message.version:
+        if (host := self._sleepers.wake(agent)) is not None or not message.begins_agent:
             return host
         host = self._program.make(agent, new=True)
         # After a rollback another message may come first, and the steps of `on_start` must keep their tokens. So the

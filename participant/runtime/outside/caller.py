@@ -1,6 +1,7 @@
 """`Participant.call`: takes the message as input, and waits for the reply wherever the agent is.
 
 Channels lead only to agents. So the reply of an agent at another participant is fetched over the coordinators' API.
+Only an agent's host knows its current turn, so orders to cancel and input with ``when_busy`` go there that way, too.
 """
 
 from __future__ import annotations
@@ -12,16 +13,22 @@ from urllib.parse import quote, urlsplit
 
 from participant.agents.calls.answer_types import schema_of
 from participant.agents.calls.answers import value_of
-from participant.agents.calls.errors import CallFailed, CallTimeout
+from participant.agents.calls.errors import CallCancelled, CallFailed, CallTimeout
+from participant.agents.cancelling import WhenBusy, check_when_busy
 from participant.agents.steps.rules import nanoseconds
+from participant.logs.inputs import check_token
 from participant.runtime.base.part import Part
 from participant.runtime.control.connection import ControlClient
+from participant.runtime.outside.input_log import Taken
 from participant.runtime.outside.replies import Outcome
 from participant.state.fields import TURN_CONTEXT
-from protocol.calls import ANSWERED, ELSEWHERE, FAILED, NO_REPLY, PENDING, decode_answer
-from protocol.errors import LocalProtocolError, Refused, describe
+from protocol.calls import ANSWERED, CANCELLED, ELSEWHERE, FAILED, NO_REPLY, PENDING, decode_answer
+from protocol.errors import LocalProtocolError, Overloaded, Refused, describe
+from protocol.ids import MessageId, agent_id
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     import aiohttp
 
     from participant.runtime.control.connection import Control
@@ -33,6 +40,8 @@ if TYPE_CHECKING:
 _WAIT_SECONDS: Final = 10
 """One wait. After it a coordinator that has gone silent is given up, and the next one is asked."""
 _PAUSE_SECONDS: Final = 0.2
+_POST_SECONDS: Final = 30
+"""So long an agent's host is looked for. That covers an election, and the restart of a participant."""
 _CONNECTIONS_MAX: Final = 256
 
 
@@ -56,7 +65,32 @@ class OutsideCaller(Part):
         self._session: aiohttp.ClientSession | None = None
         self._coordinator = 0
 
-    async def call(self, agent: str, message: object, *, token: str, seconds: float | None, wanted: Any) -> Any:  # noqa: ANN401 - any type
+    async def take(self, agent: str, message: object, token: str, when_busy: WhenBusy, *, call: bool = False) -> Taken:
+        """See `Participant.ingest`."""
+        if when_busy != "wait":
+            check_when_busy(when_busy)
+            if await self._is_elsewhere(agent):
+                name, version, body = self._gate.encoded(message)
+                document = {"type": name, "version": version, "encoded": base64.b64encode(body).decode(), "call": call}
+                document |= {"token": token, "when_busy": when_busy}
+                found = await self._post(agent, "messages", document, repeatable=bool(token))
+                return Taken(MessageId(bytes.fromhex(found["message"])), found["position"], found["duplicate"])
+        return await self._gate.take(agent, message, token, call=call, when_busy=when_busy)
+
+    async def cancel(self, agent: str, token: str | None) -> bool:
+        """See `Participant.cancel`."""
+        if token is not None:
+            check_token(token)  # an empty one must not hit whatever runs
+        elsewhere = await self._is_elsewhere(agent)
+        # An input for an agent without a host waits here, and the order follows it.
+        if elsewhere and (token is None or self._core.machine.router.reaches(agent)):
+            body = {} if token is None else {"token": token}
+            return bool((await self._post(agent, "cancel", body, repeatable=token is not None))["cancelled"])
+        return bool(await self._gate.cancel(agent, token or ""))
+
+    async def call(
+        self, agent: str, message: object, *, token: str, seconds: float | None, wanted: object, when_busy: WhenBusy
+    ) -> Any:  # noqa: ANN401 - any type
         """See `Participant.call`."""
         core = self._core
         turn = TURN_CONTEXT.get(None)
@@ -73,7 +107,7 @@ class OutsideCaller(Part):
                 await core.lifetime.wait(core.lifetime.member)
                 self._demand_way(agent)
                 outcome = Outcome(PENDING)
-                taken = await self._gate.take(agent, message, token, call=True)
+                taken = await self.take(agent, message, token, when_busy, call=True)
                 while outcome.state == PENDING and not core.lifetime.ended.is_set():
                     found = await self._replies.wait(
                         agent, taken.id, _WAIT_SECONDS, new=not taken.duplicate, token=token
@@ -86,38 +120,79 @@ class OutsideCaller(Part):
             core.lifetime.check()
             raise Refused("ended", f"{core.id} has ended before {agent} has answered. {again}")
         if outcome.answer is None:
-            raise CallFailed(outcome.reason)
+            raise (CallCancelled if outcome.state == CANCELLED else CallFailed)(outcome.reason)
         return value_of(outcome.answer, agent, wanted=wanted, request=type(message), module="__main__")
 
+    async def _is_elsewhere(self, agent: str) -> bool:
+        agent_id(agent)
+        await self._core.lifetime.wait(self._core.lifetime.member)
+        return not self._is_here(agent)
+
+    def _is_here(self, agent: str) -> bool:
+        return agent in self._core.machine.router.shards or self._core.roster.get(agent) is not None
+
     def _demand_way(self, agent: str) -> None:
-        here = agent in self._core.machine.router.shards or self._core.roster.get(agent) is not None
-        if not isinstance(self._control, ControlClient) and not here:
+        if not isinstance(self._control, ControlClient) and not self._is_here(agent):
             raise Refused("no-agent", f"{self._core.id} does not host {agent!r:.200}, and can call only its own agents")
 
-    async def _fetch(self, agent: str, request: bytes, token: str) -> Outcome:
-        """Ask one coordinator. If that does not help, the outcome is pending, with the reason."""
+    async def _post(self, agent: str, path: str, body: Mapping[str, object], *, repeatable: bool) -> dict[str, Any]:
+        """Give something to an agent's host. Unless it is `repeatable`, it is sent again only if it cannot have arrived."""
+        import aiohttp
+
+        loop = asyncio.get_running_loop()
+        end = loop.time() + _POST_SECONDS
+        while True:
+            self._core.lifetime.check()
+            session, url = self._way(agent)
+            try:
+                async with session.post(f"{url}/{path}", json=body, allow_redirects=False) as response:
+                    status, document = response.status, await response.json()
+            except (TimeoutError, aiohttp.ClientError, ValueError) as error:
+                reason = f"coordinator {urlsplit(url).netloc}: {describe(error)}"
+                not_sent = isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError)
+            else:
+                if "error" not in document:
+                    return dict(document)
+                code, reason = document["error"]["code"], document["error"]["message"]
+                not_sent = status == 503 and code != "leader-unreachable"
+                if status < 500:
+                    raise Overloaded(reason) if code == "overloaded" else Refused(code, reason)
+            if not (not_sent or repeatable) or loop.time() >= end:
+                raise Refused("not-reached" if not_sent else "unknown-outcome", f"no answer for {agent}: {reason}")
+            self._coordinator += 1
+            await asyncio.sleep(_PAUSE_SECONDS)
+
+    def _way(self, agent: str) -> tuple[aiohttp.ClientSession, str]:
+        """The session, and the agent's URL at the coordinator that is to be asked."""
         import aiohttp
 
         self._demand_way(agent)
-        control, chosen = self._control, self._coordinator
+        control = self._control
         assert isinstance(control, ControlClient), "checked just now"
-        if self._core.lifetime.ended.is_set():
-            return Outcome(PENDING)
         if self._session is None:
             self._session = aiohttp.ClientSession(
                 connector=aiohttp.TCPConnector(limit=_CONNECTIONS_MAX, ssl=control.tls or True),
                 headers={"Authorization": f"Bearer {self._token}"},
                 timeout=aiohttp.ClientTimeout(sock_connect=2, sock_read=_WAIT_SECONDS + 5),
             )
-        address = urlsplit(control.urls[chosen % len(control.urls)])
+        address = urlsplit(control.urls[self._coordinator % len(control.urls)])
         scheme = "https" if address.scheme in {"https", "wss"} else "http"
-        url = f"{scheme}://{address.netloc}/v1/agents/{quote(agent, safe='')}/replies/{request.hex()}"
+        return self._session, f"{scheme}://{address.netloc}/v1/agents/{quote(agent, safe='')}"
+
+    async def _fetch(self, agent: str, request: bytes, token: str) -> Outcome:
+        """Ask one coordinator. If that does not help, the outcome is pending, with the reason."""
+        import aiohttp
+
+        self._demand_way(agent)
+        if self._core.lifetime.ended.is_set():
+            return Outcome(PENDING)
+        chosen, (session, url) = self._coordinator, self._way(agent)
         try:
             query = {"wait": f"{_WAIT_SECONDS}s", "raw": "1", "called": token}
-            async with self._session.get(url, params=query, allow_redirects=False) as response:
+            async with session.get(f"{url}/replies/{request.hex()}", params=query, allow_redirects=False) as response:
                 document = await response.json()
         except (TimeoutError, aiohttp.ClientError, ValueError) as error:
-            reason = f"coordinator {address.netloc}: {describe(error)}"
+            reason = f"coordinator {urlsplit(url).netloc}: {describe(error)}"
         else:
             if document.get("state") == ANSWERED:
                 return Outcome(ANSWERED, decode_answer(base64.b64decode(document["reply"])))
@@ -125,6 +200,8 @@ class OutsideCaller(Part):
                 return Outcome(PENDING)
             refusal = document.get("error", {})
             reason = refusal.get("message", f"status {response.status}")
+            if refusal.get("code") == "call-cancelled":
+                return Outcome(CANCELLED, reason=reason)
             if refusal.get("code") in {"call-failed", NO_REPLY}:
                 return Outcome(FAILED, reason=reason)
         self._coordinator = chosen + 1

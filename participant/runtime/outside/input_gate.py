@@ -9,19 +9,22 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, TypeVar
 
+from participant.agents.cancelling import Named, WhenBusy, in_the_way, work_of
 from participant.agents.context import encode_envelope, too_long
-from participant.logs.inputs import digests_with, process_message_id, token_message_id
+from participant.logs.inputs import check_token, digests_with, process_message_id, token_hash, token_message_id
 from participant.machine.events import MessageIngested
 from participant.runtime.disk.folder import Life
 from participant.runtime.outside.input_log import InputLog, Taken, TakenInVain, refusal_code
 from participant.runtime.outside.relay import Relay
 from participant.snapshots.takeover import renamed_delivery
+from protocol.calls import CANCEL_TYPE, SIGNAL, encode
 from protocol.control.messages import Ingested
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.errors import RecoveryError, Refused, SnapshotError
-from protocol.ids import agent_id
+from protocol.ids import MessageId, agent_id
 from protocol.limits import MESSAGE_BYTES_MAX, RELAY_END_SECONDS
 
 if TYPE_CHECKING:
@@ -36,9 +39,11 @@ if TYPE_CHECKING:
     from participant.runtime.program import Program
     from participant.runtime.turn_log.log import TurnLog
     from protocol.control.messages import Ingest
-    from protocol.ids import MessageId
+    from protocol.ids import AgentId
 
 log = logging.getLogger("cleancut.participant")
+
+_T = TypeVar("_T")
 
 
 class InputGate:
@@ -109,11 +114,60 @@ class InputGate:
 
     # --- from users and coordinators ----------------------------------------------------------------------------------
 
-    async def take(self, agent: str, message: object, token: str, *, call: bool = False) -> Taken:
+    async def take(
+        self, agent: str, message: object, token: str, *, call: bool = False, when_busy: WhenBusy = "wait"
+    ) -> Taken:
         """See `Participant.ingest`. With `call`, the agent keeps its reply."""
         self._demand_room(agent)
         name, version, body = self._program.registry.encode(message)
-        return await self._take(agent, name, -version if call else version, body, token)
+        return await self._take(agent, name, -version if call else version, body, token, when_busy)
+
+    async def cancel(self, agent: str, token: str) -> bytes:
+        """See `Participant.cancel`. Returns the id of the message, if that runs or waits here."""
+        self._demand_staying()
+        core, target, found = self._core, agent_id(agent), b""
+        if token:
+            check_token(token)
+
+        def work() -> dict[bytes, int]:
+            unrouted = [message for message, _ in core.machine.router.unrouted if message.target == target]
+            messages = work_of(core.roster.get(target), (*unrouted, *self._coming(target)))
+            return {message.id: message.commits for message in messages}
+
+        def cancels() -> list[Named]:
+            nonlocal found
+            here = work()
+            named = token_message_id(token_hash(core.cluster_identity(), token)) if token else next(iter(here), b"")
+            found = named if named in here else b""
+            # The stop button may overtake its input.
+            return [(named, here.get(named, 0))] if found or (token and self._had(MessageId(named)) is None) else []
+
+        def enters() -> None:
+            nonlocal found
+            if found not in work():
+                found = b""  # its turn has ended while the order was written
+
+        if (refusal := core.machine.refusal(target, 0)) is not None:
+            raise refusal
+        if self.log is None:
+            self._order_volatile(target, cancels())
+        else:
+            await self._logged(self.log.add_order(target, cancels, enters))
+        return found
+
+    def _coming(self, target: AgentId) -> list[Envelope]:
+        return [] if self.log is None else self.log.coming(target)
+
+    def _in_the_way(self, target: AgentId, when_busy: WhenBusy) -> list[Named]:
+        return in_the_way(target, self._core.roster.get(target), self._coming(target), when_busy)
+
+    def _order_volatile(self, target: AgentId, named: list[Named]) -> None:
+        if named:
+            self._enter_volatile(target, CANCEL_TYPE, SIGNAL, encode(named))
+
+    def encoded(self, message: object) -> tuple[str, int, bytes]:
+        """Registered name and version of a message's type, and its body."""
+        return self._program.registry.encode(message)
 
     def take_volatile(self, agent: str, message: object) -> None:
         """See `Participant.ingest_nowait`."""
@@ -128,8 +182,14 @@ class InputGate:
         """
         ignored: list[str] = []
         try:
-            name, version, body = self._program.registry.encode_json(asked.name, asked.version, asked.body, ignored)
-            taken = await self._take(asked.agent, name, -version if asked.call else version, body, asked.token)
+            if asked.name == CANCEL_TYPE:
+                found = await self.cancel(asked.agent, asked.token)
+                return Ingested(session=asked.session, request=asked.request, message=found.hex())
+            name, version, body = asked.name, asked.version, asked.body
+            if not asked.encoded:
+                name, version, body = self._program.registry.encode_json(name, version, body, ignored)
+            version = -version if asked.call else version
+            taken = await self._take(asked.agent, name, version, body, asked.token, asked.when_busy)
         except SnapshotError as error:
             code = refusal_code(error)
             if not code:
@@ -145,40 +205,50 @@ class InputGate:
             ignored=tuple(ignored),
         )
 
-    async def _take(self, agent: str, name: str, version: int, body: bytes, token: str) -> Taken:
+    async def _take(self, agent: str, name: str, version: int, body: bytes, token: str, when_busy: WhenBusy) -> Taken:
         self._demand_room(agent)
+        target = agent_id(agent)
+        cancels = None if when_busy == "wait" else partial(self._in_the_way, target, when_busy)
         if self.log is None:
             if token:
                 raise Refused(
                     "no-input-log",
                     f"{self._core.id} keeps no input: give it a folder for local files (local=...) to use tokens",
                 )
+            if cancels is not None:
+                self._order_volatile(target, cancels())
             return self._enter_volatile(agent, name, version, body)
-        target = agent_id(agent)
         refusal = self._core.machine.refusal(target, len(body))
         if refusal is not None:
             raise refusal
-        self.taking += 1
-        try:
-            taken = await self.log.add(target, name, version, body, token=token)
-        finally:
-            self.taking -= 1
-            self._taken()
-        self._core.lifetime.check()
+        taken = await self._logged(self.log.add(target, name, version, body, token=token, cancels=cancels))
         if taken.duplicate and (sentence := self._about(target, taken.id)):
             log.warning("input with token %a: %s", token, sentence)
             taken = TakenInVain(*taken)
             taken.dead_letter = sentence
         return taken
 
+    async def _logged(self, adding: Awaitable[_T]) -> _T:
+        self.taking += 1
+        try:
+            added = await adding
+        finally:
+            self.taking -= 1
+            self._taken()
+        self._core.lifetime.check()
+        return added
+
     def _demand_room(self, agent: str) -> None:
         """Raise if no input can be taken now. This comes first, so that a refused input has had no effect."""
+        self._demand_staying()
+        self._backpressure.demand_room(agent)
+
+    def _demand_staying(self) -> None:
         core = self._core
         core.lifetime.check()
         machine = core.machine
         if core.lifetime.ended.is_set() or machine.leaving or machine.suspending or self.closed:
             raise Refused("leaving", f"{core.id} is leaving the cluster and takes no input")
-        self._backpressure.demand_room(agent)
 
     # --- to the machine -----------------------------------------------------------------------------------------------
 

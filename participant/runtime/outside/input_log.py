@@ -47,6 +47,7 @@ from participant.logs.recovery import LogIdentity, LogMap
 from participant.runtime.base.part import Part
 from participant.runtime.disk.durable_log import DurableLog
 from participant.runtime.disk.group_commit import GroupCommit
+from protocol.calls import CANCEL_TYPE, SIGNAL
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.errors import (
     ConfigError,
@@ -64,6 +65,7 @@ from protocol.system.failpoints import fp
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
+    from participant.agents.cancelling import Named
     from participant.logs.inputs import InputDigests
     from participant.machine.events import Delivery
     from participant.runtime.disk.folder import Life, LocalFolder
@@ -166,6 +168,8 @@ class InputLog(Part):
         self._waiting: deque[tuple[int, InputRecord, Delivery]] = deque()
         """Inputs that were written, and have not entered. They may not be durable yet."""
         self._waiting_bytes = 0
+        self._ordering: dict[int, Callable[[], None]] = {}
+        """By position: see `add_order`."""
         self._held = True
         """No input enters, because older input may have to enter first."""
         self._entering = False
@@ -199,6 +203,11 @@ class InputLog(Part):
     def busy(self) -> bool:
         """Whether the log has input that must still enter."""
         return not self._closed and (self._entering or (not self._held and bool(self._waiting)))
+
+    @property
+    def orders_ahead(self) -> bool:
+        """Whether an order to cancel is still to enter again. No turn may begin until then, since it may be the one."""
+        return self._entering and self.position < self._index.last_order
 
     @property
     def size(self) -> int:
@@ -515,7 +524,16 @@ class InputLog(Part):
 
     # --- input --------------------------------------------------------------------------------------------------------
 
-    async def add(self, target: AgentId, type_name: str, version: int, body: bytes, *, token: str = "") -> Taken:
+    async def add(
+        self,
+        target: AgentId,
+        type_name: str,
+        version: int,
+        body: bytes,
+        *,
+        token: str = "",
+        cancels: Callable[[], list[Named]] | None = None,
+    ) -> Taken:
         """Take an input. When this returns, the input is durable and has entered.
 
         Args:
@@ -524,6 +542,7 @@ class InputLog(Part):
             version: Registered version.
             body: Encoded message.
             token: The client's token; "": none.
+            cancels: Names the messages that are cancelled for this input, or raises. It is not asked for a repetition.
 
         Raises:
             Refused: ``token-conflict``: the token came before with something else. ``ended``: the log was closed
@@ -535,9 +554,7 @@ class InputLog(Part):
         if token:
             check_token(token)
         digests = (self._digests if token else digests_as_sent)(target, type_name, version, body)
-        await self._open.wait()
-        if self._closed:
-            raise Refused("ended", f"{self._participant} has ended")
+        await self._wait_open()
         hashed = token_hash(self._cluster(), token) if token else b""
         identity = token_message_id(hashed) if hashed else None
         if identity is not None:
@@ -546,22 +563,50 @@ class InputLog(Part):
                 await self._group.wait_durable(known.position)
                 self._counts["duplicates"] += 1
                 return Taken(identity, known.position, duplicate=True)
-        number = self._log.next
         identity = identity or self._mint()
-        envelope = Envelope(identity, OUTSIDE, target, type_name, version, body, self._index.taken_in(number))
+        envelope = Envelope(identity, OUTSIDE, target, type_name, version, body, self._index.taken_in(self._log.next))
         data = encode_envelope(envelope)
         if len(data) > MESSAGE_BYTES_MAX:
             raise too_long(type_name, len(data))
         self._check_room(len(data))
-        record = InputRecord(hashed, digests[0], data)
-        appended = self._group.append(encode_record(record))
-        assert appended == number, "nothing runs in between"
-        self._index.apply(number, record)
-        self._waiting.append((number, record, (envelope, data)))
-        self._waiting_bytes += len(data)
+        if cancels is not None and (named := cancels()):
+            self._append_order(target, named)
+        number = self._append(InputRecord(hashed, digests[0], data), envelope)
         await self._group.wait_durable(number)
         self._counts["taken"] += 1
         return Taken(identity, number, duplicate=False)
+
+    async def add_order(self, target: AgentId, cancels: Callable[[], list[Named]], enters: Callable[[], None]) -> None:
+        """As `add`, for an order to cancel. `cancels` is asked when it can be written, and `enters` just before it enters."""
+        await self._wait_open()
+        if named := cancels():
+            self._check_room(0)
+            number = self._append_order(target, named)
+            self._ordering[number] = enters
+            try:
+                await self._group.wait_durable(number)
+            finally:
+                del self._ordering[number]
+
+    def coming(self, target: AgentId) -> list[Envelope]:
+        """The inputs for an agent that wait for the disk."""
+        return [message for _, _, (message, _) in self._waiting if message.target == target]
+
+    async def _wait_open(self) -> None:
+        await self._open.wait()
+        if self._closed:
+            raise Refused("ended", f"{self._participant} has ended")
+
+    def _append_order(self, target: AgentId, named: list[Named]) -> int:
+        order = Envelope(self._mint(), OUTSIDE, target, CANCEL_TYPE, SIGNAL, encode_record(named))
+        return self._append(InputRecord(b"", b"", encode_envelope(order)), order)
+
+    def _append(self, record: InputRecord, message: Envelope) -> int:
+        number = self._group.append(encode_record(record))
+        self._index.apply(number, record)
+        self._waiting.append((number, record, (message, record.envelope)))
+        self._waiting_bytes += len(record.envelope)
+        return number
 
     def _known_here(self, identity: MessageId, digests: tuple[bytes, ...]) -> Known | None:
         had = self._had(identity)
@@ -596,6 +641,8 @@ class InputLog(Part):
 
     def _enter(self, position: int, record: InputRecord, delivery: Delivery) -> None:
         self.position = position
+        if position in self._ordering:
+            self._ordering[position]()
         self._enters(delivery, self._index.taken_in(position))
 
     # --- epochs -------------------------------------------------------------------------------------------------------

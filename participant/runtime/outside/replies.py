@@ -23,7 +23,7 @@ from participant.machine.events import EpochWanted
 from participant.runtime.base.part import Part
 from participant.runtime.outside.stored_replies import StoredReplies
 from participant.state.encoding.protobuf import is_protobuf, protobuf_to_json
-from protocol.calls import ANSWERED, ELSEWHERE, FAILED, NO_REPLY, NO_REPLY_REASON, PENDING, encode
+from protocol.calls import ANSWERED, CANCELLED, ELSEWHERE, FAILED, NO_REPLY, NO_REPLY_REASON, PENDING, encode
 from protocol.control.answered import AnsweredCall, AnsweredCalls, undone_lines
 from protocol.control.messages import Consulted
 from protocol.epochs.contents import decode_value
@@ -171,7 +171,7 @@ class Replies(Part):
             return Outcome(PENDING)
         answer = None if host.replies is None else host.replies.get(request)
         if answer is not None:
-            return Outcome(ANSWERED, answer)
+            return _outcome(agent, answer)
         if letter := host.letters.get(request):
             return Outcome(FAILED, reason=failure_sentence(agent, request, letter.reason))
         if new or core.machine.inputs.digest(request) is None or _waits_at(host, request):
@@ -263,7 +263,7 @@ class Replies(Part):
         """An agent ends, and these calls with it. Callers get some time to fetch its last replies."""
         answers = () if host.replies is None else host.replies.newest()
         outcomes = {
-            each.request: Outcome(ANSWERED, each)
+            each.request: _outcome(host.id, each)
             for each in answers
             if not awaited_only or each.request in self._waiting
         }
@@ -339,6 +339,12 @@ class Replies(Part):
         for request in requests:
             for news in self._waiting.get(request, ()):
                 news.set()
+
+
+def _outcome(agent: str, answer: Answer) -> Outcome:
+    if answer.reason == CANCELLED:
+        return Outcome(CANCELLED, reason=failure_sentence(agent, answer.request, CANCELLED))
+    return Outcome(ANSWERED, answer)
 
 
 def _waits_at(host: AgentHost, request: bytes) -> bool:

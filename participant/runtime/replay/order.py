@@ -7,6 +7,7 @@ Rules:
       run out before. All else is held back, so no time limit runs out that did not before.
     * If something is held back, and the turn neither comes to the next sight nor has anything else to do, that sight
       is passed over.
+    * A cancellation comes after all ends that are recorded, and before all that is new.
     * A handler that goes straight gets its ends at once.
 """
 
@@ -20,6 +21,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakValueDictionary
 
+from participant.agents.cancelling import MARK
 from participant.agents.trail import LIMIT, PAUSE, Sight
 from protocol.limits import PAUSES_RECORDED_MAX, REPLAY_PATIENCE_SECONDS, SIGHTS_MAX
 
@@ -95,6 +97,10 @@ class Order:
         """Called once, when no call is open and the tasks have come to rest, or when the order is closed."""
         self.lanes: WeakValueDictionary[str, asyncio.Task[Any]] | None = None
         """The tasks that the handler has started, by their lanes."""
+        self.unseen: Callable[[], set[Position]] = set
+        """The recorded ends that a cancelled turn has not come to."""
+        self.may_commit: Callable[[], bool] = bool
+        """Whether a cancelled turn had come past the commit that it waits for."""
         self._ready: dict[Position, Wait] = {}
         self._ranked: dict[Position, Wait] = {}
         self._pauses: Counter[str] = Counter()
@@ -207,6 +213,7 @@ class Order:
         self._seen, self.trail, self.begun, self._stuck_since = seen, None, 0, None
         self.insists = self._strayed = self._raced_early = False
         self._pauses.clear()
+        self._ready.pop(MARK, None)
         self._give_all()
 
     def _give_all(self) -> None:
@@ -249,7 +256,7 @@ class Order:
         """Let some of the turn go on. Returns False if none of it can yet."""
         if self._unstall(condition=True):
             return True
-        if self.at_rest is not None and not self.calls and not self.unplaced:
+        if self.at_rest and not (self.calls or self.unplaced) and (MARK not in self._ready or self.may_commit()):
             at_rest, self.at_rest = self.at_rest, None
             at_rest()
             return False
@@ -264,8 +271,16 @@ class Order:
         if self.unplaced:
             return self._when_stuck(trail, self._place)
         if self._ready:
-            return self._give_new(list(self._ready.values()))
+            return self._give_cancelled(trail) if MARK in self._ready else self._give_new(list(self._ready.values()))
         return bool(self.stalled) and self._when_stuck(trail, partial(self._unstall, condition=False))
+
+    def _give_cancelled(self, trail: Trail) -> bool:
+        cancel, unseen = partial(self._give_new, [self._ready[MARK]]), self.unseen()
+        if not unseen:
+            return cancel()
+        if others := [wait for wait in self._ready.values() if wait.of != MARK]:
+            return self._give_new(others)
+        return self._when_stuck(trail, cancel, expects=not unseen.isdisjoint(self.calls))
 
     def _next_of(self, trail: Trail) -> bool:
         batch = trail.batch()
@@ -372,12 +387,13 @@ class Order:
             else:
                 self._pauses.clear()
                 raced = bool(wait.error) or len(self.calls) > 1 or (wait.racy and (wait.limited or bool(self.timers)))
+                raced = raced or wait.of is MARK
             sight = Sight(wait.of, self.begun, raced, joins, wait.error, wait.seconds)
             self.trail.add(sight)
             joins = True
             if raced:
                 raced_sights.append(sight)
-        if raced_sights and not self.begun:
+        if raced_sights and not self.begun and raced_sights[0].of is not MARK:
             # Most such turns never make a call, and then need no page.
             self.trail.due, self._raced_early = due, True
         elif raced_sights:

@@ -12,6 +12,7 @@ from zlib import crc32
 import msgspec
 
 from participant.agents.calls.errors import CallFailed
+from participant.agents.cancelling import MARK, later_turns
 from participant.agents.failures.failed_steps import round_of
 from participant.agents.lanes import LANE, NO_LANE
 from participant.agents.steps.errors import decode_error, encode_error
@@ -20,9 +21,10 @@ from participant.agents.steps.owners import is_gone
 from participant.agents.steps.rules import Parking, QuestionExpired, StepFailed, TurnSteps
 from participant.agents.trail import LIMIT, PAUSE, Made, Page, Trail, Traits, decode_page, decode_traits
 from participant.effects.entries import WITHDRAWN, Kind, State, in_step, plain_name, step_around
+from participant.runtime.replay.cancellation import Cancellation
 from participant.runtime.replay.order import Order, Wait
-from protocol.calls import CALL
-from protocol.epochs.journal import TRAIL
+from protocol.calls import CALL, CANCELLED, decode_note
+from protocol.epochs.journal import CANCEL, TRAIL
 from protocol.errors import LocalProtocolError, SnapshotError
 
 if TYPE_CHECKING:
@@ -105,6 +107,9 @@ class Run:
         """Of the calls of earlier runs that the effect ledger has."""
         self._ranks: dict[Position, tuple[int, bytes]] = {}
         """Calls that have ended before: in which order, and their intents."""
+        self._ended: set[Position] = set()
+        """The same, with calls to other agents."""
+        self.cancellation: Cancellation | None = None
         self._ending: set[asyncio.Task[Any]] = set()
         """Tasks of steps and questions that were given up."""
         self._failed: set[Position] = set()
@@ -137,6 +142,8 @@ class Run:
         run.order, self.order = self.order, run.order
         self.order.trail, self.order.closed = run.order.trail, True
         run.order.begin_anew(run._seen)
+        if self.cancelled:
+            run.cancel(seen=True)
 
     def go_on(self) -> None:
         """The turn after a commit has begun. Timers from before it may race, and the trail says which comes first."""
@@ -186,6 +193,8 @@ class Run:
             trail, self.matcher = Trail([], [], failures, self._past), Matcher((), by_order=True)
         self.order.trail = trail
         trail.turn_id, trail.name = self._context.turn_id, in_step("", self._context.within)
+        if MARK in trail.ahead:
+            self.cancel()  # the order may still be on its way
         unread, self._unread = self._unread, []
         for begun in unread:
             self._place(begun)
@@ -221,6 +230,7 @@ class Run:
                 known[position] = made
                 trail.calls.append(made)
         self._ranks = {position: (rank, intent) for rank, (position, intent) in enumerate(ends.items())}
+        self._ended.update(ends, ((CALL, "", 0, step.key) for step in journal.values() if _has_answer(step)))
         self._followed = len(trail.sights)
         self._same_page = bool(pages) or any(page.past == self._past for page in in_ledger)
         self.order.insists = any(
@@ -254,6 +264,60 @@ class Run:
             return same or is_gone(traits.owner, plain_name(made.position[1]))
 
         return self.matcher.left_over(counts)
+
+    # --- cancelling ---------------------------------------------------------------------------------------------------
+
+    def cancel(self, *, seen: bool = False) -> None:
+        """The turn's message is cancelled. The handler learns that when it has come as far as it had before."""
+        caller = self._host.caller
+        if self.cancellation is None and caller is not None:
+            interrupt = partial(caller.interrupt, self._context)
+            self.cancellation = Cancellation(self.order, self._ended, interrupt, seen=seen)
+            self.order.may_commit = self._may_commit
+            if not seen:
+                self.read()
+
+    def _may_commit(self) -> bool:
+        if self.is_behind():
+            return True  # the handler has started from its top, and is on its way to where it was
+        turn = self._host.turn
+        if MARK in self.trail.ahead or self._ledger is None or turn is None:
+            return False
+        return any(self._ledger.earlier(self._host, later) for later in later_turns(self._host, turn.envelope))
+
+    @property
+    def cancelled(self) -> bool:
+        """See `TurnRun`."""
+        return self.cancellation is not None and self.cancellation.seen
+
+    def holds(self, begun: Begun) -> bool:
+        """Whether a call must not go on, because the turn is cancelled and its handler does not know that yet."""
+        if self.cancellation is None or not self.cancellation.holds(begun):
+            return False
+        # After a rollback a call to an agent is made again, and steps that were done may rest on its answer.
+        return begun.call is not None or MARK in self.trail.ahead or not self.order.unseen()
+
+    async def hold(self, begun: Begun) -> None:
+        """Wait while `holds` says so."""
+        assert self.cancellation is not None, "it holds the call"
+        future = self.cancellation.hold(begun)
+        self.calls.futures.append(future)
+        await future
+
+    def has_come_further(self) -> bool:
+        """Whether a later attempt than this one has come further, before a rollback undid both."""
+        trail = self.order.trail
+        if trail is None or self.cancelled:
+            return False
+        return MARK in trail.ahead or (trail.failures >= self._context.attempt and bool(self.order.unseen()))
+
+    def cancel_earlier(self) -> bool:
+        """Have the next run cancelled at the last wait of this one. Returns False if there was none."""
+        trail = self.order.trail
+        if trail is None or not trail.at or MARK in trail.ahead or self.calls.parking is not None:
+            return False
+        trail.replace_last(MARK)
+        return True
 
     # --- calls --------------------------------------------------------------------------------------------------------
 
@@ -505,7 +569,7 @@ class Run:
     def _seen(self, sights: list[Sight]) -> None:
         if self._ledger is not None and self.order.trail is not None:
             # The effect ledger has the order of results by their times, so these need no sync of their own.
-            durable = any(sight.error or sight.of[0] in {LIMIT, CALL} for sight in sights)
+            durable = any(sight.error or sight.of[0] in {LIMIT, CALL, CANCEL} for sight in sights)
             self._ledger.keep_soon(self._context, self.order.trail, durable=durable)
 
     @property
@@ -596,6 +660,14 @@ def run_of(context: Context) -> Run:
 def is_busy(context: Context) -> bool:
     """Whether a turn goes on by itself, although its calls only wait."""
     return context.run is not None and cast("Run", context.run).order.busy
+
+
+def _has_answer(step: FinishedStep) -> bool:
+    """Whether this is a call that has ended, and not by a cancellation, which may have been that of its own turn."""
+    if step.kind != CALL or step.state == "open":
+        return False
+    answer = decode_note(step.result).answer
+    return answer is None or answer.reason != CANCELLED
 
 
 def _pages(encoded: Iterator[bytes]) -> list[Page]:

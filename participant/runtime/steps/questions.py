@@ -120,9 +120,8 @@ class Questions:
             lambda: self._ledger.backend.end(token, self._ledger.fence(), b"", State.DONE, result=data)
         )
         if found.entry.reason == WITHDRAWN:
-            raise Refused(
-                "no-question", f"question {token} was withdrawn: its turn asks another one, with another token"
-            )
+            why = "its turn was cancelled, or asks another one, with another token"
+            raise Refused("no-question", f"question {token} was withdrawn: {why}")
         self.ended(found.entry)
         for host in self._hosts:
             _unlist(host, token)

@@ -2,7 +2,7 @@
 
 A step's function runs in a task of its own. If its turn is cancelled or fails meanwhile, the task goes on, and its end
 is recorded. When the turn comes to this place again, it joins the task or finds the result. Only the end of the
-participant cancels the task.
+participant cancels the task, unless the step is `repeatable` (`participant.runtime.steps.stopping`).
 
 If the ledger does not answer, it is asked again as long as the turn lasts. Meanwhile this agent waits, and others go
 on. If the ledger is broken for good, or says that this process is a zombie, the participant ends.
@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 import msgspec
 
 from participant.agents.failures.failed_steps import in_the_way, next_round, round_of
+from participant.agents.inner import top_of
 from participant.agents.steps.owners import with_class
 from participant.agents.steps.rules import (
     AskCall,
@@ -41,6 +42,7 @@ from participant.runtime.steps.ledger_client import LedgerClient, LedgerListener
 from participant.runtime.steps.left_over import LEFT_OVER, LeftOver
 from participant.runtime.steps.places import Places
 from participant.runtime.steps.questions import Questions
+from participant.runtime.steps.stopping import Stopper
 from participant.runtime.steps.trails import Trails
 from protocol.errors import ConfigError, FencedError, LimitExceeded, Refused, StoreError
 from protocol.limits import ROLLBACK_TOLD_SECONDS, TURN_RESULTS_BYTES_MAX
@@ -133,6 +135,9 @@ class StepRunner(Part):
         self.trails = Trails(self._ledger, self._places, cluster, self.spawn)
         self._running: dict[str, asyncio.Task[FinishedStep]] = {}
         """Tasks of steps that run, by token."""
+        self._repeatable: set[str] = set()
+        """Those among them that may be stopped."""
+        self.stopper = Stopper(self._ledger, self._running, self.spawn)
         self._ends: dict[asyncio.Task[FinishedStep], list[asyncio.Future[None]]] = {}
         """What the turns await that wait for such a task."""
         self._late: set[str] = set()
@@ -170,13 +175,16 @@ class StepRunner(Part):
     def ask(self, context: Context, calls: TurnSteps, call: AskCall) -> Awaitable[Any]:
         """See `Steps.ask`."""
         run = run_of(context)
-        return run.through(run.begin(call), functools.partial(self._ask, context, calls, call))
+        begun = run.begin(call)
+        return run.through(begun, functools.partial(self._ask, context, calls, call, begun))
 
     def turn_over(self, context: Context, calls: TurnSteps, *, done: bool) -> None:
         """See `Steps.turn_over`."""
         self._waiting.pop(context, None)
         for future in calls.futures:
             future.cancel()
+        for token in sorted(self._repeatable & calls.tokens.keys()) if done and self._repeatable else ():
+            self._stop(token)
         if calls.timed_out:
             self._late.update(calls.tokens.keys() & self._running.keys())
         self.trails.turn_over(context)
@@ -462,6 +470,8 @@ class StepRunner(Part):
             if finished is not None:
                 self._caller.counts["steps_replayed"] += 1
             while finished is None:
+                if run.cancellation is not None and run.holds(begun):
+                    await self._hold(host, context, calls, call, begun)
                 token, unclear = call.place, ""
                 if host.undone is not None:
                     token, unclear = await self._places.token(host, context, call)
@@ -481,7 +491,7 @@ class StepRunner(Part):
                 if finished.state != State.DONE and await self._begun_anew(host, context, calls, call, finished):
                     finished = None
             if finished.intent != call.intent:
-                await self._accept_divergence(context, calls, call, token, finished.shown)
+                await self._accept_divergence(context, calls, call, token, finished.shown, begun)
             calls.result_bytes += len(finished.result)
             if calls.result_bytes > TURN_RESULTS_BYTES_MAX:
                 raise LimitExceeded(
@@ -491,8 +501,31 @@ class StepRunner(Part):
             self._keep(host, context, call, finished)
             result = outcome_of(finished, call.result, host.id)
             return result if call.codec is None else call.codec.decode(result)
+        except asyncio.CancelledError:
+            # After a rollback the turn comes to the step again, and so the step goes on.
+            cancelled = top_of(context).cancelled
+            if (token in self._repeatable and (cancelled or not context.closed)) or (
+                cancelled and token in self._caller.inner
+            ):
+                self._stop(token)
+            elif cancelled:
+                self.stopper.abandon(token, repeatable=call.repeatable)
+            raise
         finally:
             self._leave(context, calls)
+
+    async def _hold(self, host: AgentHost, context: Context, calls: TurnSteps, call: Call, begun: Begun) -> None:
+        """See `Run.holds`. The call keeps what an earlier run has begun at its place, and takes no result of another turn."""
+        run = run_of(context)
+        if call.position in run.tokens:
+            calls.come_to(call.place, (await self._places.token(host, context, call))[0])
+        if run.holds(begun):
+            await run.hold(begun)
+
+    def _stop(self, token: str) -> None:
+        if token in self._running and all(context.closed for context, _ in self._waiters.get(token, ())):
+            self.stopper.stop(token, self._running[token])
+            self._let_go(token)
 
     def _take_longer_name(
         self, host: AgentHost, context: Context, calls: TurnSteps, call: StepCall, taken: str
@@ -581,11 +614,14 @@ class StepRunner(Part):
     ) -> asyncio.Task[FinishedStep]:
         task = asyncio.get_running_loop().create_task(work, name=f"step {call.name}")
         self._running[token], self._ends[task] = task, []
+        if call.repeatable:
+            self._repeatable.add(token)
         task.add_done_callback(functools.partial(self._performed, token))
         return task
 
     def _let_go(self, token: str) -> None:
         task = self._running.pop(token)
+        self._repeatable.discard(token)
         self._late.discard(token)
         self._doing.pop(token, None)
         self._waiters.pop(token, None)
@@ -632,6 +668,7 @@ class StepRunner(Part):
                 ended.set_result(None)
         if self._running.get(token) is task:
             del self._running[token]
+            self._repeatable.discard(token)
             self._doing.pop(token, None)
             self._caller.elsewhere.discard(token)
             self._waiters.pop(token, None)
@@ -644,7 +681,7 @@ class StepRunner(Part):
     # --- what diverges ------------------------------------------------------------------------------------------------
 
     async def _accept_divergence(
-        self, context: Context, calls: TurnSteps, call: StepCall | AskCall, token: str, shown: str
+        self, context: Context, calls: TurnSteps, call: StepCall | AskCall, token: str, shown: str, begun: Begun | None
     ) -> None:
         """Return if a step that has diverged may take its recorded end.
 
@@ -657,6 +694,9 @@ class StepRunner(Part):
         known = await self._ledger.ask(lambda: self.backend.entry(token))
         if known is not None and known.accepted == call.intent:
             return
+        run = run_of(context)
+        if begun is not None and run.cancellation is not None and not run.cancelled:
+            await run.hold(begun)  # nobody need decide for a turn that is cancelled
         if call.diverged == "ask" and await self._ask_divergence(context, calls, call, token, shown) == "replay":
             await self._ledger.ask(lambda: self.backend.accept(token, self._ledger.fence(), call.intent))
             return
@@ -695,12 +735,14 @@ class StepRunner(Part):
 
     # --- questions ----------------------------------------------------------------------------------------------------
 
-    async def _ask(self, context: Context, calls: TurnSteps, call: AskCall) -> Any:  # noqa: ANN401 - the answer's own type
+    async def _ask(self, context: Context, calls: TurnSteps, call: AskCall, begun: Begun | None = None) -> Any:  # noqa: ANN401 - the answer's own type
         host = self._begin(context, calls, call)
         token = call.place
         try:
             finished = host.journals.get(context.turn_id, {}).get(call.position)
             while finished is None:
+                if begun is not None and run_of(context).holds(begun):
+                    await self._hold(host, context, calls, call, begun)
                 token, _ = await self._places.token(host, context, call)
                 calls.come_to(call.place, token)
                 finished = await self._keyed_otherwise(host, context, calls, call, token)
@@ -709,10 +751,15 @@ class StepRunner(Part):
                 if await self._begun_anew(host, context, calls, call, finished):
                     finished = None
             if finished.intent != call.intent:
-                await self._accept_divergence(context, calls, call, token, finished.shown)
+                await self._accept_divergence(context, calls, call, token, finished.shown, begun)
             self._keep(host, context, call, finished)
             host.questions.pop(token, None)
             return outcome_of(finished, call.answer, host.id)
+        except asyncio.CancelledError:
+            if top_of(context).cancelled:
+                host.questions.pop(token, None)
+                self.stopper.abandon(token)
+            raise
         finally:
             self._leave(context, calls)
 

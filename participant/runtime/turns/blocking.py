@@ -66,6 +66,9 @@ class _HandlerThread(threading.Thread):
         self._requests: SimpleQueue[_Request | None] = SimpleQueue()
         self._answer: Future[Any] = Future()
         self._abandoned = False
+        self.in_call = False
+        self.interrupted = False
+        """Its turn is cancelled, and the handler has not been told yet."""
         self.error: BaseException | None = None
         """What the handler raised."""
 
@@ -130,19 +133,35 @@ class BlockingTurns:
             thread.abandon()
         if thread.error is not None:
             raise thread.error
+        if thread.interrupted:
+            raise asyncio.CancelledError
+
+    def interrupt(self, host: AgentHost) -> bool:
+        """Have a handler's next call raise `asyncio.CancelledError`. Returns False if its task is to be cancelled instead."""
+        thread = self._running.get(host)
+        if thread is not None:
+            thread.interrupted = True
+        return thread is not None and not thread.in_call
 
     async def _serve(self, thread: _HandlerThread, request: _Request, context: Context) -> _Request | None:
         """Make one call for a handler, and wait for its next request. It takes no room while it waits for the call."""
         result, failure = None, None
+        thread.in_call = True
         try:
+            if thread.interrupted:
+                raise asyncio.CancelledError  # noqa: TRY301 - as if the call had
             result = await request.call()
         except GeneratorExit:
             raise
         except BaseException as error:
             task = asyncio.current_task()
+            if thread.interrupted and task is not None:
+                thread.interrupted = False
+                task.uncancel()
             if context.closed or task is None or task.cancelling():
                 raise
             failure = error
+        thread.in_call = False
         async with self._room:
             if failure is None:
                 request.answer.set_result(result)

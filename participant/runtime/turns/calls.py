@@ -20,14 +20,25 @@ from participant.agents.calls import journal as call_journal
 from participant.agents.calls.answer_types import schema_of
 from participant.agents.calls.answers import failure_sentence, signal, value_of
 from participant.agents.calls.circles import Probe, Prober, Wait, decode_probe, oldest_by_target, shown_circle
-from participant.agents.calls.errors import CallDeadlock, CallFailed, CallTimeout
+from participant.agents.calls.errors import CallCancelled, CallDeadlock, CallFailed, CallTimeout
 from participant.agents.calls.journal import Places, Request
 from participant.agents.context import too_long
 from participant.agents.inner import top_of
 from participant.effects.entries import intent_digest
 from participant.runtime.replay.run import Begun, is_busy, run_of
 from participant.runtime.turns.other_threads import OtherThreads
-from protocol.calls import ANSWER_TYPE, CALL, PROBE_TYPE, Answer, CallNote, decode_note, encode, noted
+from protocol.calls import (
+    ANSWER_TYPE,
+    CALL,
+    CANCEL_TYPE,
+    CANCELLED,
+    PROBE_TYPE,
+    Answer,
+    CallNote,
+    decode_note,
+    encode,
+    noted,
+)
 from protocol.control.alerts import DEADLOCK, Alert, one_line
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.epochs.journal import TRAIL, FinishedStep
@@ -43,18 +54,21 @@ from protocol.limits import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
+    from collections.abc import Awaitable, Callable, Iterable, Iterator
 
     from participant.agents.context import CallSettings, Context
     from participant.agents.failures.policies import DeadLettered
     from participant.agents.host import AgentHost
     from participant.machine.events import Delivery
     from participant.runtime.base.clock import Cancellable, Clock
+    from participant.runtime.turns.cancelling import Cancelling
     from protocol.ids import AgentId
 
 log = logging.getLogger("cleancut.participant.turns")
 
-_ERRORS: Final[dict[str, type[Exception]]] = {cls.__name__: cls for cls in (CallFailed, CallDeadlock, CallTimeout)}
+_ERRORS: Final[dict[str, type[Exception]]] = {
+    cls.__name__: cls for cls in (CallFailed, CallCancelled, CallDeadlock, CallTimeout)
+}
 _CALL_NS: Final = CALL_SECONDS * 1_000_000_000
 _CAUSES_MAX: Final = 16
 
@@ -126,9 +140,17 @@ class CallRunner:
         clock: The participant's clock.
         send: Gives messages to the machine, and has the log written. It is never called within a step of the machine.
         in_handler: Whether the running code is a handler itself, and no task that a handler has started.
+        cancelling: Carries out orders to cancel.
     """
 
-    def __init__(self, clock: Clock, send: Callable[[list[Delivery]], None], in_handler: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        clock: Clock,
+        send: Callable[[list[Delivery]], None],
+        in_handler: Callable[[], bool],
+        cancelling: Cancelling,
+    ) -> None:
+        self._cancelling = cancelling
         self.around = Surroundings(clock)
         self.threads = OtherThreads()
         self.commit: Callable[[Context], Awaitable[None]]
@@ -199,6 +221,20 @@ class CallRunner:
 
         return run.through(begun, until_its_end)
 
+    def interrupt(self, context: Context) -> None:
+        """See `Caller`."""
+        host = cast("AgentHost", context.host)
+        self._cancelling.interrupt(context)
+        self._cancel_calls(host, host.journals.get(context.turn_id, {}).values())
+
+    def _cancel_calls(self, host: AgentHost, entries: Iterable[FinishedStep]) -> None:
+        requests: dict[str, list[tuple[bytes, int]]] = {}
+        for entry in entries:
+            if entry.kind == CALL and (note := decode_note(entry.result)).answer is None:
+                requests.setdefault(note.target, []).append((entry.key, 0))
+        if requests and not self.closed:
+            self._write(host, None, [signal(host.id, target, CANCEL_TYPE, ids) for target, ids in requests.items()])
+
     def _time_of_day(self) -> int:
         # A clock that a test moves has a time of day of its own.
         return cast("int", getattr(self._clock, "wall", self.around.wall)())
@@ -247,6 +283,10 @@ class CallRunner:
         if first is not None:
             await run.keep(durable=True)
             first()
+        if run.holds(begun):
+            # The request is sent all the same: the other agent may have begun on it before a rollback, and may tidy up.
+            self._cancel_calls(caller.host, [caller.entry(name, identity)])
+            await run.hold(begun)
         run.raise_recorded(begun)
         note = decode_note(caller.entry(name, identity).result)
         if not note.error and note.answer is None:
@@ -266,9 +306,8 @@ class CallRunner:
                 module = type(caller.host.agent).__module__
                 return value_of(note.answer, note.target, wanted=settings.answer, request=request, module=module)
             sentence = failure_sentence(note.target, identity, note.answer.reason)
-            note = self._note(
-                caller, name, identity, error=CallFailed.__name__, sentence=sentence, entries=caller.entries
-            )
+            failed = CallCancelled if note.answer.reason == CANCELLED else CallFailed
+            note = self._note(caller, name, identity, error=failed.__name__, sentence=sentence, entries=caller.entries)
         error = _ERRORS[note.error](note.sentence)
         caller.raised.append((error, name, identity))
         raise error
@@ -362,7 +401,9 @@ class CallRunner:
     def _take(self, host: AgentHost, message: Envelope) -> None:
         answer = call_journal.take_signal(host, message)
         caller = self._callers.get(host.id)
-        if answer is not None and not answer.to:
+        if message.type == CANCEL_TYPE:
+            self._cancelling.ordered(host)
+        elif answer is not None and not answer.to:
             self.around.ended(answer.request)
         elif caller is not None and answer is not None:
             caller.wake(answer.request)

@@ -30,6 +30,7 @@ from collections import deque
 from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from participant.agents.cancelling import mark_of, put_mark
 from participant.agents.commits import begin_next
 from participant.agents.failures.deaths import verdict
 from participant.agents.failures.policies import DeadLettered, RetryAfter, Stopped
@@ -40,6 +41,7 @@ from participant.runtime.base.part import Part
 from participant.runtime.replay.run import run_of
 from participant.runtime.turns.blocking import BlockingTurns
 from participant.runtime.turns.calls import CallRunner
+from participant.runtime.turns.cancelling import Cancelling
 from participant.runtime.turns.commits import Commits
 from participant.runtime.turns.exits import EXITS, contained
 from participant.runtime.turns.guarded_tasks import guard_tasks
@@ -137,7 +139,8 @@ class TurnScheduler(Part):
         self._running = False
         self._threads = BlockingTurns(tasks, self._thread_ended)
         self._worker_tasks: set[asyncio.Task[Any]] = set()
-        self.calls = CallRunner(clock, self._send_now, self._in_handler)
+        self._cancelling = Cancelling(steps, self._threads, self._cancelled)
+        self.calls = CallRunner(clock, self._send_now, self._in_handler, self._cancelling)
         self._commits = Commits(self, None if steps is None else steps.left_over)
         self.calls.commit = self._commits.commit
         self.paused = False
@@ -226,6 +229,7 @@ class TurnScheduler(Part):
         return {
             "turns": self.turns,
             "turns_failed": self.turns_failed,
+            "turns_cancelled": self._cancelling.count,
             "mailbox_bytes": self.mailbox_bytes,
             "timers_noted": self.timers_noted,
             "turn_slice_ns_max": self.slice_ns_max,
@@ -326,6 +330,8 @@ class TurnScheduler(Part):
         began = stopwatch()
         end = began + TURN_SLICE_NS
         try:
+            if self._cancelling.marked:
+                self._sweep()
             while True:
                 if not ready:
                     self._hand_in()
@@ -344,6 +350,20 @@ class TurnScheduler(Part):
             self._hand_in()
         self.slice_ns_max = max(self.slice_ns_max, stopwatch() - began)
         return bool(ready)
+
+    def _sweep(self) -> None:
+        marked, self._cancelling.marked = self._cancelling.marked, {}
+        for host in marked:
+            runner = self._runners.get(host.id)
+            if runner is not None and runner.host is host and host.id not in self.held:
+                self._cancelling.sweep(host)
+                self._enqueue(runner)
+
+    def _cancelled(self, turn: Committed, size: int) -> None:
+        self.mailbox_bytes -= size
+        if self.log_turns is not None:
+            self._unlogged.append(turn)
+        self._sends += turn.result.sends
 
     def _hand_in(self) -> None:
         """Give the messages of committed turns to the machine. That may deliver some to agents here."""
@@ -528,6 +548,14 @@ class TurnScheduler(Part):
                 host.retries.keep_order(mailbox, now)
             if not mailbox or host.turn is not None or host.dead or host.wait_until > now or host.parked is not None:
                 break
+            if host.journals and mark_of(host, mailbox[0][0]) is not None:
+                has_run = self._cancelling.has_run(host, mailbox[0][0])
+                if has_run is None:
+                    self._go_on_when_read(runner, mailbox[0][0].turn_id)
+                    break
+                if not has_run:
+                    self._cancelling.drop(host, [mailbox[0]])
+                    continue
             suspect = None if suspects is None else suspects.begins(mailbox[0][0], now)
             if not (self._turn(runner, now) if suspect is None else self._turn_of_suspect(runner, now, suspect)):
                 break
@@ -584,6 +612,8 @@ class TurnScheduler(Part):
             variables.run(variable.set, value.copy())
         try:
             try:
+                if host.journals:
+                    self._cancelling.begins(turn)
                 coroutine = variables.run(turn.start) if self._hooks is None else variables.run(self._hooks.start, turn)
                 if coroutine is not None:
                     self._hand_over(runner, turn, _Worker(coroutine, watched and watched[1]), variables)
@@ -628,7 +658,7 @@ class TurnScheduler(Part):
         """See `participant.runtime.turns.commits.Scheduler`."""
         turn = host.turn
         assert turn is not None, "its handler has asked"
-        run, size = run_of(turn.context), len(turn.data)
+        run, size, mark = run_of(turn.context), len(turn.data), mark_of(host, turn.envelope)
         run.commits = True
         try:
             result = turn.commit(self._clock.now(), so_far=True)
@@ -638,7 +668,9 @@ class TurnScheduler(Part):
         self.turns += 1
         self._committed(self._runners[host.id], turn, result._replace(past=host.past), so_far=True)
         begin_next(host, turn, progress=progress)
+        put_mark(host, turn.envelope.turn_id, mark)
         run_of(turn.context).go_on()
+        self._cancelling.begins(turn)
         self.mailbox_bytes += len(turn.data) - size
         self._context.copy().run(self._hand_in)
         self._listener.wake()
@@ -662,6 +694,8 @@ class TurnScheduler(Part):
 
     def _failed(self, runner: _Runner, turn: Turn, error: BaseException) -> None:
         if turn.context.run is not None and turn.context.run.too_early and self._postpone(runner, turn):
+            return
+        if turn.context.run is not None and self._cancelling.ends(turn, error):
             return
         self.turns_failed += 1
         size = len(turn.data)
@@ -702,23 +736,26 @@ class TurnScheduler(Part):
 
     def _postpone(self, runner: _Runner, turn: Turn) -> bool:
         """Run a turn again when the effect ledger has been read. Returns False if its state cannot be put back."""
-        host, steps = runner.host, self._steps
-        assert steps is not None, "only a ledger takes time"
         try:
-            host.state.rollback()
+            runner.host.state.rollback()
         except Exception:  # noqa: BLE001 - a user's restore(): `Turn.rollback` stops the agent
             return False
         turn.abandon()
+        self._go_on_when_read(runner, turn.envelope.turn_id)
+        return True
+
+    def _go_on_when_read(self, runner: _Runner, message: bytes) -> None:
+        host, steps = runner.host, self._steps
+        assert steps is not None, "only a ledger takes time"
         runner.queued = True
 
         async def go_on() -> None:
             with contextlib.suppress(SnapshotError):  # the participant ends with it
-                await steps.trails.wait_earlier(host, turn.envelope.turn_id)
+                await steps.trails.wait_earlier(host, message)
                 if self._runners.get(host.id) is runner and host.id not in self.held:
                     self._go_on(runner)
 
         self._tasks.spawn(go_on(), name=f"postponed turn of {host.id}", context=self._context.copy())
-        return True
 
     def _given_up(self, host: AgentHost, outcome: DeadLettered | Stopped) -> None:
         # Turns that committed before must come first in the log.
@@ -788,6 +825,9 @@ class TurnScheduler(Part):
             worker.unmark = self.suspects.awaits(turn.envelope)
         self._busy[worker] = runner.host
         worker.task = self._tasks.spawn(self._work(worker, runner, turn), name="agent turns", context=variables)
+        turn.task = worker.task
+        if turn.context.run is not None:
+            self._cancelling.begins(turn)
         if (hooks := self._hooks) is not None:
             # A task that is cancelled before its first step runs none of its code.
             worker.task.add_done_callback(lambda _: hooks.end(turn, asyncio.CancelledError()), context=variables)
@@ -823,7 +863,7 @@ class TurnScheduler(Part):
             return  # it was abandoned
         if failure is not None:
             self._failed(runner, turn, failure)
-        else:
+        elif turn.context.run is None or not self._cancelling.ends(turn, None):
             try:
                 result = turn.commit(self._clock.now())
             except SystemExit as error:
@@ -834,7 +874,7 @@ class TurnScheduler(Part):
                 self.mailbox_bytes -= len(turn.data)
                 self.turns += 1
                 self._committed(runner, turn, result)
-                self._hand_in()
+        self._hand_in()
         self._enqueue(runner)
         if runner.host.timers or runner.host.retries:
             self._note_wake(runner)
