@@ -60,10 +60,12 @@ class LeaseKeeper(Part):
 
     def holds(self) -> bool:
         """See `EffectLease.holds`. Any thread may ask."""
-        return self.lease.holds(self._now())
+        return self.lease.rule == "none" or self.lease.holds(self._now())
 
     def use(self) -> bool:
         """As `holds`. A lease that is half over is renewed meanwhile."""
+        if self.lease.rule == "none":
+            return True  # each step asks several times, and this needs no clock
         now = self._now()
         if self.lease.is_fresh(now):
             return True

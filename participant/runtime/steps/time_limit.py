@@ -34,11 +34,12 @@ os.register_at_fork(after_in_child=_threads.reset)
 class TimeLimit:
     """The limit of one call, which begins now or when it has its thread. None for `seconds`: it has no limit."""
 
-    __slots__ = ("_began", "_loop", "_queued_at", "_seconds", "_step", "_timer", "inner")
+    __slots__ = ("_began", "_loop", "_over", "_queued_at", "_seconds", "_step", "_timer", "inner")
 
     def __init__(self, step: str, seconds: float | None) -> None:
         self._loop = asyncio.get_running_loop()
         self._step = step
+        self._over = False
         self._seconds = seconds
         self._queued_at = self._loop.time()
         self._began: float | None = self._queued_at
@@ -70,26 +71,34 @@ class TimeLimit:
         """
         if self._seconds is None:
             return await made
-        timeout = asyncio.timeout(None)
-        self._timer = self._loop.call_later(self._seconds, self._look, timeout, self._seconds)
+        # This is `asyncio.timeout` without its objects and calls, since every step comes here.
+        task = asyncio.current_task(self._loop)
+        assert task is not None, "a step has its own"
+        cancelling = task.cancelling()
+        self._timer = self._loop.call_at(self._queued_at + self._seconds, self._look, task, self._seconds)
         try:
-            async with timeout:
-                return await made
-        except TimeoutError:
-            if not timeout.expired():
+            return await made
+        except (asyncio.CancelledError, TimeoutError):
+            if not self._over or task.cancelling() > cancelling + 1:
                 raise
         finally:
             self._timer.cancel()
+            if self._over:
+                task.uncancel()
         raise TimeoutError(f"step {self._step} took longer than {self._seconds:g} s{advice}")
 
-    def _look(self, timeout: asyncio.Timeout, seconds: float) -> None:
+    def _look(self, task: asyncio.Task[object], seconds: float) -> None:
         if self.inner is not None and self.inner.used:
             return
         began, now = self._began, self._loop.time()
         if began is not None:
-            timeout.reschedule(began + seconds)
+            self._timer = self._loop.call_at(began + seconds, self._cancel, task)
             return
         if now - self._queued_at >= _SAY_SECONDS:
             self._queued_at = now
             log.warning("step %s still waits for a thread: other steps have all %d", self._step, STEP_THREADS_MAX)
-        self._timer = self._loop.call_later(seconds, self._look, timeout, seconds)
+        self._timer = self._loop.call_later(seconds, self._look, task, seconds)
+
+    def _cancel(self, task: asyncio.Task[object]) -> None:
+        self._over = True
+        task.cancel()
