@@ -18,12 +18,12 @@ if TYPE_CHECKING:
 
 
 @contextmanager
-def holding(session: Session, store: ObjectStore, epoch: int, purpose: str) -> Iterator[None]:
-    """Make the epoch a savepoint meanwhile, if its coordinators are named and answer."""
+def holding(session: Session, store: ObjectStore, epoch: int, purpose: str) -> Iterator[str]:
+    """Make the epoch a savepoint meanwhile, if its coordinators are named and answer. Gives the savepoint's name, or ""."""
     name = f"{purpose}-{secrets.token_hex(4)}"
     pinned = _pin(session, store, epoch, name)
     try:
-        yield
+        yield name if pinned else ""
     finally:
         if pinned:
             try:

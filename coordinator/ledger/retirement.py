@@ -76,6 +76,7 @@ class Retirement:
             return no("epoch-committed", f"epoch {state.committed} is the newest: the store is not older than that")
         if known is not None and (known.open or known.manifest != command.manifest):
             return no("not-committed", f"the store has another epoch {command.epoch} than the coordinators have known")
+        horizon = state.horizon if command.epoch < state.horizon else None
         named = {each.epoch for each in state.savepoints.values()}
         lost = [record for record in self.kept() if record.epoch >= first and record.epoch not in named]
         for record in lost:
@@ -86,7 +87,7 @@ class Retirement:
                 command.epoch, command.manifest, command.incarnation, command.started_at, members=command.members
             ),
         )
-        return yes(epoch=command.epoch, lost=len(lost))
+        return yes(epoch=command.epoch, lost=len(lost), steps_forgotten_until=horizon)
 
     def _move_horizon(self) -> None:
         """Find an epoch from which all kept ones come, and forget where agents ran before it."""

@@ -61,7 +61,7 @@ REMEMBERED_MAX: Final = 4_096
 
 _LEVELS: Final = {
     **dict.fromkeys(("epoch-started", "epoch-reported", "epoch-sealed"), logging.DEBUG),
-    **dict.fromkeys(("epoch-aborted", "participant-lost", "rollback-failed"), logging.WARNING),
+    **dict.fromkeys(("epoch-aborted", "participant-lost", "rollback-failed", "epoch-readmitted"), logging.WARNING),
     "recovery-stopped": logging.ERROR,
 }
 
@@ -118,7 +118,7 @@ class LedgerEvents:
                 if result["count"]:
                     yield "epochs-retired", {"count": result["count"], "spans": [list(each) for each in command.epochs]}
             case ReadmitCommand():
-                yield "epoch-readmitted", {"epoch": command.epoch, "lost": result["lost"]}
+                yield "epoch-readmitted", {key: result[key] for key in ("epoch", "lost", "steps_forgotten_until")}
             case FoundCommand():
                 if result.get("outcome") == "founded":
                     yield "fork-founded", {"epoch": command.epoch, "origin": command.origin_cluster}

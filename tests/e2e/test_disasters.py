@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.runtime.disasters.backup_files import FileBackup
 from simulations.real.demo.ports import free_ports
 from tests.e2e.test_one_folder import cleancut, lines, start  # noqa: F401
 from tests.waiting import block_until
@@ -165,6 +166,38 @@ def test_a_backup_copies_what_has_changed_and_comes_back_after_retention_has_rem
     block_until(lambda: "g" in lines("receipts"))  # the sink's fence has seen later incarnations than the backup
     assert "is a copy" in program.end()
     cleancut("backup copy")
+
+
+def test_a_slow_backup_keeps_its_epoch_and_a_cluster_that_runs_goes_back_to_it(start, cleancut, monkeypatch):
+    def work(names):
+        for name in names:
+            program.order(name)
+            cleancut("epoch trigger")
+        return cleancut("store gc")
+
+    def copy_late(files):
+        assert "savepoint backup-" in str(work("bcd")["held"])
+        copy(files)
+
+    program = start("shop")
+    program.order("a")
+    cleancut(f"policy set {FEW}")
+    copy = FileBackup.copy
+    monkeypatch.setattr(FileBackup, "copy", copy_late)
+    saved = cleancut("backup copy")["epoch"]
+    assert cleancut("recover --from copy", "elsewhere")["savepoints"] == {}
+    work("e")
+    assert "removed by retention" in str(cleancut(f"epoch restore {saved} --yes", code=6))
+
+    cleancut("policy set --kind manual")
+    for kind in ("epochs", "snapshots", "packs"):
+        shutil.rmtree(f"shop/store/shop/{kind}")
+    cleancut("store copy copy/store shop/store")
+    assert "forgotten by retention" in str(cleancut(f"epoch restore {saved} --check")["notes"])
+    cleancut(f"epoch restore {saved} --yes")
+    has(program, "abcde")
+    work("f")
+    cleancut("store check")
 
 
 def test_a_backup_and_a_recovery_refuse_the_wrong_folder(start, cleancut):

@@ -11,6 +11,7 @@ import click
 
 from coordinator.cli.commands.store_copy import open_target
 from coordinator.cli.exits import Exit, Failure
+from coordinator.cli.holding import holding
 from coordinator.cli.output import listed, note, plural, print_json, say, size
 from coordinator.cli.own_data import coordinators_in, first_listening, folder_of_session, own_ledgers
 from coordinator.cli.progress import epoch_progress
@@ -32,7 +33,6 @@ if TYPE_CHECKING:
     from protocol.ports import ObjectStore
 
 EPOCH_SECONDS: Final = 60.0
-_PASSES_MAX: Final = 10
 
 
 @click.command(short_help="Copy a folder or cluster, also while it runs.")
@@ -48,6 +48,8 @@ def backup(session: Session, *, dest: str) -> None:
     from coordinator.runtime.disasters.copies import copy_of
     from coordinator.runtime.disasters.recovery import newest_ledger
     from protocol.epochs.ledger_copy import read_copy, write_copy
+    from protocol.offline.kept import is_removed
+    from protocol.offline.verify import newest_epoch
     from protocol.storage.urls import folder_of
 
     folder, store, keys = folder_of_session(session), session.open_store(None, None), session.keys
@@ -60,8 +62,12 @@ def backup(session: Session, *, dest: str) -> None:
     if last is not None and last.cluster != cluster:
         raise Failure(Exit.REFUSED, f"{path} is a backup of cluster {last.cluster}", "name another folder")
     into = open_target(session, store, str(path.absolute() / STORE_NAME), cluster, repair=False)
+    held = ""
     if alone.runs if alone is not None else first_listening((each.host, each.port) for each in session.places):
         _take_epoch(session)
+        # Else the collector might remove it, and the logs might forget what came after it, before their turn to be copied.
+        if newest := newest_epoch(store):
+            held = click.get_current_context().with_resource(holding(session, store, newest, "backup"))
     taken_at = time.time_ns() // 1_000_000
     copied = copy_epochs(store, into, keys, repair=False)
     epoch = max([0, *copied.epochs, *copied.already_there])
@@ -72,10 +78,13 @@ def backup(session: Session, *, dest: str) -> None:
         if not epoch and ledger.state.committed:
             problem = f"{store.url} has no whole epoch, so {path} stays as it was"
             raise Failure(Exit.INCONSISTENT, problem, "`cleancut store check` says what is wrong")
+        ledger.state.savepoints.pop(held, None)
         write_copy(into, keys, copy_of(ledger.state))
     without = [folder / LOCK_NAME, folder / COORDINATOR_NAME, *(config.data_dir for config in configs)]
     files = FileBackup(folder, path, last, [*without, *stored])
     files.copy()
+    if epoch and not held and is_removed(store, epoch):
+        raise Failure(Exit.FAILED, f"retention has removed epoch {epoch} while it was copied", "run the backup again")
     files.finish(cluster=cluster, epoch=epoch, taken_at=taken_at)
 
     local = local_root(folder / LOCAL_NAME, cluster)
@@ -106,26 +115,15 @@ def backup(session: Session, *, dest: str) -> None:
 
 
 def copy_epochs(source: ObjectStore, target: ObjectStore, keys: ClusterKeys, *, repair: bool) -> Copied:
-    """Copy all epochs. If the collector removes the newest before its turn, those that have come meanwhile follow."""
-    from protocol.epochs.digests import epoch_of_key, manifest_key
-    from protocol.offline.copy import Copied, Copier
-    from protocol.storage.listing import exists, list_sizes
+    """Copy all epochs that the source has now."""
+    from protocol.offline.copy import Copier
+    from protocol.storage.listing import list_sizes
 
-    total = Copied()
-    for _ in range(_PASSES_MAX):
-        sizes = dict(list_sizes(source, ""))
-        try:
-            with epoch_progress("copying") as progress:
-                done = Copier(source, target, keys, repair=repair).run(sizes, progress)
-        except ObjectConflict as conflict:
-            raise Failure(Exit.REFUSED, f"{conflict.key}: {conflict.reason}") from None
-        done.objects, done.bytes = done.objects + total.objects, done.bytes + total.bytes
-        total, newest = done, max(filter(None, map(epoch_of_key, sizes)), default=0)
-        if not newest or newest in done.damaged or exists(target, manifest_key(newest)):
-            return total
-    raise Failure(
-        Exit.FAILED, "retention removes epochs faster than they are copied", "keep more: `cleancut policy set`"
-    )
+    try:
+        with epoch_progress("copying") as progress:
+            return Copier(source, target, keys, repair=repair).run(dict(list_sizes(source, "")), progress)
+    except ObjectConflict as conflict:
+        raise Failure(Exit.REFUSED, f"{conflict.key}: {conflict.reason}") from None
 
 
 def _take(dest: str, copied: list[Path]) -> Path:
