@@ -37,7 +37,7 @@ def simulate() -> None:
 @click.option("--nodes", type=click.IntRange(2, 16), help="Participants.")
 @click.option(
     "--workload",
-    type=click.Choice(["bank", "ring", "pipeline", "conversation", "growth", "hot-spot", "same-way"]),
+    type=click.Choice(["bank", "ring", "pipeline", "conversation", "growth", "hot-spot", "same-way", "long-turns"]),
     help="What the agents do.",
 )
 @click.option(
@@ -68,18 +68,18 @@ def run_command(
 ) -> None:
     """Run one seed."""
     from simulations.faults.swarm import draw_faults, draw_options
-    from simulations.options import Run, check_run, encode_run
+    from simulations.options import ASKED_FOR, Run, check_run, encode_run
     from simulations.replay_files import stored
     from simulations.sweeps.seeds import drawn
 
     swept = None
-    same_way = workload == "same-way"
-    if same_way and (nodes, topology, faults, seconds) != (None, None, None, None):
+    asked_for = workload if workload in ASKED_FOR else ""
+    if asked_for and (nodes, topology, faults, seconds) != (None, None, None, None):
         raise click.UsageError(
-            "--workload same-way draws its own worlds: leave out --nodes, --topology, --faults and --seconds"
+            f"--workload {workload} draws its own worlds: leave out --nodes, --topology, --faults and --seconds"
         )
-    if same_way or (nodes is None and workload is None and topology is None):
-        swept = drawn(seed, mutant, same_way=same_way)  # the run that a sweep has for this seed
+    if asked_for or (nodes is None and workload is None and topology is None):
+        swept = drawn(seed, mutant, workload=asked_for)  # the run that a sweep has for this seed
         options = swept.options
     else:
         options = draw_options(seed, workload)

@@ -54,7 +54,7 @@ class SeedRange(click.ParamType[range]):
 @click.option("--mutant", default="", help="Plant this bug in every run (`cleancut simulate mutants` lists them).")
 @click.option(
     "--workload",
-    type=click.Choice(["same-way"]),
+    type=click.Choice(["same-way", "long-turns"]),
     help="Run only worlds whose handlers are drawn from the seed. No seed has them otherwise.",
 )
 @click.option("--runtimes", is_flag=True, expose_value=False, help="Has no effect: the real drivers always run.")
@@ -137,7 +137,7 @@ def _outcomes(
     from simulations.sweeps.pool import run_here
     from simulations.sweeps.seeds import run_seed
 
-    run_one = partial(run_seed, same_way=True) if workload else run_seed
+    run_one = partial(run_seed, workload=workload) if workload else run_seed
     if dask is not None:
         return run_on_dask(seeds, url=dask, mutant=mutant, run_one=run_one)
     return run_here(seeds, jobs=jobs, mutant=mutant, run_one=run_one)
@@ -167,7 +167,7 @@ def _saved(outcome: Outcome, folder: Path, mutant: str, workload: str | None) ->
     from simulations.users.location import write
 
     file = _file_of(outcome, folder)
-    write(file, stored(drawn(outcome.seed, mutant, same_way=bool(workload)), outcome))
+    write(file, stored(drawn(outcome.seed, mutant, workload=workload or ""), outcome))
     return str(file)
 
 

@@ -1,4 +1,4 @@
-"""Draws the worlds of the workload `same-way`. They are small, and their turns are interrupted often."""
+"""Draws the worlds of the workloads `same-way` and `long-turns`. They are small, and their turns are interrupted often."""
 
 from __future__ import annotations
 
@@ -19,13 +19,15 @@ _NOT_HERE: Final = ("give-up", "fork", "rename", "swap")
 _POINTS: Final = tuple(point for point in OUTSIDE_POINTS if point.startswith(("effect.", "log.")))
 
 
-def draw_same_way(seed: int) -> Run:
+def draw_same_way(seed: int, workload: str = SAME_WAY) -> Run:
     """A world as for the workload `calls`, with two participants and more crashes."""
-    random = stream(seed, SAME_WAY)
+    random = stream(seed, workload)
     turns, deploys = bool(random.chance(1, 2)), bool(random.chance(1, 4))
     options = draw_run(seed, recovery=True, workload="calls", turns=turns, deploys=deploys).options
     options.nodes, options.spares, options.coordinators = 2, min(options.spares, 1), random.pick((1, 1, 1, 3))
     options.faults_ns = log_uniform(random, 5 * SECOND, 8 * SECOND)
+    if workload != SAME_WAY:
+        options.faults_ns, options.coordinators = options.faults_ns * 3 // 5, 1  # a job has several turns
     options.interval_ns, options.store_ns = max(options.interval_ns, 700 * MS), min(options.store_ns, 20 * MS)
     options.lease_ns, options.deep, options.disk = 1500 * MS, False, options.disk and bool(random.chance(1, 4))
     # Where everything fails all the time, no turn gets far.
@@ -40,7 +42,7 @@ def draw_same_way(seed: int) -> Run:
         else:
             kind = random.pick(("crash", "crash", "stop"))
             faults.append(Fault(kind=kind, at_ns=at, for_ns=back, who=random.pick(names_of(options))))
-    options.workload = SAME_WAY
+    options.workload = workload
     run = Run(options=options, faults=sorted(faults, key=lambda fault: (fault.at_ns, fault.kind)))
     if turns and random.chance(1, 3):
         add_checkpoints(run)

@@ -23,6 +23,7 @@ from simulations.mutants import drivers as at_drivers
 from simulations.mutants import handovers as at_handovers
 from simulations.mutants import layers as at_layers
 from simulations.mutants import leases as at_leases
+from simulations.mutants import long_turns as at_long_turns
 from simulations.mutants import markers as at_markers
 from simulations.mutants import outside as at_outside
 from simulations.mutants import placement as at_elsewhere
@@ -549,6 +550,7 @@ def _no_retry(patcher: Patcher) -> None:
 
 
 _ELSEWHERE: Final[dict[str, Any]] = {"blind": False, "recovery": True, "elsewhere": True}
+_LONG_TURNS: Final[dict[str, Any]] = {"blind": False, "workload": "long-turns"}
 _SAME_WAY: Final[dict[str, Any]] = {"blind": False, "workload": "same-way"}
 _CUT_OFF: Final[dict[str, Any]] = {"blind": False, "cut_off": True}
 _CALLS: Final[dict[str, Any]] = {"blind": False, "recovery": True, "workload": "calls"}
@@ -1515,6 +1517,33 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "variables-passed-on": Mutant(
         what="context variables of a handler reach later turns", patch=at_same_way.variables_passed_on, **_SAME_WAY
+    ),
+    "commit-keeps-ids": Mutant(
+        what="the turn after a commit has the ids of the one before", patch=at_long_turns.ids_as_before, **_LONG_TURNS
+    ),
+    "commit-not-counted": Mutant(
+        what="a replay of the log does not count a commit", patch=at_long_turns.count_not_replayed, **_LONG_TURNS
+    ),
+    "lanes-count-on": Mutant(
+        what="lanes do not count from 0 again after a commit", patch=at_long_turns.lanes_count_on, **_LONG_TURNS
+    ),
+    "held-list-dropped": Mutant(
+        what="a list that is held across a commit is no state any more",
+        patch=at_long_turns.references_dropped,
+        **_LONG_TURNS,
+    ),
+    "others-come-between": Mutant(
+        what="other messages overtake one that has failed after a commit",
+        patch=at_long_turns.others_come_between,
+        **_LONG_TURNS,
+    ),
+    "commit-made-again": Mutant(
+        what="a handler that starts again repeats its last commit", patch=at_long_turns.commit_made_again, **_LONG_TURNS
+    ),
+    "inner-steps-anew": Mutant(
+        what="the steps inside a step have other tokens in each run",
+        patch=at_long_turns.inner_steps_anew,
+        **_LONG_TURNS,
     ),
 }
 """All mutants by name, in the order of the table in ``docs/design/simulator.md``."""

@@ -274,5 +274,12 @@ MEANT_FOR: Final = {
     "time-read-anew": "P11",
     "chance-by-attempt": "P11",
     "variables-passed-on": "P11",
+    "commit-keeps-ids": "P7 P11",
+    "commit-not-counted": "I17 P7",
+    "lanes-count-on": "P11",
+    "held-list-dropped": "P7",
+    "others-come-between": "P7",
+    "commit-made-again": "P7 P11",
+    "inner-steps-anew": "P11",
 }
 """Planted bug -> the invariants whose oracles are there for it. A run that fails for another reason says nothing of these oracles."""

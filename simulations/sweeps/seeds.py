@@ -16,9 +16,10 @@ from msgspec.structs import replace
 from simulations.faults.blocked_loops import add_blocked_loop
 from simulations.faults.checkpoints import add_checkpoints
 from simulations.faults.cut_off import CUT_OFF_ONE_OF, draw_cut_off
-from simulations.faults.same_way import SAME_WAY, draw_same_way
+from simulations.faults.same_way import draw_same_way
 from simulations.faults.swarm import draw_faults, draw_run
 from simulations.mutants.planted import MUTANTS
+from simulations.options import ASKED_FOR
 from simulations.run import CRASH, Outcome, run
 from simulations.world.prng import stream
 
@@ -84,14 +85,16 @@ class Totals:
         return f"{self._sum:032x}"
 
 
-def drawn(seed: int, mutant: str = "", *, same_way: bool = False) -> Run:
+def drawn(seed: int, mutant: str = "", *, workload: str = "") -> Run:
     """The run of a seed. With a planted bug, the world is one in which that bug can have an effect.
 
-    No seed draws the workload `same-way` by itself; `same_way` asks for it.
+    `workload` asks for one of those that no seed draws by itself.
     """
     planted = MUTANTS.get(mutant)
-    if same_way or (planted is not None and planted.workload == SAME_WAY):
-        what = draw_same_way(seed)
+    if not workload and planted is not None and planted.workload in ASKED_FOR:
+        workload = planted.workload
+    if workload:
+        what = draw_same_way(seed, workload)
         what.options.mutant = mutant
         return what
     if planted is None:
@@ -127,9 +130,9 @@ def drawn(seed: int, mutant: str = "", *, same_way: bool = False) -> Run:
     return what
 
 
-def run_seed(seed: int, mutant: str = "", *, same_way: bool = False) -> Outcome:
+def run_seed(seed: int, mutant: str = "", *, workload: str = "") -> Outcome:
     """Run one seed with the options and faults that the swarm draws."""
-    return run(drawn(seed, mutant, same_way=same_way))
+    return run(drawn(seed, mutant, workload=workload))
 
 
 def lost(seed: int, how: str) -> Outcome:

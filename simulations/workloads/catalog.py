@@ -16,6 +16,7 @@ from simulations.workloads.hot_spot import HotSpot
 from simulations.workloads.orders import Orders
 from simulations.workloads.pipeline import Pipeline
 from simulations.workloads.ring import Ring
+from simulations.workloads.same_way.long_turns import LongTurns
 from simulations.workloads.same_way.workload import SameWay
 
 if TYPE_CHECKING:
@@ -54,4 +55,5 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "customers": Customers,
     "guests": Guests,
     "same-way": SameWay,
+    "long-turns": LongTurns,
 }

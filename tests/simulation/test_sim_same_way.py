@@ -38,7 +38,7 @@ def test_drawn_handlers_of_every_form_take_the_same_way_in_every_kind_of_world()
 def test_a_seed_gives_the_same_run_under_other_hash_seeds():
     code = (
         "from simulations.sweeps.seeds import run_seed\n"
-        "print(*(run_seed(seed, same_way=True).digest for seed in range(5)))"
+        "print(*(run_seed(seed, workload='same-way').digest for seed in range(5)))"
     )
     first, second = (each.stdout.split() for each in run_under_two_hash_seeds(code))
     assert first == second

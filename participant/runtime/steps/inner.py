@@ -40,7 +40,12 @@ class InnerSteps:
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         """What the function made of being parked or cut off does not count."""
         context, calls = self.context, self.context.calls
-        if self._cut_off:
+        if calls is None and not self._cut_off:
+            self._end()
+            return
+        if self._task is None or asyncio.current_task(self._task.get_loop()) is not self._task:
+            return  # the loop has ended, and the collector runs this
+        if self._cut_off and isinstance(error, Exception | None):
             raise asyncio.CancelledError
         try:
             if calls is not None and (error is None or calls.parking is not None):
@@ -69,7 +74,7 @@ class InnerSteps:
     def _end(self) -> None:
         context, outer = self.context, self.context.outer
         context.closed = True
-        if not self.used:
+        if not self.used or context not in run_of(outer).inner:
             return
         if self._running.get(self._token) is self:
             del self._running[self._token]

@@ -11,7 +11,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
 
 from participant.agents.lanes import LANE, NO_LANE
-from participant.agents.steps.rules import IN_STEP
+from participant.agents.steps.rules import IN_STEP, INNER
 from participant.state.fields import TURN_CONTEXT
 
 if TYPE_CHECKING:
@@ -28,16 +28,22 @@ def split_default_pool(loop: asyncio.AbstractEventLoop) -> None:
         loop.set_default_executor(_Split(pool))
 
 
+def pool_of_turns(loop: asyncio.AbstractEventLoop) -> object:
+    """The pool in which ``asyncio.to_thread`` runs the functions of turns; None: there is none, or it is not known."""
+    pool = getattr(loop, "_default_executor", None)
+    return pool.of_turns if isinstance(pool, _Split) else pool
+
+
 class _Split(ThreadPoolExecutor):
     def __init__(self, of_turns: ThreadPoolExecutor) -> None:
         super().__init__(thread_name_prefix="asyncio-outside-turns")
-        self._of_turns = of_turns
+        self.of_turns = of_turns
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **more: Any) -> Future[Any]:  # noqa: ANN401 - the function's own
-        if TURN_CONTEXT.get() is not None and (LANE.get() is not NO_LANE or IN_STEP.get()):
-            return self._of_turns.submit(fn, *args, **more)
+        if TURN_CONTEXT.get() is not None and (LANE.get() is not NO_LANE or (IN_STEP.get() and INNER.get() is None)):
+            return self.of_turns.submit(fn, *args, **more)
         return super().submit(fn, *args, **more)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:  # noqa: FBT001, FBT002 - as its base
-        self._of_turns.shutdown(wait, cancel_futures=cancel_futures)
+        self.of_turns.shutdown(wait, cancel_futures=cancel_futures)
         super().shutdown(wait, cancel_futures=cancel_futures)

@@ -1,7 +1,7 @@
 """Makes steps, calls and questions on the event loop for any thread below a turn (`Context.blocking`).
 
 The call has the context variables of its thread, and so its lane. A thread may wait for days, as for a person. Meanwhile
-it does not count among the threads of its pool, or a few such threads would hold up the participant's own work.
+it does not count among the threads of its pool, or a few such threads would hold up all other turns.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from participant.agents.running import IN_THREAD
 from participant.agents.steps.rules import INNER
 from participant.runtime.base.threads import DaemonThreads
 from participant.runtime.replay.run import run_of
+from participant.runtime.turns.default_pool import pool_of_turns
 from participant.runtime.turns.exits import contained
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
@@ -62,7 +63,7 @@ class OtherThreads:
 
     def block(self, answer: Future[Any]) -> None:
         """Return when the answer is there."""
-        with DaemonThreads.not_counted(), _not_counted(getattr(self._loop, "_default_executor", None)):
+        with DaemonThreads.not_counted(), _not_counted(pool_of_turns(self._loop)):
             while not wait((answer,), _LOOK_SECONDS).done:
                 if self._loop.is_closed():
                     raise asyncio.CancelledError
@@ -118,7 +119,7 @@ class OtherThreads:
 
 
 @contextmanager
-def _not_counted(pool: Any) -> Iterator[None]:  # noqa: ANN401 - the loop's default executor, if it has one
+def _not_counted(pool: object) -> Iterator[None]:
     """Let the pool of ``asyncio.to_thread`` have one more thread meanwhile. Nothing public does that."""
     if not isinstance(pool, ThreadPoolExecutor) or threading.current_thread() not in pool._threads:  # noqa: SLF001 - see above
         yield

@@ -48,10 +48,17 @@ def check_restart(cluster: SimulatedCluster, recovered: Recovered, end: int, kno
             raise Violation("I52", f"{name} replays {recovered.turns} turns; {needed} came after its checkpoint")
     stepped = {message for _, message in recovered.stepped}
     for number, each in records.items():
-        if (
-            isinstance(each, EndedRecord) or (isinstance(each, TurnRecord) and each.steps)
-        ) and each.message not in stepped:
+        if (isinstance(each, EndedRecord) or (isinstance(each, TurnRecord) and each.steps)) and _turn_id(
+            each
+        ) not in stepped:
             raise Violation("I52", f"{name} takes the steps of record {number} for undone")
+
+
+def _turn_id(record: TurnRecord | EndedRecord) -> bytes:
+    """After a commit it is not the id of the message."""
+    if isinstance(record, EndedRecord) and record.letter is not None:
+        return record.letter.message.turn_id
+    return record.steps[0].message_id if record.steps else record.message
 
 
 def hides_damage(disk: LocalDisk) -> bool:

@@ -4,7 +4,7 @@ import pytest
 
 from simulations.commands.simulate import run_command
 from simulations.faults.swarm import draw_faults, draw_options, draw_run
-from simulations.options import TOPOLOGIES, WORKLOADS, Fault, Options, Run, decode_run, encode_run
+from simulations.options import ASKED_FOR, TOPOLOGIES, WORKLOADS, Fault, Options, Run, decode_run, encode_run
 from simulations.world.event_queue import Process, StepsExhausted, World
 from simulations.world.prng import log_uniform, sample, shuffled, stream
 from simulations.world.probes import Probes
@@ -139,7 +139,7 @@ def test_an_isolated_member_has_no_channel_and_the_others_have_all():
 
 def test_the_command_offers_every_workload_and_topology():
     offered = {option.name: getattr(option.type, "choices", ()) for option in run_command.params}
-    assert tuple(offered["workload"]) == (*WORKLOADS, "same-way")
+    assert tuple(offered["workload"]) == (*WORKLOADS, *ASKED_FOR)
     assert tuple(offered["topology"]) == TOPOLOGIES
 
 
