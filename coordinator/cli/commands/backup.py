@@ -66,8 +66,8 @@ def backup(session: Session, *, dest: str) -> None:
     if alone.runs if alone is not None else first_listening((each.host, each.port) for each in session.places):
         _take_epoch(session)
         # Else the collector might remove it, and the logs might forget what came after it, before their turn to be copied.
-        if newest := newest_epoch(store):
-            held = click.get_current_context().with_resource(holding(session, store, newest, "backup"))
+        if fresh := newest_epoch(store):
+            held = click.get_current_context().with_resource(holding(session, store, fresh, "backup"))
     taken_at = time.time_ns() // 1_000_000
     copied = copy_epochs(store, into, keys, repair=False)
     epoch = max([0, *copied.epochs, *copied.already_there])
