@@ -19,6 +19,7 @@ if TYPE_CHECKING:
         CallDeadlock as CallDeadlock,
         CallFailed as CallFailed,
         CallTimeout as CallTimeout,
+        Rejected as Rejected,
     )
     from participant.agents.context import Context as Context
     from participant.agents.failures.policies import (
@@ -82,7 +83,13 @@ else:
         {
             "participant.agents.agent": ("Agent", "handler"),
             "participant.agents.blocking": ("BlockingContext",),
-            "participant.agents.calls.errors": ("CallCancelled", "CallDeadlock", "CallFailed", "CallTimeout"),
+            "participant.agents.calls.errors": (
+                "CallCancelled",
+                "CallDeadlock",
+                "CallFailed",
+                "CallTimeout",
+                "Rejected",
+            ),
             "participant.agents.context": ("Context",),
             "participant.agents.failures.policies": (
                 "Backoff",

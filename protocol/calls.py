@@ -20,8 +20,12 @@ PROBE_TYPE: Final = "cleancut.probe"
 """Follows waiting calls from agent to agent, to find circles."""
 CANCEL_TYPE: Final = "cleancut.cancel"
 """An order to cancel. Its body is an array of messages, each with its id and the number of its commits."""
+READ_TYPE: Final = "cleancut.read"
+"""Holds the request for a read-only handler. It enters no mailbox."""
+FAILING_TYPE: Final = "cleancut.failing"
+"""Tells a caller that an attempt at its request has failed. Its body is an `Answer` with the reason."""
 SIGNAL: Final = 0
-"""The version of answers, probes and orders, and of no other message. These *signals* wait for no turn."""
+"""The version of the types above, and of no other message. These *signals* wait for no turn."""
 CALL: Final = "call"
 
 # How a call from outside stands.
@@ -30,6 +34,8 @@ FAILED: Final = "failed"
 """Its message is a dead letter."""
 CANCELLED: Final = "cancelled"
 """This is also the `Answer.reason` of such a call."""
+REJECTED: Final = "rejected"
+"""Its handler has raised `Rejected`."""
 PENDING: Final = "pending"
 NO_REPLY: Final = "no-reply"
 """Its agent has had the message, and keeps no reply to it."""
@@ -51,9 +57,13 @@ class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
     type: str = ""
     """Names the type of the value (`participant.agents.calls.answer_types`)."""
     value: bytes = b""
-    """msgpack of what the handler returned; empty: the request is a dead letter, or was cancelled."""
+    """msgpack of what the handler returned; empty: the request is a dead letter, or was cancelled or rejected."""
     reason: str = ""
     """Why there is no value."""
+    error: bytes = b""
+    """The `Rejected` that the handler raised (`participant.agents.steps.errors`)."""
+    read: bool = False
+    """It comes from a read-only handler, and no turn has made it."""
 
 
 class CallNote(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -72,6 +82,8 @@ class CallNote(msgspec.Struct, frozen=True, omit_defaults=True):
     """Length of the journal at that error. If it has grown, the handler has acted on the error."""
     lane: str = ""
     """The strand of the turn that made it. It tells equal calls apart."""
+    read: bool = False
+    """It has left as a read. That may be lost, so the turn asks until it has the answer."""
 
 
 encode: Final = msgspec.msgpack.Encoder().encode

@@ -321,6 +321,10 @@ WAKE_READERS_MAX: Final = 8
 """Threads that read waking agents. They leave half of the store's threads to epochs."""
 WAKE_PAUSE_NS_MAX: Final = 5_000_000_000
 """Between two attempts to wake an agent. So work goes on soon after the store is back."""
+READ_SECONDS: Final = 5
+"""A read-only handler may wait so long. With the time for the store, it stays within a coordinator's wait for an input."""
+READS_MAX: Final = 10_000
+"""Reads of agents that one participant answers at a time. The others are asked again."""
 FORGOTTEN_REPLY_NS: Final = 60_000_000_000
 """The last replies of a forgotten agent stay in memory for so long, for callers who have lost their connection."""
 REPLIES_MAX: Final = 10_000

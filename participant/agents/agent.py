@@ -41,6 +41,7 @@ from participant.agents.failures.policies import PATIENT, DeadLetter, Retry, Sto
 from participant.agents.message_types import shown_type
 from participant.agents.messages import MessageRegistry, is_message_type
 from participant.agents.migrations import migrations_of
+from participant.agents.reading import reading
 from participant.agents.restoration import Restoration
 from participant.agents.unsaved import warn_of_unsaved
 from participant.state.encoding.serializers import SERIALIZERS
@@ -60,19 +61,22 @@ F = TypeVar("F", bound="Callable[..., Any]")
 
 _MARK: Final = "__cleancut_handler__"
 _BLOCKING: Final = "__cleancut_blocking__"
+_READ_ONLY: Final = "__cleancut_read_only__"
 
 
 @overload
-def handler(function: F, *, blocking: bool = False) -> F: ...
+def handler(function: F, *, blocking: bool = False, read_only: bool = False) -> F: ...
 @overload
-def handler(*, blocking: bool = False) -> Callable[[F], F]: ...
-def handler(function: F | None = None, *, blocking: bool = False) -> F | Callable[[F], F]:
+def handler(*, blocking: bool = False, read_only: bool = False) -> Callable[[F], F]: ...
+def handler(function: F | None = None, *, blocking: bool = False, read_only: bool = False) -> F | Callable[[F], F]:
     """Mark a method ``(self, ctx, message: Type)`` as the handler of a message type, or of a union of types.
 
     Args:
         function: The method.
         blocking: Run it in a thread, so that other agents and epochs go on while it blocks. It is a plain ``def``, and
             its ``ctx`` is a `BlockingContext`.
+        read_only: A call of it is answered at once, also while a turn of the agent runs or waits. It sees the state of
+            the last commit, and can neither change state nor send, call or take steps.
 
     Raises:
         TypeError: `blocking` is set for an ``async def``.
@@ -83,6 +87,7 @@ def handler(function: F | None = None, *, blocking: bool = False) -> F | Callabl
             raise TypeError(f"{function.__qualname__}: a handler with blocking=True is a plain def, not an async def")
         setattr(function, _MARK, True)
         setattr(function, _BLOCKING, blocking)
+        setattr(function, _READ_ONLY, read_only)
         return function
 
     return mark if function is None else mark(function)
@@ -96,12 +101,17 @@ class Handler:
         never_awaits: It is a coroutine function without any await. It runs to its end at once, and needs no task.
         may_await: It is a coroutine function that may wait, so its turn may last.
         blocking: It must run in a thread.
+        read_only: `function` needs no turn (`participant.agents.reading`).
     """
 
-    __slots__ = ("blocking", "function", "may_await", "name", "never_awaits")
+    __slots__ = ("blocking", "function", "may_await", "name", "never_awaits", "read_only")
 
     def __init__(self, name: str, function: Callable[..., Any]) -> None:
         self.name = name
+        self.read_only: bool = getattr(function, _READ_ONLY, False)
+        if self.read_only:
+            waits = inspect.iscoroutinefunction(function) and not handler_never_awaits(function)
+            function = reading(function, waits=waits, blocking=getattr(function, _BLOCKING))
         self.function = function
         self.blocking: bool = getattr(function, _BLOCKING, False)
         self.never_awaits = handler_never_awaits(function)

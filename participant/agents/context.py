@@ -445,6 +445,7 @@ class Context:
                 fails the turn. ``replay`` takes the answer to the earlier message. ``anew`` sends the new one, too.
 
         Raises:
+            Rejected: The other handler has raised it.
             CallFailed: The message has become a dead letter, or there is no channel to the agent and back.
             CallCancelled: Somebody has cancelled the message.
             CallDeadlock: This call closes a circle of agents that wait for each other.

@@ -4,7 +4,8 @@ A handler is plain asyncio. Which way it takes depends on the ends of its steps,
 and on their order. A run that follows the trail of an earlier one therefore takes the same way.
 
 Rules:
-    * Results are not in the trail. The journal and the effect ledger have them. Errors that they do not keep are here.
+    * Results are not in the trail. The journal and the effect ledger have them. Errors that they do not keep are here, and
+      the answers to reads, which would be others after a rollback.
     * The trail is written in *pages*, each with what is new. The journal gets a page at each cut and when a run ends.
     * The effect ledger gets a page before anything more happens outside, but only if the turn has seen something that
       could have come otherwise. So a handler that goes straight writes none.
@@ -96,15 +97,16 @@ class Page(msgspec.Struct, array_like=True, frozen=True):
     sights: list[Sight]
     calls: list[Made]
     times: list[tuple[Position, int]]
+    reads: list[tuple[bytes, bytes]] = []
 
 
 class _Written:
     """How much of a trail one place has."""
 
-    __slots__ = ("calls", "sights", "stale", "times")
+    __slots__ = ("calls", "reads", "sights", "stale", "times")
 
     def __init__(self) -> None:
-        self.sights = self.calls = self.times = 0
+        self.sights = self.calls = self.times = self.reads = 0
         self.stale = False
 
 
@@ -147,6 +149,8 @@ class Trail:
         """The effect ledger must get a page before anything more happens outside."""
         self._times: dict[Position, int] = {}
         self._timed: list[tuple[Position, int]] = []
+        self.reads: dict[bytes, bytes] = {}
+        """Encoded answers, by the id and the content of their requests."""
         self._journal, self._ledger = _Written(), _Written()
         self._journal_pages = 0
         self._whole: list[Sight] | None = None
@@ -162,13 +166,16 @@ class Trail:
             self.sights[page.first :] = page.sights
             calls.update((made.position, made) for made in page.calls)
             self._times.update(page.times)
+            self.reads.update(page.reads)
             self.failures = max(self.failures, page.failures)
         self.pages = in_ledger[-1].number + 1 if newer else known
         self.calls, self._timed = list(calls.values()), list(self._times.items())
         self.ahead = dict(Counter(sight.of for sight in self.sights))
         self.errors = {sight.of: sight.error for sight in self.sights if sight.error}
         # The journal may know more than the ledger, or the agent may have come to another ledger.
-        self.due = not newer and bool(self.pages or self._times or any(sight.raced for sight in self.sights))
+        self.due = not newer and bool(
+            self.pages or self._times or self.reads or any(sight.raced for sight in self.sights)
+        )
 
     # --- following it -------------------------------------------------------------------------------------------------
 
@@ -210,6 +217,12 @@ class Trail:
             self.due = True
         return self._times[of]
 
+    def has_read(self, request: bytes, answer: bytes) -> None:
+        """Note the answer to a read."""
+        if request not in self.reads:
+            self.reads[request] = answer
+            self.due = True
+
     def has_slept(self) -> bool:
         """Whether a run has begun a ``ctx.sleep``."""
         return any(of[0] == "sleep" for of in self._times)
@@ -248,7 +261,7 @@ class Trail:
     def write(self, journal: dict[Position, FinishedStep], message: bytes) -> None:
         """Add what is new to the turn's journal. A run's first page is whole, and replaces those of earlier runs."""
         written = self._journal
-        if not written.stale and (written.sights, written.calls, written.times) == self._lengths():
+        if not written.stale and (written.sights, written.calls, written.times, written.reads) == self._lengths():
             return
         if not self._journal_pages:
             for position in [position for position in journal if position[:2] == (TRAIL, self.name)]:
@@ -268,15 +281,16 @@ class Trail:
         """The effect ledger may not have got the last page."""
         self._ledger, self.due = _Written(), True
 
-    def _lengths(self) -> tuple[int, int, int]:
-        return len(self.sights), len(self.calls), len(self._timed)
+    def _lengths(self) -> tuple[int, int, int, int]:
+        return len(self.sights), len(self.calls), len(self._timed), len(self.reads)
 
     def _page(self, written: _Written) -> bytes:
         first = written.sights
         new = self.sights[first:], self.calls[written.calls :], self._timed[written.times :]
-        written.sights, written.calls, written.times = self._lengths()
+        reads = list(self.reads.items())[written.reads :]
+        written.sights, written.calls, written.times, written.reads = self._lengths()
         written.stale = False
-        return encode(Page(self.pages, self.failures, self._past, first, *new))
+        return encode(Page(self.pages, self.failures, self._past, first, *new, reads))
 
 
 def _without(sights: list[Sight], gone: Callable[[Sight], bool]) -> list[Sight]:

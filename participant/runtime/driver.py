@@ -91,6 +91,7 @@ from participant.runtime.outside.backpressure import Backpressure
 from participant.runtime.outside.caller import OutsideCaller
 from participant.runtime.outside.input_gate import InputGate
 from participant.runtime.outside.output_delivery import OutputDelivery
+from participant.runtime.outside.reads import Reads
 from participant.runtime.outside.replies import Replies
 from participant.runtime.steps.runner import StepRunner
 from participant.runtime.transports.peer_link import PeerLink
@@ -245,6 +246,7 @@ class Driver:
             self.input.log,
             self.failures,  # after the scheduler, which must have an added agent before this starts it again
             self.replies,
+            self.reads,
             self.caller,
             self.activity,
             self.retention,
@@ -465,7 +467,10 @@ class Driver:
             )
         scheduler.begin_agent = self.on_demand.begin
         scheduler.forget_agent = self.forgetting.after_turn
-        scheduler.calls.around = CallSurroundings(core, replies=self.replies, turn_log=turn_log)
+        self.reads = gate.reads = Reads(
+            core, program, scheduler, sleepers, store, allow_cloudpickle=config.allow_cloudpickle
+        )
+        scheduler.calls.around = CallSurroundings(core, replies=self.replies, reads=self.reads, turn_log=turn_log)
 
     def _make_control(self, resources: Resources, boot_id: str) -> None:
         """The parts that obey the coordinators, and answer them."""
@@ -752,7 +757,7 @@ class Driver:
     def busy(self) -> bool:
         """See `Participant.busy`."""
         steps = self.steps is not None and self.steps.busy
-        turns = self.scheduler.active or self.waker.reading > 0
+        turns = self.scheduler.active or self.waker.reading > 0 or bool(self.reads.serving)
         return self._tick_due or turns or self.output_delivery.delivering or steps or self.input.busy
 
     @property

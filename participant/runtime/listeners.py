@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from participant.runtime.observer import Observer
     from participant.runtime.outside.input_log import InputLog
     from participant.runtime.outside.output_delivery import OutputDelivery
+    from participant.runtime.outside.reads import Reads
     from participant.runtime.outside.replies import Replies
     from participant.runtime.steps.runner import StepRunner
     from participant.runtime.turn_log.log import TurnLog
@@ -119,9 +120,10 @@ class TurnOutcomes(_Listener):
 class CallSurroundings(_Listener, Surroundings):
     """See `Surroundings`."""
 
-    def __init__(self, core: Core, *, replies: Replies, turn_log: TurnLog | None) -> None:
+    def __init__(self, core: Core, *, replies: Replies, reads: Reads, turn_log: TurnLog | None) -> None:
         super().__init__(core)
         self._replies = replies
+        self._reads = reads
         self._turn_log = turn_log
 
     def wall(self) -> int:
@@ -155,6 +157,22 @@ class CallSurroundings(_Listener, Surroundings):
     def ended(self, request: bytes) -> None:
         """See `Surroundings`."""
         self._replies.ended(request)
+
+    def failing(self, request: bytes, reason: str) -> None:
+        """See `Surroundings`."""
+        self._replies.failing(request, reason)
+
+    def is_read(self, request: Envelope, message: type) -> bool:
+        """See `Surroundings`."""
+        return bool(self._reads.is_read(request.target, request.type, -request.version, message))
+
+    def was_read(self, request: Envelope) -> None:
+        """See `Surroundings`."""
+        self._reads.told(request.target, request.type, is_read=True)
+
+    def takes_read(self, message: Envelope) -> bool:
+        """See `Surroundings`."""
+        return self._reads.take(message)
 
 
 class StepOutcomes(_Listener):

@@ -490,6 +490,8 @@ class Participant:
     ) -> Any:
         """As `ingest`, and return what the agent's handler returns, once no crash can undo its turn.
 
+        A read-only handler answers at once, and the message is no input.
+
         Args:
             agent: ``kind/name``.
             message: As for `ingest`.
@@ -500,6 +502,7 @@ class Participant:
 
         Raises:
             CallCancelled: The message was cancelled.
+            Rejected: The handler has raised it.
             CallTimeout: No reply came in time. The agent still handles the message, if it was taken.
             CallFailed: The message is a dead letter, or the token came before and no reply is kept.
             SnapshotError: As for `ingest`, or the participant has ended meanwhile.

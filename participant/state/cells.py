@@ -417,13 +417,21 @@ class KeyedState(Cell, MutableMapping[K, V]):
         Raises:
             TypeError: The keys are not text, bytes or tuples; the prefix has another type; or the keys cannot be sorted.
         """
+        self.check_prefix(prefix)
+        return ((key, self[key]) for key in self.key_order().with_prefix(prefix, self.writes) if key in self)
+
+    def check_prefix(self, prefix: object) -> None:
+        """For the participant: raise `TypeError` unless keys can begin with this."""
         if not isinstance(prefix, prefix_type(self.key_schema.info)):
             raise TypeError(
                 f"{self.name}.scan({prefix!r}): keys and prefix must both be str, bytes or tuple, and the keys are "
                 f"{self.key_schema.shown}"
             )
+
+    def key_order(self) -> KeyOrder:
+        """For the participant: the order of the committed keys."""
         order = self.order = KeyOrder(self.data) if self.order is None else self.order.renewed(self.data)
-        return ((key, self[key]) for key in order.with_prefix(prefix, self.writes) if key in self)
+        return order
 
     def __len__(self) -> int:
         size = len(self.data)

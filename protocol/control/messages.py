@@ -223,6 +223,8 @@ class Ingested(Control, frozen=True, kw_only=True, tag="ingested"):
     """If that input is a dead letter: why, and how to retry it."""
     ignored: tuple[str, ...] = ()
     """Fields of the body that the message does not have."""
+    reply: bytes = b""
+    """It was a read, and is no input: how the call has ended, as in the answer to a `ReadReply`."""
 
 
 class Inspected(Control, frozen=True, kw_only=True, tag="inspected"):
@@ -454,6 +456,8 @@ class Ingest(Control, frozen=True, kw_only=True, tag="ingest"):
     when_busy: Literal["wait", "cancel", "refuse"] = "wait"
     encoded: bool = False
     """The body is msgpack, as a participant has encoded it."""
+    read: bool = False
+    """Refuse it with ``not-a-read`` unless its handler is read-only."""
 
 
 class Inspect(Control, frozen=True, kw_only=True, tag="inspect"):

@@ -147,6 +147,8 @@ class ReadReply(msgspec.Struct, frozen=True, kw_only=True, tag="read-reply"):
     """The call's token, if the caller has told it; for people."""
     token: str = ""
     """In place of all that: which agent has the call with this token?"""
+    once: bool = False
+    """The call has no token, so its reply need not be kept when it has arrived."""
 
 
 FailureRequest: TypeAlias = ListLetters | DecideLetters | ResumeAgent | ForgetAgent

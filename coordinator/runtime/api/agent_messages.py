@@ -69,6 +69,7 @@ _KEYS: Final[dict[str, type]] = {
     "token": str,
     "when_busy": str,
     "call": bool,
+    "read": bool,
     "encoded": str,
 }
 
@@ -146,6 +147,7 @@ class AgentMessages:
 
         Refusals:
             agent-busy: The agent has other work, and ``when_busy`` is ``refuse``.
+            not-a-read: ``read`` is set, and the handler is not read-only.
             overloaded: Too much is in flight, or waits.
             token-conflict: The token came before with another agent or message.
             no-input-log: The participant cannot keep tokens.
@@ -162,9 +164,14 @@ class AgentMessages:
         member, answer = await self._hand_over(
             request, agent, document if wait is None else {**document, "call": True}, size
         )
-        if wait is not None:
+        if wait is not None or answer.reply:
             return await self._replies.reply(
-                agent, answer.message, began + wait, token=document.get("token", ""), ignored=answer.ignored
+                agent,
+                answer.message,
+                began + (wait or 0),
+                token=document.get("token", ""),
+                known=answer.reply,
+                ignored=answer.ignored,
             )
         return json_answer(
             {
@@ -250,6 +257,7 @@ class AgentMessages:
                 call=document.get("call", False),
                 when_busy=document.get("when_busy", "wait"),
                 encoded=encoded,
+                read=document.get("read", False),
             ),
             size,
         )
@@ -276,7 +284,8 @@ def _read_input(data: bytes) -> tuple[dict[str, Any], int]:
         token: A name for this input. The same token again is the same input, and is handled once.
         when_busy: If the agent has other work: ``wait`` behind it, ``cancel`` it, or ``refuse`` this input.
         call: The agent keeps its reply, also without ``wait``.
-        encoded: In place of ``body``: the message as participants encode it, in base64. It needs ``version``.
+        encoded: In place of ``body``: the message as participants encode it, in base64. It needs ``version``. A read is then answered in that form, too.
+        read: This is a call of a read-only handler. Any other message is refused, and has no effect.
     """
     try:
         document = _parse(data)

@@ -14,7 +14,7 @@ import msgspec
 from coordinator.runtime.api.operator_requests import checked_agent
 from coordinator.runtime.api.takeover import answered_calls
 from coordinator.runtime.http.errors import ApiError, json_answer
-from protocol.calls import ANSWERED, CANCELLED, ELSEWHERE, FAILED, NO_REPLY, NO_REPLY_REASON, PENDING
+from protocol.calls import ANSWERED, CANCELLED, ELSEWHERE, FAILED, NO_REPLY, NO_REPLY_REASON, PENDING, REJECTED
 from protocol.control.answered import AnsweredCall
 from protocol.control.messages import Consult, Consulted
 from protocol.control.operator_requests import ReadReply
@@ -98,6 +98,7 @@ class ReplyRequests:
         Query:
             raw: 1: the reply as participants read it, in base64.
             called: The call's token. An alert names it if a rollback undoes the call.
+            once: 1: the call had no token, so its agent need not keep the reply any longer.
 
         Returns:
             200, or 202 if there is none yet: `ReplyRequests.reply`.
@@ -113,7 +114,7 @@ class ReplyRequests:
                 raise ApiError(404, "no-agent", f"no participant hosts {agent}")
             end = asyncio.get_running_loop().time() + seconds
             raw, called = request.query.get("raw") == "1", request.query.get("called", "")
-            return await self.reply(agent, message, end, raw=raw, called=called)
+            return await self.reply(agent, message, end, raw=raw, called=called, once=request.query.get("once") == "1")
 
     async def _passed_on(self, request: web.Request, seconds: float) -> web.Response:
         return await self._service.forward.pass_on(request, seconds_max=seconds + ASK_SECONDS, lasting=True)
@@ -127,22 +128,28 @@ class ReplyRequests:
         token: str = "",
         called: str = "",
         raw: bool = False,
+        once: bool = False,
+        known: bytes = b"",
         ignored: tuple[str, ...] = (),
     ) -> web.Response:
-        """How a call stands, once it has ended or the time is up."""
+        """How a call stands, once it has ended or the time is up. `known`: see `Ingested.reply`."""
         loop = asyncio.get_running_loop()
         while True:
             began = loop.time()
             wait_ms = round(1000 * max(0, min(ASK_SECONDS, end - began)))
             what = ReadReply(
-                agent=agent, message=bytes.fromhex(message), wait_ms=wait_ms, raw=raw, called=token or called
+                agent=agent, message=bytes.fromhex(message), wait_ms=wait_ms, raw=raw, called=token or called, once=once
             )
-            found = await self._ask(self._session_of(agent), what)
+            found = json.loads(known) if known else await self._ask(self._session_of(agent), what)
             if found["state"] not in {PENDING, ELSEWHERE} or loop.time() >= end or not self._service.leads:
                 break
             await asyncio.sleep(min(end, began + PAUSE_SECONDS) - loop.time())
         if "unsaved" in found:
             answered_calls(self._service).add(what.message, msgspec.convert(found["unsaved"], AnsweredCall))
+        if found["state"] == REJECTED:
+            raise ApiError(422, "rejected", found["reason"], details={"type": found["type"], "data": found["data"]})
+        if found["state"] == FAILED and known:
+            raise ApiError(422, "read-failed", found["reason"], "nothing has changed, and it is not tried again")
         if found["state"] == FAILED:
             raise ApiError(422, "call-failed", found["reason"], "after the retry, ask again with the same token")
         if found["state"] == CANCELLED:
@@ -159,7 +166,8 @@ class ReplyRequests:
                 "message": message,  # the id of the call's message
                 "state": ANSWERED if answered else PENDING,  # answered or pending
                 "reply": found.get("reply"),  # what the handler returned; null while it is pending
-                "location": location,  # where to ask again
+                "last_error": found.get("reason") or None,  # while it is pending: what has failed, if that is the cause
+                "location": None if known else location,  # where to ask again; null for a read
                 "ignored": ignored,  # fields of the body just posted that the message does not have
             },
             status=200 if answered else 202,

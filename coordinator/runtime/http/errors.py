@@ -57,16 +57,25 @@ class ApiError(Exception):
         code: Stable word for programs.
         message: Sentence for people.
         hint: What to do, or "".
+        details: More fields of the error, for programs.
     """
 
     def __init__(
-        self, status: int, code: str, message: str, hint: str = "", *, headers: dict[str, str] | None = None
+        self,
+        status: int,
+        code: str,
+        message: str,
+        hint: str = "",
+        *,
+        headers: dict[str, str] | None = None,
+        details: dict[str, Any] | None = None,
     ) -> None:
         self.status = status
         self.code = code
         self.message = message
         self.hint = hint
         self.headers = headers or {}
+        self.details = details or {}
         super().__init__(f"{status} {code}: {message}")
 
 
@@ -82,7 +91,7 @@ def json_answer(document: object, *, status: int = 200, headers: dict[str, str] 
 
 def error_answer(error: ApiError) -> web.Response:
     """The one shape of all errors."""
-    document = {"error": {"code": error.code, "message": error.message, "hint": error.hint}}
+    document = {"error": {"code": error.code, "message": error.message, "hint": error.hint, **error.details}}
     return json_answer(document, status=error.status, headers=error.headers)
 
 

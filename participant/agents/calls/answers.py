@@ -13,8 +13,10 @@ from blake3 import blake3
 
 from participant.agents.agent import Agent, Handler
 from participant.agents.calls.answer_types import encode_answer, returned_by, schema_of, type_named
+from participant.agents.calls.errors import Rejected
 from participant.agents.context import too_long
 from participant.agents.message_types import class_of, subclasses_of
+from participant.agents.steps.errors import decode_error, encode_error
 from protocol.calls import ANSWER_TYPE, CANCELLED, SIGNAL, Answer, encode
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.errors import UndecodableMessage, describe
@@ -71,8 +73,28 @@ def answering(entry: Handler, agent: Agent) -> Handler:
     return wrapped
 
 
-def failure_sentence(target: str, request: bytes, reason: str) -> str:
+def rejection_in(error: BaseException | None) -> Rejected | None:
+    """The rejection with which a handler has ended. Of a task group it is the first, unless a task has failed otherwise."""
+    if isinstance(error, BaseExceptionGroup):
+        found = [rejection_in(each) for each in error.exceptions]
+        return None if any(each is None for each in found) else found[0]
+    return error if isinstance(error, Rejected) else None
+
+
+def rejection(request: Envelope, error: Rejected, *, read: bool = False) -> Answer:
+    """The answer to a request that is rejected. It does not have the error's cause, which is not meant for callers."""
+    cause = error.__cause__
+    object.__setattr__(error, "__cause__", None)
+    data = encode_error(error)
+    object.__setattr__(error, "__cause__", cause)
+    to = "" if request.source == OUTSIDE else request.type
+    return Answer(request.id, to, type(error).__name__, reason=describe(error), error=data, read=read)
+
+
+def failure_sentence(target: str, request: bytes, reason: str, *, read: bool = False) -> str:
     """What a caller is told about a request that has no answer."""
+    if read:
+        return f"{target} cannot be read: {reason}"
     if reason == CANCELLED:
         return f"the call of {target} was cancelled"
     if reason == FORGOTTEN:
@@ -84,15 +106,18 @@ def value_of(answer: Answer, target: str, *, wanted: Any, request: type, module:
     """What the handler returned.
 
     Args:
-        answer: It has a value.
+        answer: It has a value or an error.
         target: The agent that has answered.
         wanted: The type that the caller names; None: the one that the answer names.
         request: The class of the request.
         module: The caller's module.
 
     Raises:
+        Rejected: The handler has raised it.
         UndecodableMessage: The type is not known here, or the value does not fit it.
     """
+    if answer.error:
+        raise decode_error(answer.error)
     try:
         declared = _type_of(answer.type, target.partition("/")[0], request, module) if wanted is None else wanted
     except KeyError as error:

@@ -24,3 +24,15 @@ class CallTimeout(TimeoutError):
 
     def __init__(self, *arguments: object) -> None:  # else `inspect.signature` finds none
         super().__init__(*arguments)
+
+
+class Rejected(Exception):
+    """Raise this, or a subclass, to say no to a message: the turn is undone, and is neither tried again nor a dead letter.
+
+    The caller gets the error with its class, its arguments and its attributes. Keywords become attributes:
+    ``Rejected("sold out", left=0).left``.
+    """
+
+    def __init__(self, *arguments: object, **data: object) -> None:
+        super().__init__(*arguments)
+        vars(self).update(data)

@@ -99,9 +99,9 @@ def pop_signals(host: AgentHost, count: int) -> list[tuple[Envelope, bytes]]:
 
 
 def _answered(entry: FinishedStep, answer: Answer) -> FinishedStep:
-    """A request that is retried as a dead letter is answered again. A value is its last answer."""
+    """A request that is retried as a dead letter is answered again. A value or a rejection is its last answer."""
     earlier = decode_note(entry.result).answer
-    return entry if earlier is not None and earlier.value else noted(entry, answer=answer)
+    return entry if earlier is not None and (earlier.value or earlier.error) else noted(entry, answer=answer)
 
 
 def take_signal(host: AgentHost, message: Envelope) -> Answer | None:

@@ -80,6 +80,25 @@ class KeptReplies:
             self._count -= len(oldest.replies)
             self._bytes -= oldest.size
 
+    def __bool__(self) -> bool:
+        return bool(self._blocks)
+
+    def remove(self, request: bytes) -> None:
+        """Forget a reply. Its block is replaced, since a cut may have it."""
+        blocks = self._blocks
+        at = next((at for at in reversed(range(len(blocks))) if request in blocks[at].replies), None)
+        if at is None:
+            return
+        replies = dict(blocks[at].replies)
+        size = len(replies.pop(request))
+        self._count -= 1
+        self._bytes -= size
+        if replies:
+            blocks[at] = Block(replies, blocks[at].size - size)
+        else:
+            del blocks[at]
+            self._frozen = True  # a cut may have the block that is the last now
+
     def freeze(self) -> tuple[Block, ...]:
         """The blocks, for a cut. They never change afterwards, so the same object has the same chunk."""
         self._frozen = True

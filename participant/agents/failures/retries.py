@@ -2,7 +2,7 @@
 
 Each sender's messages keep their order: later ones wait behind the one that failed. Input from outside has many
 callers, but one sender's name. It keeps its order through a short outage, but does not wait behind a message that keeps
-failing. Timers have their agent as sender, but each stands for itself: it waits behind no message, and none behind it.
+failing, nor behind a call, whose caller waits for it alone. Timers have their agent as sender, but each stands for itself: it waits behind no message, and none behind it.
 
 A policy that keeps the order of the whole agent brings only its timers here. Other timers go on, and all messages wait.
 """
@@ -80,7 +80,7 @@ class Retries:
             self._behind = deque()
         envelope = message[0]
         sender: str = envelope.source
-        out_of_line = sender == OUTSIDE and envelope.attempts >= OUTSIDE_ORDER_ATTEMPTS
+        out_of_line = sender == OUTSIDE and (envelope.is_call or envelope.attempts >= OUTSIDE_ORDER_ATTEMPTS)
         if out_of_line or type(message) is Fired or (sender == envelope.target and sender in self._held):
             sender = f"{sender} {envelope.id.hex()}"
         self._held[sender] = _Held(deque([message]), failure)

@@ -58,6 +58,7 @@ from participant.logs.turns.records import (
 from participant.snapshots.sleepers import waking
 from participant.state.cells import KeyedState, WholeCell
 from participant.state.changes import NOTHING
+from protocol.calls import READ_TYPE
 from protocol.channels.items import KIND_MESSAGE, item_kind, message_payload
 from protocol.errors import RecoveryError, describe
 from protocol.shards import Shards
@@ -422,6 +423,8 @@ class Replay:
         if not self._is_here(envelope.target):
             self._unrouted.append((envelope.id, data))
             self._waiting[envelope.id] += 1
+        elif envelope.type == READ_TYPE:
+            return  # its caller asks again
         elif (agent := self._find(envelope.target, begin=envelope.begins_agent)) is not None:
             agent.mailbox.append((envelope, data))
             if came_with_token(envelope.source, envelope.id):
@@ -549,8 +552,9 @@ class Replay:
                 self._deliver(data)
 
     def _called(self, record: CallRecord) -> None:
-        agent = self._agent(record.agent, loaded=record.entry is not None)
+        # An agent that is read may sleep, or may not have begun.
         if record.entry is not None:
+            agent = self._agent(record.agent)
             call_journal.keep(agent.host, record.entry)
             self._put_first(agent, record.entry.message_id)
         for send in record.sends:

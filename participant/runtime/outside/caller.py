@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import base64
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, urlsplit
 
 from participant.agents.calls.answer_types import schema_of
-from participant.agents.calls.answers import value_of
+from participant.agents.calls.answers import failure_sentence, value_of
 from participant.agents.calls.errors import CallCancelled, CallFailed, CallTimeout
 from participant.agents.cancelling import WhenBusy, check_when_busy
 from participant.agents.steps.rules import nanoseconds
@@ -40,6 +41,8 @@ if TYPE_CHECKING:
 _WAIT_SECONDS: Final = 10
 """One wait. After it a coordinator that has gone silent is given up, and the next one is asked."""
 _PAUSE_SECONDS: Final = 0.2
+_WHY_SECONDS: Final = 1
+"""After a timeout, another participant is asked so long for the cause."""
 _POST_SECONDS: Final = 30
 """So long an agent's host is looked for. That covers an election, and the restart of a participant."""
 _CONNECTIONS_MAX: Final = 256
@@ -101,27 +104,76 @@ class OutsideCaller(Part):
         if wanted is not None:
             schema_of(wanted)
         again = "Call again with the same token" if token else "With token=... you could ask for the reply again"
-        outcome = Outcome(PENDING, reason=f"{core.id} is no member yet")
+        outcome, taken = Outcome(PENDING, reason=f"{core.id} is no member yet"), None
         try:
             async with asyncio.timeout(seconds):
                 await core.lifetime.wait(core.lifetime.member)
                 self._demand_way(agent)
                 outcome = Outcome(PENDING)
-                taken = await self.take(agent, message, token, when_busy, call=True)
                 while outcome.state == PENDING and not core.lifetime.ended.is_set():
+                    if taken is None and (read := await self._read(agent, message)) is not None:
+                        outcome, again = read, "It is a read, so you can just call again"
+                        continue
+                    if taken is None:
+                        taken = await self.take(agent, message, token, when_busy, call=True)
                     found = await self._replies.wait(
                         agent, taken.id, _WAIT_SECONDS, new=not taken.duplicate, token=token
                     )
                     outcome = await self._fetch(agent, taken.id, token) if found.state == ELSEWHERE else found
         except TimeoutError:
-            why = outcome.reason or "`cleancut status` says what holds it up"
+            failed = "" if taken is None else await self._last_error(agent, taken.id, token)
+            why = failed or outcome.reason or "`cleancut status` says what holds it up"
             raise CallTimeout(f"{agent} has not answered within {seconds:g} s: {why}. {again}") from None
         if outcome.state == PENDING:
             core.lifetime.check()
             raise Refused("ended", f"{core.id} has ended before {agent} has answered. {again}")
         if outcome.answer is None:
             raise (CallCancelled if outcome.state == CANCELLED else CallFailed)(outcome.reason)
+        if taken is not None and not token:
+            self._replies.arrived(agent, outcome.answer, surely=True)
         return value_of(outcome.answer, agent, wanted=wanted, request=type(message), module="__main__")
+
+    async def _read(self, agent: str, message: object) -> Outcome | None:
+        """Try to answer a call as a read. None: it is none. A pending one is to be tried again."""
+        reads, router = self._gate.reads, self._core.machine.router
+        if not reads.may_be_read(agent, type(message)):
+            return None
+        name, version, body = self._gate.encoded(message)
+        is_read = reads.is_read(agent, name, version, type(message))
+        if is_read is False or (is_read is None and not router.reaches(agent)):
+            return None
+        reason = f"{agent} is between two hosts"
+        if self._is_here(agent):
+            if (answer := await reads.answer(reads.request(agent, name, version, body))) is not None:
+                failed = Outcome(FAILED, reason=failure_sentence(agent, b"", answer.reason, read=True))
+                return Outcome(ANSWERED, answer) if answer.value or answer.error else failed
+        else:
+            document = {"type": name, "version": version, "encoded": base64.b64encode(body).decode(), "read": True}
+            try:
+                found = await self._post(agent, "messages", document, repeatable=True, seconds=0)
+            except (Overloaded, Refused) as error:
+                code, reason = getattr(error, "code", ""), str(error)
+                if code == "read-failed":
+                    return Outcome(FAILED, reason=reason)
+                if code == "not-a-read":
+                    reads.told(agent, name, is_read=False)
+                if code == "not-a-read" or is_read is None:
+                    return None
+                self._coordinator += 1
+            else:
+                reads.told(agent, name, is_read=True)
+                return Outcome(ANSWERED, decode_answer(base64.b64decode(found["reply"])))
+        await asyncio.sleep(_PAUSE_SECONDS)
+        return Outcome(PENDING, reason=reason)
+
+    async def _last_error(self, agent: str, request: bytes, token: str) -> str:
+        if self._is_here(agent):
+            return self._replies.last_error(agent, request)
+        with suppress(TimeoutError, Refused):
+            async with asyncio.timeout(_WHY_SECONDS):
+                outcome = await self._fetch(agent, request, token, seconds=0)
+                return outcome.reason
+        return ""
 
     async def _is_elsewhere(self, agent: str) -> bool:
         agent_id(agent)
@@ -135,12 +187,14 @@ class OutsideCaller(Part):
         if not isinstance(self._control, ControlClient) and not self._is_here(agent):
             raise Refused("no-agent", f"{self._core.id} does not host {agent!r:.200}, and can call only its own agents")
 
-    async def _post(self, agent: str, path: str, body: Mapping[str, object], *, repeatable: bool) -> dict[str, Any]:
+    async def _post(
+        self, agent: str, path: str, body: Mapping[str, object], *, repeatable: bool, seconds: float = _POST_SECONDS
+    ) -> dict[str, Any]:
         """Give something to an agent's host. Unless it is `repeatable`, it is sent again only if it cannot have arrived."""
         import aiohttp
 
         loop = asyncio.get_running_loop()
-        end = loop.time() + _POST_SECONDS
+        end = loop.time() + seconds
         while True:
             self._core.lifetime.check()
             session, url = self._way(agent)
@@ -179,7 +233,7 @@ class OutsideCaller(Part):
         scheme = "https" if address.scheme in {"https", "wss"} else "http"
         return self._session, f"{scheme}://{address.netloc}/v1/agents/{quote(agent, safe='')}"
 
-    async def _fetch(self, agent: str, request: bytes, token: str) -> Outcome:
+    async def _fetch(self, agent: str, request: bytes, token: str, seconds: int = _WAIT_SECONDS) -> Outcome:
         """Ask one coordinator. If that does not help, the outcome is pending, with the reason."""
         import aiohttp
 
@@ -188,7 +242,7 @@ class OutsideCaller(Part):
             return Outcome(PENDING)
         chosen, (session, url) = self._coordinator, self._way(agent)
         try:
-            query = {"wait": f"{_WAIT_SECONDS}s", "raw": "1", "called": token}
+            query = {"wait": f"{seconds}s", "raw": "1", "called": token, "once": "0" if token else "1"}
             async with session.get(f"{url}/replies/{request.hex()}", params=query, allow_redirects=False) as response:
                 document = await response.json()
         except (TimeoutError, aiohttp.ClientError, ValueError) as error:
@@ -197,7 +251,7 @@ class OutsideCaller(Part):
             if document.get("state") == ANSWERED:
                 return Outcome(ANSWERED, decode_answer(base64.b64decode(document["reply"])))
             if document.get("state") == PENDING:
-                return Outcome(PENDING)
+                return Outcome(PENDING, reason=document.get("last_error") or "")
             refusal = document.get("error", {})
             reason = refusal.get("message", f"status {response.status}")
             if refusal.get("code") == "call-cancelled":

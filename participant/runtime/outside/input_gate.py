@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from participant.runtime.core import Core
     from participant.runtime.disk.folder import LocalFolder
     from participant.runtime.outside.backpressure import Backpressure
+    from participant.runtime.outside.reads import Reads
     from participant.runtime.program import Program
     from participant.runtime.turn_log.log import TurnLog
     from protocol.control.messages import Ingest
@@ -92,6 +93,8 @@ class InputGate:
         """How many ids were made for inputs without a token."""
         self.renames: Mapping[str, str] = {}
         """Agents that the last rollback has renamed -> their new names."""
+        self.reads: Reads
+        """Answers calls that are no input. The driver sets it."""
         self.log: InputLog | None = None
         self._relay: Relay | None = None
         if folder is not None:
@@ -188,6 +191,10 @@ class InputGate:
             name, version, body = asked.name, asked.version, asked.body
             if not asked.encoded:
                 name, version, body = self._program.registry.encode_json(name, version, body, ignored)
+            if (asked.call or asked.read) and (read := await self.reads.asked(asked, name, version, body)):
+                return Ingested(
+                    session=asked.session, request=asked.request, message=read[0], reply=read[1], ignored=tuple(ignored)
+                )
             version = -version if asked.call else version
             taken = await self._take(asked.agent, name, version, body, asked.token, asked.when_busy)
         except SnapshotError as error:

@@ -18,17 +18,19 @@ import msgspec
 
 from participant.agents.calls.answer_types import returned_by, schema_of, type_named
 from participant.agents.calls.answers import FORGOTTEN, failure_sentence
-from participant.logs.inputs import token_hash, token_message_id
+from participant.agents.steps.errors import decode_error
+from participant.logs.inputs import came_with_token, token_hash, token_message_id
 from participant.machine.events import EpochWanted
 from participant.runtime.base.part import Part
 from participant.runtime.outside.stored_replies import StoredReplies
 from participant.state.encoding.protobuf import is_protobuf, protobuf_to_json
-from protocol.calls import ANSWERED, CANCELLED, ELSEWHERE, FAILED, NO_REPLY, NO_REPLY_REASON, PENDING, encode
+from protocol.calls import ANSWERED, CANCELLED, ELSEWHERE, FAILED, NO_REPLY, NO_REPLY_REASON, PENDING, REJECTED, encode
 from protocol.control.answered import AnsweredCall, AnsweredCalls, undone_lines
 from protocol.control.messages import Consulted
+from protocol.envelope import OUTSIDE
 from protocol.epochs.contents import decode_value
 from protocol.errors import SnapshotError
-from protocol.limits import ANSWERED_CALLS_MAX, FORGOTTEN_REPLY_NS, REPLIES_MAX
+from protocol.limits import ANSWERED_CALLS_MAX, FORGOTTEN_REPLY_NS, REPLIES_BYTES_MAX, REPLIES_MAX
 from protocol.offline.reader import shown
 
 if TYPE_CHECKING:
@@ -68,12 +70,14 @@ class Outcome(NamedTuple):
 
 
 class _Left(NamedTuple):
-    """How a call to an agent has ended that is forgotten. No epoch has this."""
+    """How a call has ended whose agent is forgotten, or does not keep its reply any more. No epoch has this."""
 
     agent: str
     cls: type[Agent]
     outcome: Outcome
     until: int
+    size: int = 0
+    """Of a reply that has arrived once."""
 
 
 class Replies(Part):
@@ -109,6 +113,9 @@ class Replies(Part):
         self.answered = AnsweredCalls()
         self._stored = StoredReplies(core, sleepers, store)
         self._left: OrderedDict[bytes, _Left] = OrderedDict()
+        self._left_bytes = 0
+        self._failing: dict[bytes, str] = {}
+        """Calls that are tried again -> the error of their last attempt."""
         self._waking: dict[str, dict[bytes, None]] = {}
         """Agent -> calls whose callers wait until it is awake."""
 
@@ -144,7 +151,7 @@ class Replies(Part):
                 elif agent in self._waking:
                     until = max(end, began + _STORE_SECONDS)
                 if loop.time() >= max(end, until) or self._core.lifetime.ended.is_set():
-                    return Outcome(PENDING)
+                    return Outcome(PENDING, reason=self.last_error(agent, request))
                 with suppress(TimeoutError):
                     async with asyncio.timeout_at(until):
                         await news.wait()
@@ -152,6 +159,33 @@ class Replies(Part):
             self._waiting[request].remove(news)
             if not self._waiting[request]:
                 del self._waiting[request]
+
+    def last_error(self, agent: str, request: bytes) -> str:
+        """The error that keeps an agent here from answering a call; "": there is none."""
+        host = self._core.roster.get(agent)
+        if request in self._failing:
+            return f"its last attempt has failed with {self._failing[request]}"
+        if host is None:
+            return ""
+        if host.dead and host.stop_cause is not None:
+            return f"the agent has stopped after {host.stop_cause.reason}"
+        if host.parked is not None:
+            return f"a turn is parked: {host.parked.reason}"
+        ahead = (each for each in host.retrying() if host.wait_until or each.message.source == OUTSIDE)
+        return next((f"an earlier {each.message.type} has failed with {each.reason}" for each in ahead), "")
+
+    def arrived(self, agent: str, answer: Answer, *, surely: bool) -> None:
+        """The reply to a call without a token has left. Unless it has `surely` arrived, it stays in memory for a while."""
+        host = self._core.roster.get(agent)
+        if host is None or host.replies is None or host.replies.get(answer.request) is None:
+            return
+        host.replies.remove(answer.request)
+        host.replies = host.replies or None
+        host.touch()
+        if not surely:
+            until, size = self._core.clock.now() + FORGOTTEN_REPLY_NS, len(answer.value) + len(answer.error)
+            self._left[answer.request] = _Left(agent, type(host.agent), Outcome(ANSWERED, answer), until, size)
+            self._left_bytes += size
 
     def _look(self, agent: str, request: bytes, *, new: bool) -> Outcome:
         core = self._core
@@ -210,7 +244,7 @@ class Replies(Part):
             document = await self._find(what.token) if what.token else await self._read(what)
         except SnapshotError:
             document = {"state": PENDING}  # the participant ends with this error, and the next one is asked
-        if document["state"] in {ANSWERED, FAILED} and what.message in self.answered.unsaved:
+        if document["state"] in {ANSWERED, FAILED, REJECTED} and what.message in self.answered.unsaved:
             document["unsaved"] = tuple(self.answered.unsaved[what.message])
         return Consulted(session=asked.session, request=asked.request, body=msgspec.json.encode(document))
 
@@ -242,18 +276,27 @@ class Replies(Part):
         cls = type(host.agent) if host is not None else None if left is None else left.cls
         if answer is None or cls is None:
             return {"state": state if answer is None else ELSEWHERE, "reason": reason}
-        return {"state": state, "reply": base64.b64encode(encode(answer)).decode() if what.raw else _json(cls, answer)}
+        if what.once or not came_with_token(OUTSIDE, what.message):
+            self.arrived(what.agent, answer, surely=False)
+        return document_of(cls, answer, raw=what.raw)
 
     # --- what happens -------------------------------------------------------------------------------------------------
 
     def ended(self, request: bytes) -> None:
         """A call has its reply, or is a dead letter."""
+        self._failing.pop(request, None)
         if self._turn_log is None:
             self._ended += 1
             self._unsaved[request] = self._ended
         elif len(self._logged) < ANSWERED_CALLS_MAX:
             self._logged[request] = self._cut
         self._wake((request,))
+
+    def failing(self, request: bytes, reason: str) -> None:
+        """An attempt at a call has failed."""
+        self._failing[request] = reason
+        if len(self._failing) > REPLIES_MAX:
+            del self._failing[next(iter(self._failing))]
 
     def look_again(self, agent: str) -> None:
         """An agent does not wake any more."""
@@ -282,8 +325,10 @@ class Replies(Part):
     def _expire(self) -> None:
         while self._left:
             request, oldest = next(iter(self._left.items()))
-            if request in self._waiting or (len(self._left) <= REPLIES_MAX and oldest.until > self._core.clock.now()):
+            fits = len(self._left) <= REPLIES_MAX and self._left_bytes - oldest.size <= REPLIES_BYTES_MAX
+            if request in self._waiting or (fits and oldest.until > self._core.clock.now()):
                 return
+            self._left_bytes -= oldest.size
             del self._left[request]
 
     def entered(self, effect: EnterTopology) -> None:
@@ -327,6 +372,7 @@ class Replies(Part):
         self._halts += 1
         self._unsaved.clear()
         self._left.clear()
+        self._left_bytes = 0
         self._cuts.clear()
         self._logged.clear()
         self._settle(0)
@@ -349,6 +395,24 @@ def _outcome(agent: str, answer: Answer) -> Outcome:
 
 def _waits_at(host: AgentHost, request: bytes) -> bool:
     return any(message.id == request and message.is_call for message, _ in host.unhandled())
+
+
+def document_of(cls: type[Agent], answer: Answer, *, raw: bool) -> dict[str, Any]:
+    """What a coordinator is told of a value or a rejection."""
+    if raw:
+        return {"state": ANSWERED, "reply": base64.b64encode(encode(answer)).decode()}
+    if not answer.error:
+        return {"state": ANSWERED, "reply": _json(cls, answer)}
+    error = decode_error(answer.error)
+    data = {name: _datum(value) for name, value in vars(error).items() if not name.startswith("_")}
+    return {"state": REJECTED, "type": answer.type, "reason": str(error), "data": data}
+
+
+def _datum(value: object) -> object:
+    try:
+        return msgspec.Raw(msgspec.json.encode(value, enc_hook=_model_json, order="deterministic"))
+    except Exception:  # noqa: BLE001 - JSON has no form for it
+        return None
 
 
 def _json(cls: type[Agent], answer: Answer) -> object:

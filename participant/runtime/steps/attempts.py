@@ -10,6 +10,7 @@ from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from participant.agents.calls.errors import Rejected
 from participant.agents.failures.failed_steps import DONE_BUT
 from participant.agents.lanes import LANE, NO_LANE
 from participant.agents.running import watched
@@ -254,7 +255,7 @@ class StepCaller:
                 continue
             except Parking:
                 raise  # of a step inside this one
-            except StepFailed as error:
+            except (StepFailed, Rejected) as error:
                 return await self._end(token, claim_id, State.FAILED, result=encode_error(error), reason=str(error))
             except NotDone as error:
                 doubtful = False

@@ -45,7 +45,7 @@ from participant.runtime.turn_log.base import BASE_NAME, Recovered, TurnBase, re
 from participant.runtime.turn_log.checkpoint_files import Checkpoint, CheckpointFiles, base_prefix, own_prefix
 from participant.runtime.turn_log.file import LOG_NAME, TurnLogFile
 from participant.snapshots.sleepers import with_ledgers
-from protocol.calls import CALL
+from protocol.calls import CALL, READ_TYPE
 from protocol.channels.items import encode_message_item
 from protocol.control.alerts import one_line
 from protocol.epochs.journal import TRAIL, for_history
@@ -664,7 +664,10 @@ class TurnLog(Part):
         """Messages came over a channel."""
         received, source = self._logger.writer.received, effect.source
         for number, (envelope, data) in zip(effect.numbers, effect.deliveries, strict=True):
-            received(source, number, envelope, data)
+            if envelope.type == READ_TYPE:
+                self._logger.writer.position(source, number)
+            else:
+                received(source, number, envelope, data)
 
     def sent(self, effect: LogSent) -> None:
         """Something that no turn sent is on a channel."""

@@ -6,6 +6,8 @@ Rules:
     * An answer goes into that entry when it arrives, whether a turn waits for it or not.
     * An error that the handler got stays in the entry, so a turn that runs again takes the same way. But if the error has
       ended the attempt before any further step or call, the next attempt looks for the answer again.
+    * A read is asked for until its answer is there (`participant.runtime.outside.reads`). The answer goes into the trail,
+      too: after a rollback the other agent would give another.
 """
 
 from __future__ import annotations
@@ -32,9 +34,12 @@ from protocol.calls import (
     CALL,
     CANCEL_TYPE,
     CANCELLED,
+    FAILING_TYPE,
     PROBE_TYPE,
+    READ_TYPE,
     Answer,
     CallNote,
+    decode_answer,
     decode_note,
     encode,
     noted,
@@ -102,6 +107,22 @@ class Surroundings:
     def ended(self, request: bytes) -> None:
         """A call from outside has its reply, or is a dead letter."""
 
+    def failing(self, request: bytes, reason: str) -> None:
+        """An attempt at a call from outside has failed."""
+
+    def is_read(self, request: Envelope, message: type) -> bool:
+        """Whether a request is known to go to a read-only handler."""
+        del request, message
+        return False
+
+    def was_read(self, request: Envelope) -> None:
+        """A read-only handler has answered this request."""
+
+    def takes_read(self, message: Envelope) -> bool:
+        """See `Reads.take`."""
+        del message
+        return False
+
 
 @dataclass(slots=True)
 class _Caller:
@@ -119,10 +140,19 @@ class _Caller:
     raised: list[tuple[Exception, str, bytes]] = field(default_factory=list)
     """Errors that the handler got, each with the name and the id of its request."""
     probe_timer: Cancellable | None = None
+    reads: dict[bytes, Envelope] = field(default_factory=dict)
+    """The requests of those waits that are reads."""
+    failing: dict[bytes, str] = field(default_factory=dict)
+    """By request: the error of the other agent's last attempt."""
 
     @property
     def entries(self) -> int:
         return sum(position[0] != TRAIL for position in self.host.journals[self.context.turn_id])
+
+    @property
+    def waits_for_turns(self) -> list[Wait]:
+        """A read waits for no turn, and so closes no circle."""
+        return [wait for wait, _ in self.waits.values() if wait.request not in self.reads]
 
     def entry(self, name: str, request: bytes) -> FinishedStep:
         return self.host.journals[self.context.turn_id][CALL, name, 0, request]
@@ -185,17 +215,19 @@ class CallRunner:
         identity, first = self._made_before(host, places, request, settings.diverged, lane, placed=placed), None
         if identity is None:
             identity = places.new(request, placed=placed)
-            envelope = Envelope(identity, host.id, target, name, -version, body, context.taken_in)
-            first = partial(self._ask, caller, envelope, request.intent, lane, context.within, placed=placed)
+            first = partial(self._ask, caller, request.intent, lane, context.within, placed=placed)
+        envelope = Envelope(identity, host.id, target, name, -version, body, context.taken_in)
         run = run_of(context)
         begun = run.begin_other((CALL, "", 0, identity))
         begun.limited = settings.timeout_ns is not None and settings.timeout_ns < _CALL_NS
-        return run.through(begun, partial(self._answer, caller, context, begun, name, first, type(message), settings))
+        return run.through(
+            begun, partial(self._answer, caller, context, begun, envelope, first, type(message), settings)
+        )
 
     def now(self, context: Context) -> int:
         """See `Caller`."""
         lane = context.current_lane()
-        return run_of(context).time(("now", lane.name, lane.count("now"), b""), self._time_of_day())
+        return run_of(context).time(("now", lane.name, lane.count("now"), b""), self.time_of_day())
 
     def sleep(self, context: Context, ns: int) -> Awaitable[None]:
         """See `Caller`."""
@@ -205,11 +237,11 @@ class CallRunner:
         async def until_its_end() -> None:
             if begun.of in run.trail.ahead:
                 return  # it has ended before, whatever the clock here says
-            end = run.time(begun.of, self._time_of_day() + ns)
+            end = run.time(begun.of, self.time_of_day() + ns)
             await run.keep(durable=True)
             future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             timer = self._later(
-                min(ns, max(0, end - self._time_of_day())), lambda: None if future.done() else future.set_result(None)
+                min(ns, max(0, end - self.time_of_day())), lambda: None if future.done() else future.set_result(None)
             )
             sleeps = self._sleeps.setdefault(context, {})
             sleeps[future] = None
@@ -230,12 +262,13 @@ class CallRunner:
     def _cancel_calls(self, host: AgentHost, entries: Iterable[FinishedStep]) -> None:
         requests: dict[str, list[tuple[bytes, int]]] = {}
         for entry in entries:
-            if entry.kind == CALL and (note := decode_note(entry.result)).answer is None:
+            if entry.kind == CALL and (note := decode_note(entry.result)).answer is None and not note.read:
                 requests.setdefault(note.target, []).append((entry.key, 0))
         if requests and not self.closed:
             self._write(host, None, [signal(host.id, target, CANCEL_TYPE, ids) for target, ids in requests.items()])
 
-    def _time_of_day(self) -> int:
+    def time_of_day(self) -> int:
+        """Nanoseconds since 1970."""
         # A clock that a test moves has a time of day of its own.
         return cast("int", getattr(self._clock, "wall", self.around.wall)())
 
@@ -253,36 +286,42 @@ class CallRunner:
             del places.unclaimed[identity]
         return identity
 
-    def _ask(self, caller: _Caller, request: Envelope, intent: bytes, lane: str, within: str, *, placed: bool) -> None:
+    def _ask(
+        self, caller: _Caller, intent: bytes, lane: str, within: str, request: Envelope, *, placed: bool, read: bool
+    ) -> None:
         host, data = caller.host, encode(request)
         if len(data) > MESSAGE_BYTES_MAX:
             raise too_long(request.type, len(data))
-        if request.target == host.id:
+        if request.target == host.id and not read:
             raise CallDeadlock(f"{host.id} calls itself with {request.type}: call the method, or use ctx.send")
         if problem := self.around.no_way(request.target):
             raise CallFailed(f"{host.id} cannot call {request.target}: {problem}")
-        note = encode(CallNote(request.target, self.around.wall(), placed, lane=lane))
+        note = encode(CallNote(request.target, self.around.wall(), placed, lane=lane, read=read))
         entry = FinishedStep(
             caller.context.turn_id, CALL, request.type, 0, "open", note, "", intent, within, request.id
         )
-        self._write(host, entry, [(request, data)])
+        self._write(host, entry, [] if read else [(request, data)])
 
     async def _answer(
         self,
         caller: _Caller,
         context: Context,
         begun: Begun,
-        name: str,
-        first: Callable[[], None] | None,
+        envelope: Envelope,
+        first: Callable[..., None] | None,
         request: type,
         settings: CallSettings,
     ) -> Any:  # noqa: ANN401 - the other handler's own type
         if context.closed or self.closed:
             raise asyncio.CancelledError
-        run, identity = run_of(context), begun.of[3]
+        run, identity, name = run_of(context), envelope.id, envelope.type
         if first is not None:
-            await run.keep(durable=True)
-            first()
+            read = self.around.is_read(envelope, request) or _read_key(envelope) in run.trail.reads
+            if not read:
+                await run.keep(durable=True)
+            first(envelope, read=read)
+        if run.trail.reads and (before := run.trail.reads.get(_read_key(envelope))):
+            self._note(caller, name, identity, answer=decode_answer(before))
         if run.holds(begun):
             # The request is sent all the same: the other agent may have begun on it before a rollback, and may tidy up.
             self._cancel_calls(caller.host, [caller.entry(name, identity)])
@@ -294,6 +333,8 @@ class CallRunner:
                 note = self._note(caller, name, identity, since=self.around.wall())
             insists = caller.host.beginning and caller.context.attempt > 1
             wait = Wait(note.since, identity, caller.host.id, note.target, name, insists)
+            if note.read:
+                caller.reads[identity] = envelope
             limit = settings.timeout_ns
             if limit is not None and run.was_answered(begun):
                 limit = max(limit, _CALL_NS)  # after a rollback the other agent may take longer
@@ -301,11 +342,15 @@ class CallRunner:
             note = decode_note(caller.entry(name, identity).result)
         if not note.error:
             assert note.answer is not None, "a wait ends with an answer or an error"
-            if note.answer.value:
-                run.heard(note.answer.value)
+            if note.answer.read:
+                self.around.was_read(envelope)
+            if note.answer.value or note.answer.error:
+                if note.answer.read:
+                    run.trail.has_read(_read_key(envelope), encode(note.answer))
+                run.heard(note.answer.value or note.answer.error)
                 module = type(caller.host.agent).__module__
                 return value_of(note.answer, note.target, wanted=settings.answer, request=request, module=module)
-            sentence = failure_sentence(note.target, identity, note.answer.reason)
+            sentence = failure_sentence(note.target, identity, note.answer.reason, read=note.answer.read)
             failed = CallCancelled if note.answer.reason == CANCELLED else CallFailed
             note = self._note(caller, name, identity, error=failed.__name__, sentence=sentence, entries=caller.entries)
         error = _ERRORS[note.error](note.sentence)
@@ -324,9 +369,12 @@ class CallRunner:
         if caller.probe_timer is None:
             self._probe_after(caller, PROBE_FIRST_NS)
         try:
+            if wait.request in caller.reads:
+                self._ask_for_reads(caller.host, [caller.reads[wait.request]])
             await future
         finally:
             caller.waits.pop(wait.request, None)
+            caller.reads.pop(wait.request, None)
             if timer is not None:
                 timer.cancel()
                 caller.timed -= 1
@@ -335,6 +383,8 @@ class CallRunner:
 
     def _fail(self, caller: _Caller, wait: Wait, error: type[Exception], sentence: str) -> None:
         if wait.request in caller.waits and not self.closed:
+            if error is CallTimeout and wait.request in caller.failing:
+                sentence += f"; its last attempt has failed with {caller.failing[wait.request]}"
             self._note(caller, wait.name, wait.request, error=error.__name__, sentence=sentence, entries=caller.entries)
             caller.wake(wait.request)
 
@@ -348,8 +398,12 @@ class CallRunner:
         # Errors after it belong to calls beside it, as in a `gather`.
         for _, name, identity in () if ending is None else caller.raised[ending:]:
             # A handler that has made up for the error, with a refund for instance, must not succeed later.
-            if caller.entries <= decode_note(caller.entry(name, identity).result).entries:
-                self._note(caller, name, identity, entries=0, error="", sentence="", since=0)
+            if caller.entries <= (note := decode_note(caller.entry(name, identity).result)).entries:
+                # Nobody tries a read again that has failed, except its caller.
+                again = (
+                    {"answer": None, "read": True} if note.answer and note.answer.read and not note.answer.value else {}
+                )
+                self._note(caller, name, identity, entries=0, error="", sentence="", since=0, **again)
 
     def turn_over(self, context: Context, *, done: bool) -> None:
         """End the waits of a turn. `done`: its message is not handled again."""
@@ -407,8 +461,33 @@ class CallRunner:
             self.around.ended(answer.request)
         elif caller is not None and answer is not None:
             caller.wake(answer.request)
+        elif caller is not None and message.type == FAILING_TYPE:
+            failed = decode_answer(message.body)
+            caller.failing[failed.request] = failed.reason
         elif caller is not None and message.type == PROBE_TYPE:
             self._later(0, partial(self._probed, caller, decode_probe(message.body)))
+
+    def to_retry(self, request: Envelope, reason: str) -> None:
+        """An attempt at a message has failed. If its caller's time runs out, `CallTimeout` names the reason."""
+        if not request.is_call:
+            return
+        reason = one_line(reason, REASON_CHARS_MAX)
+        if request.source == OUTSIDE:
+            self.around.failing(request.id, reason)
+        elif self.around.is_there(request.source):
+            self.tell(request.target, request.source, FAILING_TYPE, Answer(request.id, request.type, reason=reason))
+
+    def tell(self, agent: str, target: str, name: str, body: object) -> None:
+        """Send a signal that belongs to no turn."""
+        if not self.closed:
+            sends = [signal(agent, target, name, body)]
+            self.around.log_call(agent, None, sends)
+            self._send(sends)
+
+    def _ask_for_reads(self, host: AgentHost, requests: list[Envelope]) -> None:
+        for request in requests:
+            if self.around.is_there(request.target):
+                self.tell(host.id, request.target, READ_TYPE, request)
 
     def given_up(self, host: AgentHost, letter: DeadLettered) -> None:
         """A request has just become a dead letter. Its caller is told in the same moment."""
@@ -436,20 +515,21 @@ class CallRunner:
         caller.probe_timer = self._later(pause_ns, due)
 
     def _probe(self, caller: _Caller) -> None:
-        waits = oldest_by_target(wait for wait, _ in caller.waits.values())
+        self._ask_for_reads(caller.host, [each for each in caller.reads.values() if each.id in caller.waits])
+        waits = oldest_by_target(caller.waits_for_turns)
         self._send_probes(caller.host, [Probe(self.around.wall(), (wait,)) for wait in waits])
 
     def _probed(self, caller: _Caller, probe: Probe) -> None:
         first, agent = probe.path[0], caller.host.id
         if first.caller != agent:
-            self._send_probes(caller.host, caller.prober.pass_on(probe, (wait for wait, _ in caller.waits.values())))
+            self._send_probes(caller.host, caller.prober.pass_on(probe, caller.waits_for_turns))
         elif first.request in caller.waits and caller.waits[first.request][0] == first:
             if not caller.prober.holds_up(probe):
                 return
             circle = shown_circle(probe.path)
             log.warning("agents wait for each other, so the call of %s fails: %s", agent, circle)
             self._circles[agent] = self._clock.now(), circle
-            for wait in [wait for wait, _ in caller.waits.values() if wait.target == first.target]:
+            for wait in [wait for wait in caller.waits_for_turns if wait.target == first.target]:
                 self._fail(caller, wait, CallDeadlock, circle)
 
     def _send_probes(self, host: AgentHost, probes: list[Probe]) -> None:
@@ -479,6 +559,11 @@ class CallRunner:
             call_journal.keep(host, entry)
         self.around.log_call(host.id, entry, sends)
         self._send(sends)
+
+
+def _read_key(request: Envelope) -> bytes:
+    """After a rollback a turn may rightly read something else at the same place."""
+    return request.id + intent_digest(request.target.encode() + b"\0" + request.body)
 
 
 def _diverged(agent: str, now: Request, before: Request) -> LocalProtocolError:

@@ -2,7 +2,7 @@
 
 A marked message leaves its mailbox at once if no turn has done anything for it. Otherwise its handler gets the
 cancellation (`participant.runtime.replay.cancellation`). To the log of turns, a cancelled message is a turn that has
-changed nothing, and has sent only the answer to its caller.
+changed nothing, and has sent only the answer to its caller. So is a message that its handler has rejected.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, cast
 
-from participant.agents.calls.answers import signal
+from participant.agents.calls.answers import rejection, rejection_in, signal
 from participant.agents.cancelling import is_due, later_turns, mark_of
 from participant.agents.host import TurnResult
 from participant.logs.turns.writer import Committed
@@ -23,6 +23,7 @@ from protocol.errors import describe
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from participant.agents.calls.errors import Rejected
     from participant.agents.context import Context
     from participant.agents.host import AgentHost, Turn
     from participant.machine.events import Delivery
@@ -51,7 +52,7 @@ class Cancelling:
         self._ended = ended
         self.marked: dict[AgentHost, None] = {}
         """Agents for which `sweep` is due."""
-        self.count = 0
+        self.count = self.rejected = 0
 
     def ordered(self, host: AgentHost) -> None:
         """An agent has taken an order. The machine may be within a step, so nothing is sent here."""
@@ -152,14 +153,40 @@ class Cancelling:
             return True
         if cancellation.seen and isinstance(error, Exception):
             log.warning("agent %s: %s was cancelled, and raised %s", host.id, turn.handler_name, describe(error))
-        steps = turn.steps_for_log()
-        context.closed, host.turn = True, None
-        self._withdraw(host, context.turn_id)
-        host.end_calls(context, done=True)
-        self._end(host, host.mailbox.popleft(), steps)
+        self._end_turn(host, turn)
         return True
 
-    def _end(self, host: AgentHost, delivery: Delivery, steps: tuple[FinishedStep, ...]) -> None:
+    def rejects(self, turn: Turn, error: BaseException) -> bool:
+        """Undo a turn whose handler has raised `Rejected`. Returns False if the turn is to fail as any other."""
+        host, calls, rejected = cast("AgentHost", turn.context.host), turn.context.calls, rejection_in(error)
+        # An agent cannot go on without its `on_start`.
+        if rejected is None or host.beginning or (calls is not None and calls.parking is not None):
+            return False
+        try:
+            host.state.rollback()
+        except Exception:  # noqa: BLE001 - a user's restore(): `Turn.rollback` stops the agent
+            return False
+        if not turn.envelope.is_call:
+            log.warning(
+                "agent %s: %s has rejected a message that no caller waits for: %s",
+                host.id,
+                turn.handler_name,
+                describe(rejected),
+            )
+        self._end_turn(host, turn, rejected)
+        return True
+
+    def _end_turn(self, host: AgentHost, turn: Turn, rejected: Rejected | None = None) -> None:
+        context, steps = turn.context, turn.steps_for_log()
+        context.closed, host.turn = True, None
+        if context.run is not None:
+            self._withdraw(host, context.turn_id)
+        host.end_calls(context, done=True)
+        self._end(host, host.mailbox.popleft(), steps, rejected)
+
+    def _end(
+        self, host: AgentHost, delivery: Delivery, steps: tuple[FinishedStep, ...], rejected: Rejected | None = None
+    ) -> None:
         message = delivery[0]
         host.forget_journal(message.turn_id)
         host.touch()
@@ -168,8 +195,12 @@ class Cancelling:
         sends = []
         if message.is_call:
             target, to = (host.id, "") if message.source == OUTSIDE else (message.source, message.type)
-            sends.append(signal(host.id, target, ANSWER_TYPE, Answer(message.id, to, reason=CANCELLED)))
-        self.count += 1
-        log.info("agent %s: a message of type %a is cancelled", host.id, message.type)
+            answer = Answer(message.id, to, reason=CANCELLED) if rejected is None else rejection(message, rejected)
+            sends.append(signal(host.id, target, ANSWER_TYPE, answer))
+        if rejected is None:
+            self.count += 1
+            log.info("agent %s: a message of type %a is cancelled", host.id, message.type)
+        else:
+            self.rejected += 1
         result = TurnResult(sends, None, (), steps=steps, past=host.past)
         self._ended(Committed(message, message.attempts + 1, result), len(delivery[1]))

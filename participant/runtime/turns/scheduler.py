@@ -230,6 +230,7 @@ class TurnScheduler(Part):
             "turns": self.turns,
             "turns_failed": self.turns_failed,
             "turns_cancelled": self._cancelling.count,
+            "turns_rejected": self._cancelling.rejected,
             "mailbox_bytes": self.mailbox_bytes,
             "timers_noted": self.timers_noted,
             "turn_slice_ns_max": self.slice_ns_max,
@@ -256,6 +257,8 @@ class TurnScheduler(Part):
         signals: dict[AgentHost, int] = {}
         for delivery in deliveries:
             envelope = delivery[0]
+            if envelope.version <= 0 and self.calls.around.takes_read(envelope):
+                continue
             try:
                 runner = runners[envelope.target]
             except KeyError:
@@ -695,7 +698,9 @@ class TurnScheduler(Part):
     def _failed(self, runner: _Runner, turn: Turn, error: BaseException) -> None:
         if turn.context.run is not None and turn.context.run.too_early and self._postpone(runner, turn):
             return
-        if turn.context.run is not None and self._cancelling.ends(turn, error):
+        if (turn.context.run is not None and self._cancelling.ends(turn, error)) or self._cancelling.rejects(
+            turn, error
+        ):
             return
         self.turns_failed += 1
         size = len(turn.data)
@@ -723,6 +728,7 @@ class TurnScheduler(Part):
             )
             self._hand_in()
             self._listener.turn_to_retry(turn.envelope, outcome)
+            self.calls.to_retry(turn.envelope, outcome.reason)
             self._note_wake(runner)
             return
         log.info("agent %s: a turn failed: %s", runner.host.id, outcome.reason, exc_info=error)

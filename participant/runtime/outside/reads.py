@@ -1,0 +1,312 @@
+"""Answers calls of read-only handlers, beside the turns of their agents (`participant.agents.reading`).
+
+Rules:
+    * A read enters no mailbox and no log, and neither wakes nor begins its agent. So it may be lost, and its caller asks
+      again. Between agents it travels as a signal.
+    * A caller that does not know that a message is a read sends an ordinary request. That is answered at once, too, and
+      the answer tells the caller. The request stays in the mailbox, so that it cannot be lost.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import inspect
+import logging
+import os
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import lru_cache, partial
+from typing import TYPE_CHECKING, Final, cast
+
+import msgspec
+
+from participant.agents.agent import Agent
+from participant.agents.calls.answer_types import encode_answer, returned_by
+from participant.agents.calls.answers import failure_sentence, rejection, rejection_in
+from participant.agents.host import decode_envelope
+from participant.agents.message_types import nearest, subclasses_of
+from participant.agents.migration_turn import load_at_once
+from participant.runtime.base.part import Part
+from participant.runtime.base.threads import in_thread
+from participant.runtime.outside.replies import document_of
+from participant.runtime.program import make_agent
+from participant.snapshots.loading import read_agent
+from participant.state.encoding.serializers import allow_own_pickle
+from participant.state.fields import CutClock
+from protocol.calls import ANSWER_TYPE, FAILED, READ_TYPE, Answer
+from protocol.envelope import OUTSIDE, Envelope
+from protocol.epochs.packs import ChunkReader
+from protocol.errors import LimitExceeded, LocalProtocolError, Overloaded, Refused, SnapshotError, describe
+from protocol.ids import MESSAGE_ID_BYTES, agent_id
+from protocol.limits import (
+    CONTENT_BYTES_MAX,
+    CONTROL_BYTES_MAX,
+    MESSAGE_BYTES_MAX,
+    READ_SECONDS,
+    READS_MAX,
+    WAKE_READERS_MAX,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from participant.agents.agent import Handler
+    from participant.runtime.core import Core
+    from participant.runtime.hosting.sleepers import Sleepers
+    from participant.runtime.program import Program
+    from participant.runtime.turns.scheduler import TurnScheduler
+    from protocol.control.messages import Ingest
+    from protocol.epochs.manifest import AgentSnapshot
+    from protocol.ports import ObjectStore
+
+log = logging.getLogger("cleancut.participant")
+
+_PAUSE_SECONDS: Final = 0.02
+_HEAD_BYTES_MAX: Final = 4096
+"""Room for all that an answer's message has beside its value."""
+
+
+class _Asked:
+    def __init__(self, request: Envelope, wall: Callable[[], int]) -> None:
+        self.message_id, self.source, self._wall = request.id, request.source, wall
+
+    def now(self) -> datetime:
+        return datetime.fromtimestamp(self._wall() / 1e9, UTC)
+
+
+class Reads(Part):
+    """See the module."""
+
+    def __init__(
+        self,
+        core: Core,
+        program: Program,
+        scheduler: TurnScheduler,
+        sleepers: Sleepers,
+        store: ObjectStore,
+        *,
+        allow_cloudpickle: bool,
+    ) -> None:
+        self._core = core
+        self._program = program
+        self._scheduler = scheduler
+        self._sleepers = sleepers
+        self._store = store
+        self._allowed = allow_own_pickle() if allow_cloudpickle else None
+        self._context = contextvars.copy_context()
+        self._loading = asyncio.Semaphore(WAKE_READERS_MAX)
+        self._hosted = {kind: cls for cls in reversed(program.classes) for kind in cls.__cleancut_kinds__}
+        self._told: dict[tuple[str, str], bool] = {}
+        """Kind and type of a message -> whether it is a read, as a host has told in this topology."""
+        self._halts = self._count = self._failures = 0
+        self.serving: set[bytes] = set()
+        """Reads of agents that are being answered."""
+
+    # --- which messages are reads -------------------------------------------------------------------------------------
+
+    def class_of(self, agent: str) -> type[Agent] | None:
+        """The class of an agent that is here, or would begin here."""
+        if (host := self._core.roster.get(agent)) is not None and host.stored is None:
+            return type(host.agent)
+        return self._hosted.get(agent.partition("/")[0]) if agent in self._core.machine.router.shards else None
+
+    def may_be_read(self, agent: str, message: type) -> bool:
+        """False: `is_read` would say no. This needs no encoded message, so ordinary calls pay for none."""
+        cls = self.class_of(agent_id(agent))
+        if cls is None:
+            return _as_classes_say(agent.partition("/")[0], message) is not False
+        return _has_reads(cls)
+
+    def is_read(self, agent: str, name: str, version: int, message: type | None = None) -> bool | None:
+        """Whether a message goes to a read-only handler. None: only the agent's host knows."""
+        if (cls := self.class_of(agent)) is not None:
+            return _has_reads(cls) and self._handler(cls, name, version) is not None
+        kind = agent.partition("/")[0]
+        return self._told.get((kind, name), None if message is None else _as_classes_say(kind, message))
+
+    def told(self, agent: str, name: str, *, is_read: bool) -> None:
+        """An agent's host has said whether this type of message is a read."""
+        self._told[agent.partition("/")[0], name] = is_read
+
+    def _handler(self, cls: type[Agent], name: str, version: int) -> Handler | None:
+        registry, handlers = self._program.registry, cls.__cleancut_handlers__
+        known = registry.find(name, version) or registry.generic_among(handlers, name, version)
+        entry = None if known is None else _entry(cls, known.cls)
+        return entry if entry is not None and entry.read_only else None
+
+    # --- answering ----------------------------------------------------------------------------------------------------
+
+    async def answer(self, request: Envelope) -> Answer | None:
+        """Run a read, as soon as the agents run. None: its agent is not here."""
+        core, agent = self._core, request.target
+        to = "" if request.source == OUTSIDE else request.type
+        while not core.lifetime.ended.is_set():
+            if self._scheduler.running:
+                if not core.machine.router.is_here(agent):
+                    return None
+                try:
+                    if (found := await self._agent(agent)) is not None:
+                        self._count += 1
+                        return Answer(request.id, to, *await self._run(found, request), read=True)
+                except (Exception, SystemExit) as error:
+                    if (rejected := rejection_in(error)) is not None:
+                        return rejection(request, rejected, read=True)
+                    self._failures += 1
+                    # A page that asks each second must not fill the log. The 1st, 10th, 100th failure and so on say enough.
+                    if str(self._failures).rstrip("0") == "1":
+                        log.warning("agent %s: a read has failed (%d so far)", agent, self._failures, exc_info=error)
+                    return Answer(request.id, to, reason=describe(error), read=True)
+            await asyncio.sleep(_PAUSE_SECONDS)
+        return None
+
+    async def _run(self, agent: Agent, request: Envelope) -> tuple[str, bytes]:
+        registry, name, version = self._program.registry, request.type, abs(request.version)
+        entry = self._handler(type(agent), name, version)
+        if entry is None:
+            raise LocalProtocolError(f"{type(agent).__name__} has no read-only handler for {name!r} at {self._core.id}")
+        known = registry.find(name, version) or registry.generic_among(agent.__cleancut_handlers__, name, version)
+        assert known is not None, "it has a handler"
+        asked = _Asked(request, self._scheduler.calls.time_of_day)
+        value = entry.function(agent, asked, known.schema.read(request.body))
+        if inspect.iscoroutine(value):
+            limit = asyncio.timeout(READ_SECONDS)
+            try:
+                async with limit:
+                    value = await value
+            except TimeoutError:
+                if not limit.expired():
+                    raise
+                raise TimeoutError(f"{entry.name} is read-only, and has taken more than {READ_SECONDS} s") from None
+        named, data = encode_answer(value, returned_by(entry.function), agent.id)
+        if len(data) + len(named) + _HEAD_BYTES_MAX > MESSAGE_BYTES_MAX:
+            raise LimitExceeded(f"an answer of {len(data)} bytes; at most {MESSAGE_BYTES_MAX} are sent")
+        return named, data
+
+    async def _agent(self, agent: str) -> Agent | None:
+        """An object with the agent's last commit. None: ask again, since a migration has to run first."""
+        host, record = self._core.roster.get(agent), self._record(agent)
+        if host is not None and record is None:
+            return None if host.migrating else host.agent
+        made = make_agent(self._program.factories[agent.partition("/")[0]], agent)
+        made._cc_state.adopt(CutClock())  # noqa: SLF001 - the agent's state is ours
+        if record is None:
+            return made
+        try:
+            async with self._loading:
+                read = partial(ChunkReader(self._store).join, size_max=CONTENT_BYTES_MAX)
+                saved = await in_thread(read_agent, record, read)
+        except SnapshotError:
+            if self._record(agent) == record:
+                raise
+            return None  # it has woken, and that state may have been collected
+        if load_at_once(made, saved.fields, record.state_version, self._allowed):
+            return made
+        if self._scheduler.running:
+            self._sleepers.wake(agent)
+        return None
+
+    def _record(self, agent: str) -> AgentSnapshot | None:
+        if agent in self._sleepers.asleep:
+            return self._sleepers.record(agent)
+        host = self._core.roster.get(agent)
+        return None if host is None else host.stored
+
+    # --- from outside -------------------------------------------------------------------------------------------------
+
+    def request(self, agent: str, name: str, version: int, body: bytes) -> Envelope:
+        """The request of a caller outside."""
+        return Envelope(os.urandom(MESSAGE_ID_BYTES), OUTSIDE, agent_id(agent), name, -version, body)
+
+    async def asked(self, asked: Ingest, name: str, version: int, body: bytes) -> tuple[str, bytes] | None:
+        """Answer a coordinator with `Ingested.message` and `Ingested.reply`. None: the message is no read.
+
+        Raises:
+            Refused: It had to be a read, or its agent has left.
+            Overloaded: The agent cannot be read now.
+        """
+        cls, agent = self.class_of(asked.agent), asked.agent
+        if cls is not None and not self.is_read(agent, name, version) and asked.read:
+            raise Refused("not-a-read", f"{agent} has no read-only handler for {name!a:.80}")
+        if not asked.read and not (cls and self.is_read(agent, name, version)):
+            return None
+        try:
+            async with asyncio.timeout(2 * READ_SECONDS):
+                answer = await self.answer(self.request(agent, name, version, body))
+        except TimeoutError:
+            raise Overloaded(f"{agent} cannot be read now: its state is being loaded or migrated") from None
+        if answer is None or cls is None:
+            raise Refused("leaving", f"{agent} is not at {self._core.id} any more")
+        if answer.value or answer.error:
+            document = document_of(cls, answer, raw=asked.encoded)
+        else:
+            document = {"state": FAILED, "reason": failure_sentence(agent, b"", answer.reason, read=True)}
+        data = msgspec.json.encode(document)
+        if len(data) + _HEAD_BYTES_MAX > CONTROL_BYTES_MAX:
+            raise LimitExceeded(f"the reply has {len(data)} bytes as JSON; at most {CONTROL_BYTES_MAX} are sent")
+        return answer.request.hex(), data
+
+    # --- from agents --------------------------------------------------------------------------------------------------
+
+    def take(self, message: Envelope) -> bool:
+        """Answer a signal or a request if it is a read. Returns True if it is to enter no mailbox."""
+        if message.type == READ_TYPE:
+            request = decode_envelope(message.body)
+        elif (
+            message.is_call
+            and message.source != OUTSIDE
+            and self.is_read(message.target, message.type, -message.version)
+        ):
+            request = message
+        else:
+            return False
+        if request.id not in self.serving and len(self.serving) < READS_MAX:
+            self.serving.add(request.id)
+            self._core.tasks.spawn(self._serve(request, self._halts), name="read", context=self._context.copy())
+        return request is not message
+
+    async def _serve(self, request: Envelope, halts: int) -> None:
+        scheduler, agent = self._scheduler, request.target
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(2 * READ_SECONDS):
+                    answer = await self.answer(request)
+                # Behind its last cut, a participant or a shard that leaves must send nothing.
+                sends = scheduler.running and not scheduler.paused and agent not in scheduler.held
+                if answer is not None and sends and halts == self._halts and self._core.machine.router.is_here(agent):
+                    scheduler.calls.tell(agent, request.source, ANSWER_TYPE, answer)
+        finally:
+            self.serving.discard(request.id)
+            self._core.wake()
+
+    def entered(self, effect: object) -> None:
+        """See `Part`. A new host may have other code."""
+        del effect
+        self._told.clear()
+
+    def halt(self) -> None:
+        """See `Part`."""
+        self._halts += 1
+
+    def statistics(self) -> dict[str, int]:
+        """See `Part`."""
+        return {"reads": self._count, "reads_failed": self._failures}
+
+
+def _entry(cls: type[Agent], message: type) -> Handler | None:
+    handlers = cls.__cleancut_handlers__
+    base = message if message in handlers else nearest(message, handlers)
+    return None if base is None else handlers[base]
+
+
+def _has_reads(cls: type[Agent]) -> bool:
+    return any(entry.read_only for entry in cls.__cleancut_handlers__.values())
+
+
+@lru_cache(1024)
+def _as_classes_say(kind: str, message: type) -> bool | None:
+    """Whether this is a read, by the agent classes that the program has imported. None: there is none, or they differ."""
+    classes = cast("list[type[Agent]]", list(subclasses_of(Agent)))
+    entries = (_entry(cls, message) for cls in classes if kind in cls.__cleancut_kinds__)
+    said = {entry.read_only for entry in entries if entry is not None}
+    return said.pop() if len(said) == 1 else None

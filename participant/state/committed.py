@@ -1,0 +1,123 @@
+"""The last commit of an agent's fields, for a read-only handler. Pure.
+
+Committed forms never change (`participant.state.fields`), so a view only refers to them. It decodes its own copy of what
+is read, and so never sees the working copies of a running turn.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, MutableMapping
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from participant.state.cells import KeyedState, ObjectCell, PlainCell
+from participant.state.history import MISSING
+from participant.state.key_order import KeyOrder
+from participant.state.long.split import Split, joined
+from protocol.errors import LocalProtocolError, Unsavable
+
+if TYPE_CHECKING:
+    from participant.state.fields import AgentState
+
+
+class CommittedState:
+    """Views of all fields of one agent.
+
+    Args:
+        state: The agent's.
+        reader: Names the handler in errors.
+        lasting: Turns may commit while the views are used. Then keyed fields are copied, without their values.
+    """
+
+    def __init__(self, state: AgentState, reader: str, *, lasting: bool) -> None:
+        self._reader = reader
+        self._copies: list[tuple[Any, Any, Any]] = []
+        """Each mutable value that was read, behind its cell and its committed form."""
+        self.cells: dict[str, Any] = {}
+        for name, cell in state.cells.items():
+            if isinstance(cell, KeyedState):
+                self.cells[name] = _KeyedView(self, cell, lasting=lasting)
+            elif isinstance(cell, PlainCell | ObjectCell):
+                self.cells[name] = _ValueView(self, cell)
+
+    def load(self, cell: ObjectCell | KeyedState[Any, Any], stored: object) -> Any:  # noqa: ANN401 - of the declared type
+        """A copy of a committed value."""
+        value = _loaded(cell, stored)
+        # An unchanged object may have another pickle each time.
+        if cell.mutable and cell.serializer != "cloudpickle":
+            self._copies.append((cell, stored, value))
+        return value
+
+    def check_unchanged(self) -> None:
+        """Refuse a change in place. It has only reached a copy, but its author means something else."""
+        for cell, stored, value in self._copies:
+            if not _is_unchanged(cell, stored, value):
+                self.refuse(cell.name)
+
+    def refuse(self, field: str) -> NoReturn:
+        """Raise for a write."""
+        raise LocalProtocolError(
+            f"{self._reader} is read-only, and has changed self.{field}: change a copy, or take read_only=True away"
+        )
+
+
+def _loaded(cell: Any, stored: object) -> Any:  # noqa: ANN401 - a cell with a form, and its value
+    return cell.spec.schema.decode(joined(stored)) if type(stored) is Split else cell.form.load(stored)
+
+
+def _is_unchanged(cell: Any, stored: object, value: object) -> bool:  # noqa: ANN401 - a cell with a form
+    if type(stored) is not Split and cell.form.is_form_of(stored, value):
+        return True
+    # The same value may have other bytes by now: its class has a new field, or its set has another order.
+    schema = cell.spec.schema
+    try:
+        return bool(schema.encode(value, "", "") == schema.encode(_loaded(cell, stored), "", ""))
+    except Unsavable:
+        return False
+
+
+class _ValueView:
+    def __init__(self, state: CommittedState, cell: PlainCell | ObjectCell) -> None:
+        self._state, self._cell = state, cell
+        self._stored = cell.committed if isinstance(cell, PlainCell) else cell.stored
+        self._value: object = MISSING
+
+    @property
+    def current(self) -> object:
+        if isinstance(self._cell, PlainCell) or self._stored is MISSING:
+            return self._stored
+        if self._value is MISSING:
+            self._value = self._state.load(self._cell, self._stored)
+        return self._value
+
+    def set(self, _value: object) -> NoReturn:
+        self._state.refuse(self._cell.name)
+
+
+class _KeyedView(MutableMapping[Any, Any]):
+    def __init__(self, state: CommittedState, cell: KeyedState[Any, Any], *, lasting: bool) -> None:
+        self._state, self._cell = state, cell
+        self._data = dict(cell.data) if lasting else cell.data
+
+    def __getitem__(self, key: object) -> object:
+        stored = self._data[key]
+        return stored if self._cell.form is None else self._state.load(self._cell, stored)
+
+    def __contains__(self, key: object) -> bool:
+        return key in self._data
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._data)
+
+    def __len__(self) -> int:
+        return len(self._data)
+
+    def __setitem__(self, key: object, value: object) -> NoReturn:
+        self._state.refuse(self._cell.name)
+
+    def __delitem__(self, key: object) -> NoReturn:
+        self._state.refuse(self._cell.name)
+
+    def scan(self, prefix: str | bytes | tuple[Any, ...]) -> Iterator[tuple[Any, Any]]:
+        self._cell.check_prefix(prefix)
+        order = self._cell.key_order() if self._data is self._cell.data else KeyOrder(self._data)
+        return ((key, self[key]) for key in order.with_prefix(prefix, {}) if key in self._data)

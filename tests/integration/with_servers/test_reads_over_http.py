@@ -1,0 +1,44 @@
+"""Reads and rejections with real coordinators: over HTTP, and from another participant."""
+
+import pytest
+
+from participant import CallFailed, CallTimeout
+from participant.runtime.outside import reads
+from tests.integration.in_process.test_reads import EMPTY, History, Say, Talk, TooLong
+from tests.operator_world import shop
+from tests.waiting import until
+
+MESSAGES = "/v1/agents/talk/ann/messages?wait=20s"
+
+
+async def test_reads_and_rejections_reach_callers_anywhere(tmp_path, monkeypatch):
+    async with shop(tmp_path, 3, durability="turn") as world:
+        leader = await world.made.leader()
+        at = next(each for each in world.made.coordinators if each is not leader)
+        host = await world.join("host", Talk("ann"), Talk("bob"), durability="turn")
+        web = await world.join("web", durability="turn")
+
+        async def post(name, **body):
+            return await world.call("POST", MESSAGES, {"type": name, "body": body}, at=at)
+
+        status, found = await post("Say", text="a", then="reject")
+        assert (status, found["error"]["code"], found["error"]["type"]) == (422, "rejected", "TooLong")
+        assert found["error"]["data"] == {"limit": 3, "said": {"text": "a", "then": "reject"}}
+        with pytest.raises(TooLong):
+            await web.call("talk/ann", Say("a", "reject"))
+
+        await web.ingest("talk/ann", Say("a", "ask"))
+        await until(host.questions)
+        status, found = await post("History")
+        assert (status, found["reply"]) == (200, EMPTY)
+        assert (await post("History", does="self.count = 1"))[1]["error"]["code"] == "read-failed"
+        assert await web.call("talk/ann", History()) == EMPTY
+        with pytest.raises(CallFailed, match="is read-only"):
+            await web.call("talk/ann", History("self.count = 1"))
+
+        monkeypatch.setattr(reads, "_as_classes_say", lambda *_: None)  # as in a program that has only the messages
+        assert await web.call("talk/ann", History()) == EMPTY
+        with pytest.raises(CallTimeout, match="400 too long"):
+            await web.call("talk/bob", Say("bad", "fail"), timeout=2)
+        assert await web.call("talk/bob", Say("good")) == "good"
+        assert [each.replies for each in host._running().roster.hosts] == [None, None]
