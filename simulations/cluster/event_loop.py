@@ -137,6 +137,15 @@ class SimulatedLoop(base_events.BaseEventLoop):
             sys.set_asyncgen_hooks(*hooks)
             events._set_running_loop(before)  # noqa: SLF001 - as above
 
+    @contextmanager
+    def lent_to(self, thread: threading.Thread) -> Iterator[None]:
+        """Let this thread call the loop, while the world waits for it."""
+        own, self._thread = self._thread, thread.ident or 0
+        try:
+            yield
+        finally:
+            self._thread = own
+
     def check(self) -> None:
         """Raise an error that the agent's code must not have hidden.
 

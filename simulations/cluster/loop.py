@@ -9,12 +9,16 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from participant.agents.lanes import LANE, NO_LANE
 from participant.agents.steps.rules import IN_STEP
 from participant.runtime.turns.blocking import OwnThread
+from participant.state.fields import TURN_CONTEXT
 from simulations.cluster.event_loop import SimulatedLoop
+from simulations.cluster.lockstep import Lockstep
 from simulations.world.event_queue import SECOND, US
 
 if TYPE_CHECKING:
@@ -51,11 +55,15 @@ class DriverLoop(SimulatedLoop):
         """Threads for ``asyncio.to_thread``; set by the owner."""
         self._returned: list[Any] = []
         """Coroutines that plain functions of steps have returned. If the process is killed first, nobody awaits them."""
+        self._lockstep: list[Lockstep] = []
+        """Threads of users' code that may take steps."""
         cluster.loops.append(self)
 
     def close(self) -> None:
         """See `SimulatedLoop`."""
         super().close()
+        while self._lockstep:
+            self._lockstep.pop().drop()
         while self._returned:
             self._returned.pop().close()
 
@@ -83,6 +91,11 @@ class DriverLoop(SimulatedLoop):
         """Run a function in a simulated thread: it takes time, and other events happen meanwhile."""
         if isinstance(executor, OwnThread):
             return super().run_in_executor(executor, func, *args)  # a blocking handler must not run beside the world
+        if self._cluster.options.workload == "user" and _of_a_turn(executor):
+            thread = Lockstep(self, partial(func, *args), self._random.below(_THREAD_NS_MAX) / SECOND)
+            self._lockstep = [each for each in self._lockstep if not each.future.done() or not each.ended] + [thread]
+            thread.advance()
+            return thread.future
         if IN_STEP.get():
             return self._step_in_thread(partial(func, *args))
         return asyncio.wrap_future(self.threads.submit(func, *args), loop=self)
@@ -114,3 +127,9 @@ class DriverLoop(SimulatedLoop):
             time.sleep = sleep
         self.call_later(sum(slept), lambda: None if future.done() else end())
         return future
+
+
+def _of_a_turn(executor: object) -> bool:
+    """Whether a handler starts this thread, or it is that of a step which may take steps itself."""
+    in_turn = TURN_CONTEXT.get() is not None and LANE.get() is not NO_LANE
+    return in_turn and (isinstance(executor, ThreadPoolExecutor | None) or bool(IN_STEP.get()))

@@ -269,7 +269,7 @@ class Order:
             ranked = sorted(self._ranked.values(), key=lambda wait: wait.rank or 0)
             return self._give_new(ranked if len(ranked) > _RANKED_MAX else ranked[:1])
         if self.unplaced:
-            return self._when_stuck(trail, self._place)
+            return self._when_stuck(trail, self.place)
         if self._ready:
             return self._give_cancelled(trail) if MARK in self._ready else self._give_new(list(self._ready.values()))
         return bool(self.stalled) and self._when_stuck(trail, partial(self._unstall, condition=False))
@@ -299,7 +299,7 @@ class Order:
         if any(self.insists or wait.rank is not None for wait in coming):
             return False
         if self.unplaced:
-            return self._when_stuck(trail, self._place)
+            return self._when_stuck(trail, self.place)
         expects = bool(coming) or any(sight.of in self.timers for sight in missing)
         return self._when_stuck(trail, partial(self._stray, trail, missing), expects=expects)
 
@@ -335,7 +335,8 @@ class Order:
         self._alarm = self.loop.call_later(_LOOK_SECONDS, self.wake, context=contextvars.Context())
         return False
 
-    def _place(self) -> bool:
+    def place(self) -> bool:
+        """Give their places to the calls that wait for the other lanes."""
         unplaced, self.unplaced = self.unplaced, []
         for at_last in [at_last for if_equal, at_last in unplaced if not if_equal()]:
             at_last()

@@ -14,6 +14,7 @@ import msgspec
 from participant.agents.calls.errors import CallFailed
 from participant.agents.cancelling import MARK, later_turns
 from participant.agents.failures.failed_steps import round_of
+from participant.agents.inner import top_of
 from participant.agents.lanes import LANE, NO_LANE
 from participant.agents.steps.errors import decode_error, encode_error
 from participant.agents.steps.matching import Matcher
@@ -131,6 +132,8 @@ class Run:
         """The turn is ending with `Context.commit`."""
         self.inner: dict[Context, Callable[[], None]] = {}
         """Of the steps that are taking steps themselves. Each has a function that cuts it off."""
+        self.have_run: set[str] = set()
+        """Of a handler's run: the tokens of steps that have taken steps before. Others need not search the journal."""
 
     def after_commit(self) -> None:
         """The turn has ended with `Context.commit`. The next run gets the order, which has the handler's tasks and timers."""
@@ -180,12 +183,14 @@ class Run:
     def _read(self, journal: dict[Position, FinishedStep], entries: list[Entry]) -> None:
         failures, turn = self._context.attempt - 1, self._host.turn
         self._heard[0 if turn is None else crc32(turn.envelope.body)] = None
-        if journal or entries:
-            within = self._context.within
-            # The turn may not come to these again, if the step around them has its end.
-            self.calls.tokens.update(
-                (each.token, None) for each in entries if step_around(each.name) not in {"", within}
-            )
+        within = self._context.within
+        if (journal or entries) and (not within or within in run_of(top_of(self._context)).have_run):
+            if not within:
+                self.have_run = {step_around(each[1]) for each in journal} | {
+                    step_around(each.name) for each in entries
+                }
+                # The turn may not come to these again, if the step around them has its end.
+                self.calls.tokens.update((each.token, None) for each in entries if step_around(each.name))
             journal = {position: step for position, step in journal.items() if step_around(step.name) == within}
             entries = [each for each in entries if step_around(each.name) == within]
             trail, self.matcher = self._earlier(journal, entries, failures)
@@ -351,13 +356,12 @@ class Run:
         assert begun.call is not None, "only steps and questions are matched"
         if self.matcher.at_once(begun.call):
             self._placed(begun)
-            return
+        else:
+            begun.placed = begun.placed or self.order.loop.create_future()
+            self.order.unplaced.append((partial(self._place_if_equal, begun), partial(self._place_at_last, begun)))
+            self.order.changed()
         if self.has_threads and not self.matcher.left:
-            self._place_at_last(begun)  # or it would wait for the task that waits for its own thread
-            return
-        begun.placed = begun.placed or self.order.loop.create_future()
-        self.order.unplaced.append((partial(self._place_if_equal, begun), partial(self._place_at_last, begun)))
-        self.order.changed()
+            self.order.place()  # or a thread's call would wait for the task that waits for this thread
 
     def _place_if_equal(self, begun: Begun) -> bool:
         assert begun.call is not None, "only steps and questions are matched"

@@ -74,8 +74,11 @@ class InnerSteps:
     def _end(self) -> None:
         context, outer = self.context, self.context.outer
         context.closed = True
+        if context.run is not None:
+            context.run.close()
         if not self.used or context not in run_of(outer).inner:
             return
+        run_of(context.top).have_run.add(context.within)
         if self._running.get(self._token) is self:
             del self._running[self._token]
         del run_of(outer).inner[context]

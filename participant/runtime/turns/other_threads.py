@@ -19,7 +19,6 @@ from participant.agents.steps.rules import INNER
 from participant.runtime.base.threads import DaemonThreads
 from participant.runtime.replay.run import run_of
 from participant.runtime.turns.default_pool import pool_of_turns
-from participant.runtime.turns.exits import contained
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
 from protocol.errors import LocalProtocolError
@@ -58,15 +57,15 @@ class OtherThreads:
                 "ctx.step(...), or run this function with asyncio.to_thread"
             )
         answer = self._submit(context, call)
-        self.block(answer)
-        return answer.result()
+        return self.result_of(answer)
 
-    def block(self, answer: Future[Any]) -> None:
-        """Return when the answer is there."""
+    def result_of(self, answer: Future[Any]) -> Any:  # noqa: ANN401 - the call's own
+        """Block until it is there."""
         with DaemonThreads.not_counted(), _not_counted(pool_of_turns(self._loop)):
             while not wait((answer,), _LOOK_SECONDS).done:
                 if self._loop.is_closed():
                     raise asyncio.CancelledError
+        return answer.result()
 
     def later(self, context: Context, call: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
         """See `Threads`."""
@@ -94,14 +93,11 @@ class OtherThreads:
         async def make() -> Any:  # noqa: ANN401 - the call's own
             context.check_open()
             run_of(INNER.get() or context).has_threads = True
-            try:
-                return await call()
-            except SystemExit as error:
-                raise contained(error) from error
+            return await call()
 
         def begin() -> None:
-            # It is no new lane, so the loop's task factory must not see it.
-            task = asyncio.Task(make(), loop=self._loop, context=variables)
+            # This runs outside of the turn, so the task is no new lane.
+            task = self._loop.create_task(make(), context=variables)
             task.add_done_callback(ended)
             answer.add_done_callback(lambda _: answer.cancelled() and self._loop.call_soon_threadsafe(task.cancel))
 

@@ -1,0 +1,100 @@
+"""Threads of users' turns that take steps through ``ctx.blocking``. Each runs only while the world waits for it."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from typing import TYPE_CHECKING, Any
+
+from simulations.cluster.event_loop import RealWorldError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from concurrent.futures import Future
+
+    from simulations.cluster.event_loop import SimulatedLoop
+
+
+class Lockstep(threading.Thread):
+    """One function in a real thread. Its ``time.sleep`` is virtual, and is added to the time at which it ends.
+
+    Args:
+        loop: Its process's.
+        work: The function.
+        seconds: It takes at least so long.
+    """
+
+    def __init__(self, loop: SimulatedLoop, work: Callable[[], Any], seconds: float) -> None:
+        super().__init__(name="simulated thread", daemon=True)
+        self._loop = loop
+        self._work = work
+        self._slept = [seconds]
+        self._goes, self._stops = threading.Semaphore(0), threading.Semaphore(0)
+        self._dropped = self.ended = False
+        self.result: Any = None
+        self._error: BaseException | None = None
+        self.future: asyncio.Future[Any] = loop.create_future()
+        self.start()
+
+    def run(self) -> None:
+        """Call the function."""
+        self._goes.acquire()
+        try:
+            self.result = self._work()
+        except BaseException as error:  # noqa: BLE001 - it is given to whoever awaits
+            self._error = error
+        self.ended = True
+        self._stops.release()
+
+    def advance(self) -> None:
+        """Let it run until it has ended, or waits for the loop."""
+        sleep = time.sleep
+
+        def virtual_sleep(seconds: float, /) -> None:
+            (self._slept.append if threading.current_thread() is self else sleep)(seconds)
+
+        time.sleep = virtual_sleep  # type: ignore[assignment]  # only with the types that are usual
+        try:
+            with self._loop.lent_to(self):
+                self._goes.release()
+                self._stops.acquire()
+        finally:
+            time.sleep = sleep
+        if self.ended and not self._dropped:
+            self._loop.call_later(sum(self._slept), self._end)
+
+    def _end(self) -> None:
+        if not self.future.done() and self._error is None:
+            self.future.set_result(self.result)
+        elif not self.future.done() and self._error is not None:
+            self.future.set_exception(self._error)
+
+    def wait_for(self, answer: Future[Any]) -> Any:  # noqa: ANN401 - the call's own
+        """From the thread: let the world go on until the answer is there."""
+        if not self._dropped:
+            answer.add_done_callback(lambda _: self._loop.call_soon(self.advance))
+            self._stops.release()
+            self._goes.acquire()
+        if self._dropped:
+            raise asyncio.CancelledError
+        return answer.result()
+
+    def drop(self) -> None:
+        """The run is over."""
+        self._dropped = True
+        if not self.ended:
+            self.advance()
+        if asyncio.iscoroutine(self.result):
+            self.result.close()
+
+
+def own_thread() -> Lockstep:
+    """The running thread. Raises `RealWorldError` if the world cannot wait for it."""
+    thread = threading.current_thread()
+    if not isinstance(thread, Lockstep) or asyncio._get_running_loop() is not None:  # noqa: SLF001 - the public one raises
+        raise RealWorldError(
+            "in a simulated world, only the threads of asyncio.to_thread, of run_in_executor and of "
+            "steps can use ctx.blocking, and not from an event loop of their own"
+        )
+    return thread
