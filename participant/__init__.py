@@ -45,6 +45,8 @@ if TYPE_CHECKING:
         StepFailed as StepFailed,
         StepUndecided as StepUndecided,
     )
+    from participant.agents.streaming import Missed as Missed, Restarted as Restarted
+    from participant.runtime.outside.listener import Stream as Stream
     from participant.config import ParticipantConfig as ParticipantConfig
     from participant.effects.backend import EffectBackend as EffectBackend
     from participant.effects.entries import State as State
@@ -114,6 +116,7 @@ else:
                 "StepFailed",
                 "StepUndecided",
             ),
+            "participant.agents.streaming": ("Missed", "Restarted"),
             "participant.config": ("ParticipantConfig",),
             "participant.effects.backend": ("EffectBackend",),
             "participant.effects.entries": ("State",),
@@ -138,6 +141,7 @@ else:
                 "TurnDiverged",
             ),
             "participant.hooks": ("Hook", "StepInfo", "TurnInfo"),
+            "participant.runtime.outside.listener": ("Stream",),
             "participant.runtime.participant": ("Participant",),
             "participant.runtime.steps.settlement": ("AnswerResult", "Happened", "Question", "TakeRecorded"),
             "participant.state.fields": ("keyed", "value"),

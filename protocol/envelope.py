@@ -36,6 +36,8 @@ class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """How often its agent has failed to handle it. So mailboxes, cuts and logs keep the count with the message."""
     commits: int = 0
     """How often its handler has committed on the way. Each commit ends a turn, and begins the message's next one."""
+    token: str = ""
+    """Token of the outside input that this is, or that has begun the chain of calls in which this is a request."""
 
     @property
     def turn_id(self) -> bytes:

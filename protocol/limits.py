@@ -305,6 +305,18 @@ CANCEL_COMMITS_MAX: Final = 256
 """Commits without a step that a handler may make while an order to cancel is written, and that a later run makes again."""
 EARLY_CANCELS_MAX: Final = 256
 """Orders to cancel that one agent keeps for messages that have not come. Each cut saves them, and most never come."""
+STREAM_ITEM_BYTES_MAX: Final = 256 * KIB
+"""One item of a stream. Listeners are told that they have missed a larger one."""
+STREAM_BYTES_MAX: Final = 8 * MIB
+"""Memory of one stream: about 40,000 words. Beyond it the oldest items make room."""
+STREAMS_BYTES_MAX: Final = 64 * MIB
+"""Memory of all streams of a participant. Beyond it the stream that has been silent longest is emptied."""
+STREAMS_MAX: Final = 16_384
+"""Streams whose numbers a participant remembers, also after their items are gone."""
+STREAM_KEPT_NS: Final = 60_000_000_000
+"""The items of a call that has ended are kept at least so long after the last one."""
+STREAM_PEER_BYTES_PER_SECOND: Final = 4 * MIB
+"""What the turns of one participant may stream to callers at others."""
 CALL_SECONDS: Final = 900
 """The default timeout of a turn's call. It is longer than the default retries of the other agent."""
 PROBE_FIRST_NS: Final = 500_000_000

@@ -70,7 +70,7 @@ ONLY: Final[dict[str, set[str]]] = {
     "MemorySink": {"values"},
 }
 """Classes of which only these members are shown. The settings have their own page, and an interface describes the rest."""
-GIVEN_TO_USERS: Final = {"BlockingContext", "Context", "Cut", "EpochReader", "EpochView", "KeyedState"}
+GIVEN_TO_USERS: Final = {"BlockingContext", "Context", "Cut", "EpochReader", "EpochView", "KeyedState", "Stream"}
 """Classes whose objects users get and never make, so the constructor is not shown."""
 LINE_CHARS_MAX: Final = 110
 _CODE: Final = re.compile(r":?:\n\n((?:    .*\n|\n)+)")

@@ -43,11 +43,13 @@ class BlockingContext:
         self.self_id = context.self_id
         self.message_id = context.message_id
         self.source = context.source
+        self.input_token = context.input_token
         # These only add to lists of the turn, which nobody reads before its end.
         self.send = self._alone(context.send)
         self.after = self._alone(context.after)
         self.uuid = self._alone(context.uuid)
         self.lane = context.lane
+        self.stream = context.stream
         self.forget = self._alone(context.forget)
         self.emit = self._alone(context.emit)
         self.request_epoch = self._alone(context.request_epoch)

@@ -53,6 +53,7 @@ if TYPE_CHECKING:
 
     from participant.agents.messages import MessageRegistry
     from participant.agents.steps.rules import Steps
+    from participant.agents.streaming import Streamer, TurnSource
     from participant.state.in_step import HandlerAtRest
 
 NS_PER_SECOND: Final = 1_000_000_000
@@ -159,6 +160,8 @@ class Threads(Protocol):
 
 class Caller(Protocol):
     """Makes the calls of turns."""
+
+    streams: Streamer | None
 
     @property
     def threads(self) -> Threads:
@@ -292,10 +295,12 @@ class Context:
         "closed",
         "committed",
         "forgets",
+        "input_token",
         "message_id",
         "run",
         "sends",
         "source",
+        "streamed",
         "taken_in",
         "turn_id",
     )
@@ -315,6 +320,9 @@ class Context:
         """See `Envelope.turn_id`."""
         self.committed = 0
         """How often `commit` has taken effect for this message, in this run of the handler and in earlier ones."""
+        self.input_token = ""
+        """Token of the outside input that is handled, or that has begun this chain of calls; "": there is none."""
+        self.streamed: TurnSource | None = None
         self.source = source
         """The agent that sent it; ``outside/ingest`` for outside input."""
         self.attempt = attempt
@@ -521,6 +529,18 @@ class Context:
         if ordinal >= OUTPUTS_MAX:
             raise LimitExceeded(f"agent {host.id}: more than {OUTPUTS_MAX} outputs in one turn")
         self._outputs.append((output_id(self.turn_id, host.id_bytes, ordinal), name, data))
+
+    def stream(self, item: object) -> None:
+        """Show something at once to those who listen to this call, or to the one from outside that has led to it.
+
+        It never waits, and works in any thread and inside any step. Nothing is saved, and a finished step does not
+        stream again. Without such a call, and after the turn, the item is dropped.
+
+        Raises:
+            Unsavable: A handler could not return this either.
+        """
+        if (caller := self._host.caller) is not None and caller.streams is not None:
+            caller.streams.stream(self, item)
 
     @with_checked_arguments
     @_from_anywhere

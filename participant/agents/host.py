@@ -722,6 +722,7 @@ class AgentHost:
         self.wait_until = 0
         self.state.begin()
         context = Context(self, envelope.id, envelope.source, envelope.attempts + 1, envelope.taken_in)
+        context.input_token = envelope.token
         if envelope.commits:
             context.turn_id, context.committed = envelope.turn_id, envelope.commits
         self.turn = turn = Turn(self, handler, message, envelope, data, context)

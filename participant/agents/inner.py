@@ -34,7 +34,7 @@ class InnerContext(Context):
 
     def __init__(self, outer: Context, step: str, within: str, begins: Callable[[], None]) -> None:
         super().__init__(outer.host, outer.message_id, outer.source, outer.attempt, outer.taken_in)
-        self.turn_id, self.committed = outer.turn_id, outer.committed
+        self.turn_id, self.committed, self.input_token = outer.turn_id, outer.committed, outer.input_token
         self.outer, self.step_name, self.within = outer, step, within
         self.top: Context = top_of(outer)
         self._begins: Callable[[], None] | None = begins

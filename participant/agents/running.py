@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, cast
 
 from participant.agents.blocking import BlockingContext
 from participant.agents.context import Context
@@ -23,26 +23,39 @@ IN_THREAD: Final[ContextVar[BlockingContext | None]] = ContextVar("cleancut bloc
 """What the blocking handler has got in whose thread the code runs."""
 
 
+class _OnlyStreams:
+    """What `current` gives to the function of a step that must not be repeated."""
+
+    def __init__(self, context: Context, step: str) -> None:
+        self.stream, self.blocking, self._step = context.stream, self, step
+
+    def __getattr__(self, name: str) -> NoReturn:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        raise LocalProtocolError(
+            f"current().{name} inside of step {self._step}: a finished step does not run again, so what it sent would be "
+            "lost after a crash; give the function what it needs as arguments"
+        )
+
+
 def current() -> Context:
     """The ``ctx`` of the handler that has called this code, directly or through tasks.
 
     Below a handler with ``blocking=True`` it is that handler's `BlockingContext`. In the function of an
-    ``idempotent`` or ``repeatable`` step, it takes steps, calls and asks, but sends nothing.
+    ``idempotent`` or ``repeatable`` step, it takes steps, calls and asks, but sends nothing. In that of any other step
+    it only streams.
 
     Raises:
-        LocalProtocolError: No turn runs here, the turn is over, or this is the function of any other step.
+        LocalProtocolError: No turn runs here, or the turn is over.
     """
     if (inner := INNER.get()) is not None:
         inner.check_open()
         return inner
-    if step := IN_STEP.get():
-        raise LocalProtocolError(
-            f"current() inside of step {step}: a finished step does not run again, so what it sent would be lost after "
-            "a crash; give the function what it needs as arguments"
-        )
     context = TURN_CONTEXT.get()
     if not isinstance(context, Context):
         raise LocalProtocolError("current() outside of a turn: only code that a handler calls has a context")
+    if step := IN_STEP.get():
+        return cast("Context", _OnlyStreams(context, step))
     context.check_open()
     return cast("Context", IN_THREAD.get() or context)
 

@@ -80,18 +80,20 @@ def shown_effect(entry: Entry, stands: str, turn: Parked | None = None) -> dict[
     return found
 
 
-def shown_question(entry: Entry, *, waits: bool, expires_in: float | None) -> dict[str, Any]:
+def shown_question(entry: Entry, *, waits: bool, expires_in: float | None, input_token: str = "") -> dict[str, Any]:
     """One question.
 
     Args:
         entry: Of the ledger.
         waits: A turn here waits for its answer now.
         expires_in: Seconds; None: it does not, or that is not known here.
+        input_token: Of the turn that waits.
     """
     found: dict[str, Any] = {
         "cursor": str(cursor(entry)),  # its place in the list
         "token": entry.token,  # by which it is answered
         "agent": entry.agent,  # that asks
+        "input_token": input_token or None,  # of the input that it belongs to, while a turn waits
         "question": _shown(entry.payload),  # what it asks
         "state": entry.state.value,  # claimed, done or expired
         "standing": OPEN if entry.state is State.CLAIMED else "",  # open, or ""

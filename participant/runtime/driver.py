@@ -93,6 +93,7 @@ from participant.runtime.outside.input_gate import InputGate
 from participant.runtime.outside.output_delivery import OutputDelivery
 from participant.runtime.outside.reads import Reads
 from participant.runtime.outside.replies import Replies
+from participant.runtime.outside.streams import Streams
 from participant.runtime.steps.runner import StepRunner
 from participant.runtime.transports.peer_link import PeerLink
 from participant.runtime.transports.peer_watch import PeerWatch, Watched
@@ -247,6 +248,7 @@ class Driver:
             self.failures,  # after the scheduler, which must have an added agent before this starts it again
             self.replies,
             self.reads,
+            self.streams,
             self.caller,
             self.activity,
             self.retention,
@@ -495,8 +497,14 @@ class Driver:
             wire=self.wire,
             events=self.events,
         )
+        self.streams = scheduler.calls.streams = Streams(core, self.peers, boot_id)
         self.caller = OutsideCaller(
-            core, gate=gate, replies=self.replies, control=control, token=resources.keys.participant_token(self.id)
+            core,
+            gate=gate,
+            replies=self.replies,
+            streams=self.streams,
+            control=control,
+            token=resources.keys.participant_token(self.id),
         )
         self.operator_answers = OperatorAnswers(
             self.roster.hosts,
@@ -526,6 +534,7 @@ class Driver:
             gate=gate,
             inspection=inspection,
             replies=self.replies,
+            streams=self.streams,
             operator_answers=self.operator_answers,
             heartbeats=self.heartbeats,
         )

@@ -35,9 +35,10 @@ from participant.runtime.one_folder.open_folder import OpenFolder
 from participant.runtime.one_folder.settings import NamedFolder
 from participant.runtime.operators.failures import Decided, dead_lettered, stop_reason
 from participant.runtime.outside.input_log import Taken
+from participant.runtime.outside.listener import Stream
 from participant.runtime.program import Program
 from participant.runtime.signals import SIGNALS
-from participant.runtime.steps.settlement import AnswerResult, Question, Settlement, answer, settle
+from participant.runtime.steps.settlement import AnswerResult, Question, Settlement, answer, input_token_of, settle
 from participant.sinks.base import Sink
 from protocol.errors import ConfigError, Refused
 from protocol.limits import (
@@ -511,6 +512,35 @@ class Participant:
             agent, message, token=token, seconds=timeout, wanted=answer, when_busy=when_busy
         )
 
+    def stream(
+        self,
+        agent: str,
+        message: object,
+        *,
+        answer: object = None,
+        item: object = None,
+        token: str = "",
+        after: str = "",
+        timeout: float | None = None,
+        when_busy: WhenBusy = "wait",
+    ) -> Stream:
+        """As `call`, with what the agent streams meanwhile: ``async for item in stream``, and then ``stream.reply``.
+
+        Args:
+            agent: ``kind/name``.
+            message: As for `ingest`. It is sent when the loop begins.
+            answer: As for `call`.
+            item: The type of the items. Without it, those whose class is not known here come as plain data.
+            token: As for `call`. With the token of a call that runs, this listens to that one.
+            after: `Stream.last_id` of an earlier listener: only what has come since.
+            timeout: Seconds for the whole call; None: no limit.
+            when_busy: As for `ingest`.
+        """
+        caller = self._running().caller
+        call = partial(caller.call, agent, message, token=token, seconds=timeout, wanted=answer, when_busy=when_busy)
+        read = partial(caller.read_stream, agent)
+        return Stream(agent, message, call=lambda told: call(told=told), read=read, item=item, after=after)
+
     async def cancel(self, agent: str, token: str | None = None) -> bool:
         """Cancel the current turn of an agent anywhere in the cluster, or the input with this token.
 
@@ -543,7 +573,7 @@ class Participant:
             return ()
         now = self._driver.clock.now()
         return tuple(
-            Question.of(host.id, question, now)
+            Question.of(host.id, question, now, input_token_of(host, question))
             for host in self._program.roster.hosts
             for question in host.questions.values()
             if not question.unsure

@@ -23,6 +23,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
 from heapq import heappop, heappush
 from time import monotonic_ns, time_ns
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar
@@ -38,6 +39,7 @@ from participant.events import ParticipantEvent
 from participant.hooks import Hook
 from participant.runtime.control.local import LocalControl
 from participant.runtime.operators.failures import Decided
+from participant.runtime.outside.listener import Stream
 from participant.runtime.participant import Participant
 from participant.runtime.program import hosted_classes
 from participant.runtime.steps.settlement import AnswerResult, Question, Settlement
@@ -431,6 +433,14 @@ class Cluster:
         call = self.participant_of(agent).call(
             agent, message, answer=answer, token=token, timeout=None, when_busy=when_busy
         )
+        return await self._answered(agent, timeout, call)
+
+    def stream(self, agent: str, message: object, *, timeout: float | None = 60, **settings: Any) -> Stream:  # noqa: ANN401 - as there
+        """Call an agent and listen, as `Participant.stream`. The cluster's clock moves on as in `call`."""
+        stream = self.participant_of(agent).stream(agent, message, **settings)
+        return stream.around(partial(self._answered, agent, timeout))
+
+    async def _answered(self, agent: str, timeout: float | None, call: Awaitable[_T]) -> _T:
         outcome, began = asyncio.ensure_future(call), self.clock.now()
         try:
             while not (await asyncio.wait({outcome}, timeout=_STEP_SECONDS))[0]:

@@ -4,7 +4,7 @@ A frame carries items of one stream (channel, incarnation, source session, targe
 
     magic      4s   b"CLCT"
     version    u8   1
-    kind       u8   1 data, 2 acknowledgement only
+    kind       u8   1 data, 2 acknowledgement only, 3 what turns have streamed
     cluster    8s   first 8 bytes of BLAKE3(cluster name)
     incarnation, source session, target session   u64 each
     epoch      u64  the sender's newest epoch, 0 none
@@ -50,6 +50,8 @@ MAGIC: Final = b"CLCT"
 FRAME_VERSION: Final = 1
 KIND_DATA: Final = 1
 KIND_ACK: Final = 2
+KIND_STREAMED: Final = 3
+"""No part of a channel, so it has no items. Its `first` only tells it from other frames."""
 MAC_BYTES: Final = 16
 CLUSTER_TAG_BYTES: Final = 8
 
@@ -67,7 +69,7 @@ class FrameHeader(msgspec.Struct, frozen=True, gc=False):
     """What a frame says about its body. A Struct, not a dataclass: one is built for every frame that arrives."""
 
     kind: int
-    """`KIND_DATA` or `KIND_ACK`."""
+    """`KIND_DATA`, `KIND_ACK` or `KIND_STREAMED`."""
     incarnation: Incarnation
     source_session: Session
     target_session: Session
@@ -165,7 +167,9 @@ class FrameCodec:
         assert length <= FRAME_BYTES_MAX - MAC_BYTES - len(head), "a batch larger than a frame"
         assert count <= FRAME_ITEMS_MAX, "more items than a frame may hold"
         assert (
-            (count > 0 and first > 0) if kind == KIND_DATA else (kind == KIND_ACK and not (count or first or body))
+            (count > 0 and first > 0)
+            if kind == KIND_DATA
+            else (kind == KIND_ACK and not (count or first or body)) or (kind == KIND_STREAMED and length and not count)
         ), "a data frame holds items, an acknowledgement none"
         # BLAKE3 is fastest on one piece: that saves more than the copy costs.
         signed = head + body
@@ -215,6 +219,9 @@ class FrameCodec:
         if kind == KIND_DATA:
             if not (count and first) or count > FRAME_ITEMS_MAX or length < count * _ITEM_BYTES_MIN:
                 raise MalformedFrame(f"data frame says {count} items from number {first} in {length} bytes")
+        elif kind == KIND_STREAMED:
+            if count or ack or not length:
+                raise MalformedFrame(f"streamed frame with {count} items and acknowledgement {ack} in {length} bytes")
         elif kind != KIND_ACK:
             raise MalformedFrame(f"frame of unknown kind {kind}")
         elif count or first or length:

@@ -18,7 +18,7 @@ import msgspec
 from protocol.channels.resumption import Resumption
 from protocol.control.alerts import Alerts
 from protocol.control.lease import LeaseRule
-from protocol.control.operator_requests import ConsultRequest, ReadReply
+from protocol.control.operator_requests import ConsultRequest, ReadReply, ReadStreams
 from protocol.control.restarts import Restart
 from protocol.control.same_version import PROTOCOL_VERSION
 from protocol.control.triggers import Triggers
@@ -478,7 +478,7 @@ class Consult(Control, frozen=True, kw_only=True, tag="consult"):
 
     session: int
     request: int
-    what: ConsultRequest | ReadReply
+    what: ConsultRequest | ReadReply | ReadStreams
 
 
 class StartEpoch(Control, frozen=True, kw_only=True, tag="start-epoch"):

@@ -151,6 +151,26 @@ class ReadReply(msgspec.Struct, frozen=True, kw_only=True, tag="read-reply"):
     """The call has no token, so its reply need not be kept when it has arrived."""
 
 
+class Listener(msgspec.Struct, frozen=True, array_like=True):
+    """Somebody who wants the next events of the stream of a call from outside."""
+
+    agent: str
+    message: bytes
+    after: str
+    """Id of its last event."""
+    raw: bool
+    """Items are wanted with their types, not as JSON."""
+    waits: bool
+    """False: it wants an answer now, also an empty one."""
+
+
+class ReadStreams(msgspec.Struct, frozen=True, kw_only=True, tag="read-streams"):
+    """News of streams. The answer is a JSON array of pairs: the index of a listener, and its events."""
+
+    listeners: tuple[Listener, ...]
+    wait_ms: int
+
+
 FailureRequest: TypeAlias = ListLetters | DecideLetters | ResumeAgent | ForgetAgent
 ConsultRequest: TypeAlias = (
     ListEffects | SettleEffect | ListQuestions | AnswerQuestion | ReadHistory | ListAgents | FailureRequest

@@ -18,6 +18,7 @@ import msgspec
 
 from coordinator.runtime.api.operator_requests import checked_agent
 from coordinator.runtime.api.replies import GRACE_SECONDS, ReplyRequests, wait_wanted
+from coordinator.runtime.api.streams import StreamRequests, document_of, last_id
 from coordinator.runtime.http.errors import (
     BODY_BYTES_MAX,
     BODY_SECONDS_MAX,
@@ -77,25 +78,34 @@ _KEYS: Final[dict[str, type]] = {
 class AgentMessages:
     """The handler."""
 
-    def __init__(self, service: RunningCoordinator, replies: ReplyRequests) -> None:
+    def __init__(self, service: RunningCoordinator, replies: ReplyRequests, streams: StreamRequests) -> None:
         self._service = service
         self._replies = replies
+        self._streams = streams
         self._deploy_waiting = 0
         self._large: dict[int, int] = {}
         """Id of a request with a large body -> bytes that have come."""
 
-    async def post(self, request: web.Request) -> web.Response:
+    async def post(self, request: web.Request) -> web.StreamResponse:
         """Give a message to an agent. It is durable when the answer comes. With ``wait`` it is a call.
+
+        With ``Accept: text/event-stream`` and without ``wait`` it is a call, too, which is answered with [its stream](docs/reference/streams.md#over-http).
 
         Returns:
             201, or 200 if the token had come before: `AgentMessages._take`. A call is answered as by ``GET /v1/inputs/{token}``.
         """
         agent, wait = checked_agent(request.match_info["agent"]), wait_wanted(request)
+        if listens := wait is None and request.headers.get("Accept", "").startswith("text/event-stream"):
+            last_id(request)  # a wrong one is refused before the input is taken
         try:
-            with nullcontext() if wait is None else self._replies.room():
-                return await self._take(request, agent, wait)
+            with nullcontext() if wait is None and not listens else self._replies.room():
+                answer = await self._take(request, agent, wait, listens=listens)
         finally:
             self._large.pop(id(request), None)
+        # A read has its answer already, and no position in the log.
+        if listens and "position" in (taken := document_of(answer)):
+            return await self._streams.serve(request, agent, taken["message"], None)
+        return answer
 
     async def cancel(self, request: web.Request) -> web.Response:
         """Cancel an agent's current turn, or one of its inputs. The order is durable when the answer comes.
@@ -142,7 +152,7 @@ class AgentMessages:
             raise ApiError(408, "too-slow", f"the body comes too slowly: {len(data)} bytes so far") from None
         return as_signed(request, bytes(data))
 
-    async def _take(self, request: web.Request, agent: AgentId, wait: float | None) -> web.Response:
+    async def _take(self, request: web.Request, agent: AgentId, wait: float | None, *, listens: bool) -> web.Response:
         """What became of a message, once its participant has answered.
 
         Refusals:
@@ -156,6 +166,8 @@ class AgentMessages:
             no-agent: The participant does not host the agent any more.
         """
         document, size = _read_input(await self._receive(request))
+        if listens:
+            document["call"] = True
         service = self._service
         if not service.leads:
             seconds = max(DEPLOY_SECONDS_MAX + ANSWER_SECONDS_MAX, wait or 0) + GRACE_SECONDS + 2 + seconds_for(size)
@@ -317,8 +329,11 @@ def _read_input(data: bytes) -> tuple[dict[str, Any], int]:
 def add_ingest_routes(app: web.Application, service: RunningCoordinator) -> None:
     """`POST /v1/agents/{kind}/{name}/messages`, and the replies to calls; the slash may be written ``%2F``."""
     replies = ReplyRequests(service)
-    messages = AgentMessages(service, replies)
+    streams = StreamRequests(service, replies)
+    messages = AgentMessages(service, replies, streams)
     app.router.add_post("/v1/agents/{agent:.+}/messages", messages.post)
     app.router.add_post("/v1/agents/{agent:.+}/cancel", messages.cancel)
     app.router.add_get("/v1/inputs/{token:.+}", replies.by_token)
     app.router.add_get("/v1/agents/{agent:.+}/replies/{message:[0-9a-f]+}", replies.by_message)
+    app.router.add_get("/v1/streams/{token:.+}", streams.by_token, allow_head=False)
+    app.router.add_get("/v1/agents/{agent:.+}/streams/{message:[0-9a-f]+}", streams.by_message, allow_head=False)

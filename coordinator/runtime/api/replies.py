@@ -89,7 +89,7 @@ class ReplyRequests:
             if not self._service.leads:
                 return await self._passed_on(request, seconds)
             end = asyncio.get_running_loop().time() + seconds
-            found = await self._find(token, end)
+            found = await self.find(token, end)
             return await self.reply(found["agent"], found["message"], end, token=token)
 
     async def by_message(self, request: web.Request) -> web.Response:
@@ -110,7 +110,7 @@ class ReplyRequests:
         with self.room():
             if not self._service.leads:
                 return await self._passed_on(request, seconds)
-            if not self._session_of(agent) and self._all_are_there():
+            if not self.session_of(agent) and self.all_are_there():
                 raise ApiError(404, "no-agent", f"no participant hosts {agent}")
             end = asyncio.get_running_loop().time() + seconds
             raw, called = request.query.get("raw") == "1", request.query.get("called", "")
@@ -140,7 +140,7 @@ class ReplyRequests:
             what = ReadReply(
                 agent=agent, message=bytes.fromhex(message), wait_ms=wait_ms, raw=raw, called=token or called, once=once
             )
-            found = json.loads(known) if known else await self._ask(self._session_of(agent), what)
+            found = json.loads(known) if known else await self._ask(self.session_of(agent), what)
             if found["state"] not in {PENDING, ELSEWHERE} or loop.time() >= end or not self._service.leads:
                 break
             await asyncio.sleep(min(end, began + PAUSE_SECONDS) - loop.time())
@@ -176,7 +176,7 @@ class ReplyRequests:
             response.headers["Location"] = location
         return response
 
-    async def _find(self, token: str, end: float) -> dict[str, Any]:
+    async def find(self, token: str, end: float) -> dict[str, Any]:
         """Ask all participants who has the call with a token."""
         while True:
             topology = self._service.ledger.state.topology
@@ -186,7 +186,7 @@ class ReplyRequests:
                 return found
             states = {each["state"] for each in answers}
             unchanged = version == self._service.ledger.state.topology.version
-            if PENDING not in states and unchanged and self._all_are_there():
+            if PENDING not in states and unchanged and self.all_are_there():
                 if NO_REPLY in states:
                     raise _no_reply()
                 raise ApiError(404, "no-input", f"no agent has an input with the token {token[:80]!a}", "post it again")
@@ -195,11 +195,13 @@ class ReplyRequests:
                 raise ApiError(503, "not-found-yet", text, "try again", headers={"Retry-After": "1"})
             await asyncio.sleep(PAUSE_SECONDS)
 
-    def _all_are_there(self) -> bool:
+    def all_are_there(self) -> bool:
+        """Whether no participant is lost or being deployed."""
         ledger = self._service.ledger
         return not ledger.state.suspended and not ledger.participants.lost_members()
 
-    def _session_of(self, agent: str) -> int:
+    def session_of(self, agent: str) -> int:
+        """The session of an agent's host; 0: it has none."""
         topology = self._service.ledger.state.topology
         if self._version != topology.version:
             self._version, self._free_at = topology.version, {}

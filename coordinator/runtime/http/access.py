@@ -36,8 +36,8 @@ NOBODY_NEEDED: Final[frozenset[str]] = frozenset()
 ROLE_KEY: Final = web.RequestKey("role", str)
 PARTICIPANT_KEY: Final = web.RequestKey("participant", str)
 """The participant to which the token is bound; "": any."""
-_REPLY_PATH: Final = re.compile(r"/v1/inputs/.+|/v1/agents/.+/replies/([0-9a-f]+|\{message\})")
-"""Who may make a call may read its reply. The reference asks with the route's own pattern."""
+_REPLY_PATH: Final = re.compile(r"/v1/(inputs|streams)/.+|/v1/agents/.+/(replies|streams)/([0-9a-f]+|\{message\})")
+"""Who may make a call may read its stream and its reply. The reference asks with the route's own pattern."""
 _TOKEN_PARAMETERS: Final = ("token", "access_token", "authorization", "auth")
 
 

@@ -97,19 +97,17 @@ class EventLog:
         seq = query_number(request, "since", self.newest, self.newest)
         if last.isascii() and last.isdigit() and len(last) < 19:
             seq = min(int(last), self.newest)  # an earlier process may have had larger numbers
-        response = web.StreamResponse(
-            headers={"Content-Type": "text/event-stream", "Cache-Control": "no-store", "X-Accel-Buffering": "no"}
-        )
+        response = events_response()
         self.readers += 1
         try:
             await response.prepare(request)
-            await _write(response, _frame({"kind": "stream", "seq": seq, "boot": self.boot_id}))
+            await write_events(response, _frame({"kind": "stream", "seq": seq, "boot": self.boot_id}))
             while not self._closed:
                 if not await self.wait_news(seq, KEEPALIVE_SECONDS):
-                    await _write(response, b": keep-alive\n\n")
+                    await write_events(response, b": keep-alive\n\n")
                     continue
                 missed, events = self.since(seq)
-                await _write(response, b"".join(_batch(seq, missed, events)))
+                await write_events(response, b"".join(_batch(seq, missed, events)))
                 seq = self.newest if not events else events[-1]["seq"]
         except (ConnectionError, TimeoutError):
             pass  # The reader is gone or too slow; it comes back with its Last-Event-ID.
@@ -118,7 +116,14 @@ class EventLog:
         return response
 
 
-async def _write(response: web.StreamResponse, data: bytes) -> None:
+def events_response() -> web.StreamResponse:
+    """The answer for server-sent events, with the headers that keep proxies from holding them back."""
+    return web.StreamResponse(
+        headers={"Content-Type": "text/event-stream", "Cache-Control": "no-store", "X-Accel-Buffering": "no"}
+    )
+
+
+async def write_events(response: web.StreamResponse, data: bytes) -> None:
     """Write within a time limit, so that a client that never reads does not keep its stream for ever."""
     async with asyncio.timeout(WRITE_SECONDS_MAX):
         await response.write(data)

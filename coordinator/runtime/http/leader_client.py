@@ -68,6 +68,7 @@ class LeaderClient:
         seconds_max: float | None = None,
         path: str = "",
         lasting: bool = False,
+        reads: bool = False,
     ) -> web.Response:
         """Send the request to the leader and answer what it answers.
 
@@ -77,6 +78,7 @@ class LeaderClient:
             seconds_max: For this exchange, if it must be shorter than others.
             path: What to ask for in place of its own path and query.
             lasting: It may wait for long. The caller limits these, and they take no connection from the others.
+            reads: Ask with GET and without a body, whatever the request was.
 
         Raises:
             ApiError: No leader known, passed on already, or the leader does not answer (503 with code
@@ -85,7 +87,7 @@ class LeaderClient:
         url, token = self._leader_url(), bearer_token(request)
         if was_passed_on(request) or url is None or not token:
             raise no_leader()
-        data = await read_body(request) if body is None else exact_json.dumps(body)
+        data = b"" if reads else await read_body(request) if body is None else exact_json.dumps(body)
         headers = {FORWARDED: self._me}
         if "Content-Type" in request.headers:
             headers["Content-Type"] = request.headers["Content-Type"]
@@ -93,7 +95,7 @@ class LeaderClient:
         seconds = self._seconds_max if seconds_max is None else seconds_max
         try:
             async with self._client(lasting=lasting).request(
-                request.method,
+                "GET" if reads else request.method,
                 f"{url}{path or request.rel_url.raw_path_qs}",
                 data=io.BytesIO(data) if data else data,
                 headers=headers,

@@ -154,6 +154,10 @@ class Connection:
         self._allowance -= 1
         return True
 
+    def was_asked_for(self) -> None:
+        """The last message does not count towards the rate: whoever asks sets the pace."""
+        self._allowance += 1
+
     async def next_order(self) -> bytes | None:
         """The next message to send; None: close now."""
         while not self._waiting:
@@ -509,7 +513,8 @@ class ParticipantHub:
         if message.session != connection.session:
             return self._foreign(connection, message.session)
         if isinstance(message, Ingested | Inspected | Consulted):
-            self.asks.answered(message)
+            if self.asks.answered(message):
+                connection.was_asked_for()
             return True
         if isinstance(message, Heartbeat):
             self.waiting.heard(connection.participant, message)

@@ -107,11 +107,13 @@ class ParticipantRequests:
             if self._waiting[number][0] == session and not limit.expired() and (limit.when() or 0) < until:
                 limit.reschedule(until)
 
-    def answered(self, message: Answered) -> None:
-        """An answer came, from the hub. It is dropped if nobody waits for it any more."""
+    def answered(self, message: Answered) -> bool:
+        """An answer came, from the hub. Returns False if nobody waits for it any more; it is dropped then."""
         waiting = self._waiting.get(message.request)
         if waiting is not None and waiting[0] == message.session and not waiting[1].done():
             waiting[1].set_result(message)
+            return True
+        return False
 
     def session_lost(self, session: int) -> None:
         """From the hub: its connection is gone."""

@@ -12,6 +12,7 @@ from protocol.control.operator_requests import (
     DecideLetters,
     ForgetAgent,
     ReadReply,
+    ReadStreams,
     ResumeAgent,
     SettleEffect,
 )
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
     from participant.runtime.operators.inspection import Inspection
     from participant.runtime.outside.input_gate import InputGate
     from participant.runtime.outside.replies import Replies
+    from participant.runtime.outside.streams import Streams
 
 
 class Requests:
@@ -37,6 +39,7 @@ class Requests:
         gate: InputGate,
         inspection: Inspection,
         replies: Replies,
+        streams: Streams,
         operator_answers: OperatorAnswers,
         heartbeats: Heartbeats,
     ) -> None:
@@ -45,6 +48,7 @@ class Requests:
         self._gate = gate
         self._inspection = inspection
         self._replies = replies
+        self._streams = streams
         self._operator_answers = operator_answers
         self._heartbeats = heartbeats
 
@@ -73,6 +77,9 @@ class Requests:
     async def _consult(self, asked: Consult) -> None:
         if isinstance(asked.what, ReadReply):
             self._control.send(await self._replies.read(asked, asked.what))
+            return
+        if isinstance(asked.what, ReadStreams):
+            self._control.send(await self._streams.serve(asked, asked.what))
             return
         answer = await self._operator_answers.answer(asked)
         if isinstance(asked.what, SettleEffect | AnswerQuestion | DecideLetters | ResumeAgent | ForgetAgent):

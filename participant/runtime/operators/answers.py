@@ -18,7 +18,7 @@ from participant.effects.entries import Kind, State
 from participant.effects.shown import cursor, shown_effect, shown_question, standing
 from participant.runtime.operators.failure_answers import answer_failures
 from participant.runtime.steps.left_over import LEFT_OVER
-from participant.runtime.steps.settlement import Happened, TakeRecorded, settle
+from participant.runtime.steps.settlement import Happened, TakeRecorded, input_token_of, settle
 from participant.state.encoding.schema import type_name
 from protocol.control.messages import Consulted, WaitingAgent
 from protocol.control.operator_requests import (
@@ -37,6 +37,7 @@ from protocol.control.operator_requests import (
     ListQuestions,
     ReadHistory,
     ReadReply,
+    ReadStreams,
     ResumeAgent,
     SettleEffect,
     cursor_of,
@@ -115,7 +116,7 @@ class OperatorAnswers:
         """Answer a request. Errors become a part of the answer; only the end of the participant raises."""
         try:
             async with asyncio.timeout(ANSWER_SECONDS_MAX):
-                assert not isinstance(asked.what, ReadReply), "`Replies` answers that"
+                assert not isinstance(asked.what, ReadReply | ReadStreams), "`Requests` gives these to others"
                 document = await self._answer(asked.what)
         except TimeoutError:
             return self._refusal(asked, "ledger-unreachable", f"{self._participant} could not do it in time")
@@ -218,12 +219,14 @@ class OperatorAnswers:
         ]
         entries.sort(key=cursor, reverse=True)
         now = self._clock.now()
+        inputs = {token: input_token_of(host, each) for host in self._hosts for token, each in host.questions.items()}
 
         def row(entry: Entry) -> dict[str, Any]:
             question = asked.get(entry.token)
             deadline = None if question is None else question.deadline
             left = None if deadline is None else max(0, deadline - now) / 1e9
-            return shown_question(entry, waits=question is not None, expires_in=left)
+            token = inputs.get(entry.token, "")
+            return shown_question(entry, waits=question is not None, expires_in=left, input_token=token)
 
         page = page_of(map(row, entries), what.limit)
         return {"questions": page.rows, "more": page.more}

@@ -21,6 +21,7 @@ from participant.logs.inputs import check_token
 from participant.runtime.base.part import Part
 from participant.runtime.control.connection import ControlClient
 from participant.runtime.outside.input_log import Taken
+from participant.runtime.outside.listener import events_of
 from participant.runtime.outside.replies import Outcome
 from participant.state.fields import TURN_CONTEXT
 from protocol.calls import ANSWERED, CANCELLED, ELSEWHERE, FAILED, NO_REPLY, PENDING, decode_answer
@@ -28,14 +29,16 @@ from protocol.errors import LocalProtocolError, Overloaded, Refused, describe
 from protocol.ids import MessageId, agent_id
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     import aiohttp
 
+    from participant.agents.streaming import Event
     from participant.runtime.control.connection import Control
     from participant.runtime.core import Core
     from participant.runtime.outside.input_gate import InputGate
     from participant.runtime.outside.replies import Replies
+    from participant.runtime.outside.streams import Streams
 
 
 _WAIT_SECONDS: Final = 10
@@ -55,14 +58,18 @@ class OutsideCaller(Part):
         core: See `Core`.
         gate: Takes the message of a call.
         replies: Has the replies of the agents here.
+        streams: Has what is streamed for the calls to them.
         control: Knows the coordinators' addresses.
         token: For the coordinators' API.
     """
 
-    def __init__(self, core: Core, *, gate: InputGate, replies: Replies, control: Control, token: str) -> None:
+    def __init__(
+        self, core: Core, *, gate: InputGate, replies: Replies, streams: Streams, control: Control, token: str
+    ) -> None:
         self._core = core
         self._gate = gate
         self._replies = replies
+        self._streams = streams
         self._control = control
         self._token = token
         self._session: aiohttp.ClientSession | None = None
@@ -92,9 +99,17 @@ class OutsideCaller(Part):
         return bool(await self._gate.cancel(agent, token or ""))
 
     async def call(
-        self, agent: str, message: object, *, token: str, seconds: float | None, wanted: object, when_busy: WhenBusy
+        self,
+        agent: str,
+        message: object,
+        *,
+        token: str,
+        seconds: float | None,
+        wanted: object,
+        when_busy: WhenBusy,
+        told: Callable[[bytes], None] | None = None,
     ) -> Any:  # noqa: ANN401 - any type
-        """See `Participant.call`."""
+        """See `Participant.call`. `told` gets the id of the message when that is taken."""
         core = self._core
         turn = TURN_CONTEXT.get(None)
         if turn is not None and not turn.closed and getattr(turn, "host", None) in core.roster.hosts:
@@ -116,6 +131,8 @@ class OutsideCaller(Part):
                         continue
                     if taken is None:
                         taken = await self.take(agent, message, token, when_busy, call=True)
+                        if told is not None:
+                            told(taken.id)
                     found = await self._replies.wait(
                         agent, taken.id, _WAIT_SECONDS, new=not taken.duplicate, token=token
                     )
@@ -174,6 +191,22 @@ class OutsideCaller(Part):
                 outcome = await self._fetch(agent, request, token, seconds=0)
                 return outcome.reason
         return ""
+
+    async def read_stream(self, agent: str, request: bytes, after: str, seconds: float) -> list[Event] | None:
+        """The next events of a call's stream, wherever it is. None: the agent's host was not reached."""
+        if self._is_here(agent) or not isinstance(self._control, ControlClient) or self._core.lifetime.ended.is_set():
+            return await self._streams.read(agent, request, after, seconds)
+        import aiohttp
+
+        chosen, (session, url) = self._coordinator, self._way(agent)
+        query = {"wait": f"{round(seconds * 1000)}ms", "raw": "1", "after": after}
+        with suppress(TimeoutError, aiohttp.ClientError, ValueError):
+            async with session.get(f"{url}/streams/{request.hex()}", params=query, allow_redirects=False) as response:
+                if response.status == 200:
+                    return events_of((await response.json())["events"])
+        self._coordinator = chosen + 1
+        await asyncio.sleep(_PAUSE_SECONDS)
+        return None
 
     async def _is_elsewhere(self, agent: str) -> bool:
         agent_id(agent)

@@ -564,7 +564,8 @@ class InputLog(Part):
                 self._counts["duplicates"] += 1
                 return Taken(identity, known.position, duplicate=True)
         identity = identity or self._mint()
-        envelope = Envelope(identity, OUTSIDE, target, type_name, version, body, self._index.taken_in(self._log.next))
+        taken_in = self._index.taken_in(self._log.next)
+        envelope = Envelope(identity, OUTSIDE, target, type_name, version, body, taken_in, token=token)
         data = encode_envelope(envelope)
         if len(data) > MESSAGE_BYTES_MAX:
             raise too_long(type_name, len(data))

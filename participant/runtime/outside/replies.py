@@ -410,7 +410,7 @@ def document_of(cls: type[Agent], answer: Answer, *, raw: bool) -> dict[str, Any
 
 def _datum(value: object) -> object:
     try:
-        return msgspec.Raw(msgspec.json.encode(value, enc_hook=_model_json, order="deterministic"))
+        return msgspec.Raw(msgspec.json.encode(value, enc_hook=model_json, order="deterministic"))
     except Exception:  # noqa: BLE001 - JSON has no form for it
         return None
 
@@ -421,12 +421,13 @@ def _json(cls: type[Agent], answer: Answer) -> object:
     try:
         declared = type_named(answer.type, map(returned_by, handlers), {each.__module__: 0 for each in handlers})
         value = schema_of(declared).decode(answer.value)
-        return msgspec.Raw(msgspec.json.encode(value, enc_hook=_model_json, order="deterministic"))
+        return msgspec.Raw(msgspec.json.encode(value, enc_hook=model_json, order="deterministic"))
     except Exception:  # noqa: BLE001 - the class has changed since, or JSON has no form for the value
         return shown(decode_value(answer.value, "reply"))
 
 
-def _model_json(model: Any) -> object:  # noqa: ANN401 - a pydantic model or a protobuf message
+def model_json(model: Any) -> object:  # noqa: ANN401 - a pydantic model or a protobuf message
+    """What stands for a value in JSON, if msgspec has no form for it."""
     if is_protobuf(type(model)):
         return protobuf_to_json(model)
     return model.model_dump(mode="json", by_alias=True)

@@ -31,6 +31,7 @@ from participant.agents.steps.rules import (
     finished_of,
     is_async,
 )
+from participant.agents.streaming import StepSource
 from participant.agents.trail import owner_in
 from participant.effects.entries import State
 from participant.effects.ledger import Claimed
@@ -231,6 +232,7 @@ class StepCaller:
         self, agent: str, context: Context, call: StepCall, token: str, claim_id: bytes, asked_at: int
     ) -> FinishedStep:
         attempt = 1
+        source: StepSource | None = None
         lease = None if call.idempotent else self._lease
         check = None if lease is None else partial(self._check_begin, lease, token)
         while True:
@@ -242,10 +244,13 @@ class StepCaller:
                     return found
                 claim_id = found
             doubtful = True
+            if source is not None and source.number and (caller := context.host.caller) and caller.streams:
+                caller.streams.step_again(context, source, call.name)
+            source = StepSource()
             self.calling.add(token)
             try:
                 around = InnerSteps(context, call, token, self.inner) if call.idempotent else _NO_HOOKS
-                with self._hooked(context, call, token, attempt), around as inner:
+                with self._hooked(context, call, token, attempt), around as inner, source:
                     keywords = self._keywords(call, token)
                     value = await self._limited(call, call.function, call.arguments, keywords, check, inner)
                 fp("effect.called")

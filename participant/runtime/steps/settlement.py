@@ -64,17 +64,25 @@ class Question(Plain, frozen=True, kw_only=True):
     """Seconds since the question was asked here, or since the last restore if it is older."""
     expires_in: float | None
     """Seconds until it expires; None: it does not expire."""
+    input_token: str = ""
+    """`Context.input_token` of the turn that asks."""
 
     @classmethod
-    def of(cls, agent: str, question: WaitingQuestion, now: int) -> Question:
+    def of(cls, agent: str, question: WaitingQuestion, now: int, input_token: str = "") -> Question:
         """The question in the form in which people see it."""
         return cls(
             agent=agent,
             token=question.token,
+            input_token=input_token,
             question=PLAIN.decode(question.question),
             asked_for=(now - question.at) / 1e9,
             expires_in=None if question.deadline is None else max(0, question.deadline - now) / 1e9,
         )
+
+
+def input_token_of(host: AgentHost, question: WaitingQuestion) -> str:
+    """See `Question.input_token`."""
+    return next((message.token for message, _ in host.unhandled() if message.turn_id == question.message_id), "")
 
 
 def make_backend(

@@ -6,6 +6,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from participant.machine.events import FrameArrived, PeerConnected, PeerDisconnected
+from protocol.channels.frames import KIND_STREAMED
 from protocol.errors import WireError
 from protocol.ids import ParticipantId
 from protocol.limits import STRANGERS_REMEMBERED_MAX
@@ -14,7 +15,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from participant.machine.events import Event, SendFrame
-    from protocol.channels.frames import FrameCodec
+    from protocol.channels.frames import FrameCodec, FrameHeader
+    from protocol.members import Member
     from protocol.ports import Transport
 
 log = logging.getLogger("cleancut.participant")
@@ -39,9 +41,16 @@ class PeerLink:
         self._feed = feed
         self._strangers: dict[str, None] = {}
         self._counts = dict.fromkeys(("frames_malformed", "frames_forged"), 0)
+        self._streamed_frames = 0
+        self.streamed: Callable[[FrameHeader, bytes], None] | None = None
+        """Gets the frames with what turns have streamed. The machine knows nothing of them."""
+        self.ahead: Callable[[], None] | None = None
+        """Sends such frames that must leave before the machine's next one."""
 
     def send(self, effect: SendFrame) -> None:
         """Send a frame, as the machine orders."""
+        if self.ahead is not None:
+            self.ahead()
         frame = self._codec.encode(
             kind=effect.kind,
             incarnation=effect.incarnation,
@@ -57,6 +66,24 @@ class PeerLink:
         )
         self._wire.send(effect.target, frame)
 
+    def send_streamed(self, incarnation: int, session: int, target: Member, body: bytes) -> None:
+        """Send what turns have streamed, once. It may be lost."""
+        self._streamed_frames += 1
+        frame = self._codec.encode(
+            kind=KIND_STREAMED,
+            incarnation=incarnation,
+            source_session=session,
+            target_session=target.session,
+            epoch=0,
+            first=self._streamed_frames,
+            ack=0,
+            count=0,
+            source=self._participant,
+            target=target.id,
+            body=body,
+        )
+        self._wire.send(target.id, frame)
+
     def frame_received(self, frame: bytes) -> None:
         """Verify a frame, and give it to the machine. Anybody may have written it."""
         try:
@@ -64,7 +91,10 @@ class PeerLink:
         except WireError as error:
             self._refuse(frame, error)
             return
-        self._feed(FrameArrived(header, body))
+        if header.kind != KIND_STREAMED:
+            self._feed(FrameArrived(header, body))
+        elif self.streamed is not None and header.target == self._participant:
+            self.streamed(header, body)
 
     def peer_connected(self, peer: str) -> None:
         """See `FrameSink`."""

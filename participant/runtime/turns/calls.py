@@ -64,6 +64,7 @@ if TYPE_CHECKING:
     from participant.agents.context import CallSettings, Context
     from participant.agents.failures.policies import DeadLettered
     from participant.agents.host import AgentHost
+    from participant.agents.streaming import Streamer
     from participant.machine.events import Delivery
     from participant.runtime.base.clock import Cancellable, Clock
     from participant.runtime.turns.cancelling import Cancelling
@@ -183,6 +184,7 @@ class CallRunner:
         self._cancelling = cancelling
         self.around = Surroundings(clock)
         self.threads = OtherThreads()
+        self.streams: Streamer | None = None
         self.commit: Callable[[Context], Awaitable[None]]
         """The scheduler sets it."""
         self._clock = clock
@@ -216,7 +218,9 @@ class CallRunner:
         if identity is None:
             identity = places.new(request, placed=placed)
             first = partial(self._ask, caller, request.intent, lane, context.within, placed=placed)
-        envelope = Envelope(identity, host.id, target, name, -version, body, context.taken_in)
+        envelope = Envelope(
+            identity, host.id, target, name, -version, body, context.taken_in, token=context.input_token
+        )
         run = run_of(context)
         begun = run.begin_other((CALL, "", 0, identity))
         begun.limited = settings.timeout_ns is not None and settings.timeout_ns < _CALL_NS

@@ -606,6 +606,8 @@ class TurnScheduler(Part):
         if isinstance(turn, DeadLettered):
             self._not_handled(host, turn)
             return True
+        if (streams := self.calls.streams) is not None and streams.turns:
+            streams.turn_begins(turn.context)
         variables = self._context.copy()
         # Tasks that the user's code starts inherit this, and so belong to this turn.
         variables.run(TURN_CONTEXT.set, turn.context)

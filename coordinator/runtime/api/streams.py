@@ -1,0 +1,218 @@
+"""What agents stream for a call from outside: as server-sent events, or page by page.
+
+The agent's host keeps the stream. Whichever coordinator a listener has reached writes the events, and asks the leader
+for pages. So an open stream outlasts an election, and the restart of the participant.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from urllib.parse import quote
+
+from aiohttp import web
+
+from coordinator.runtime.api.operator_requests import checked_agent
+from coordinator.runtime.api.replies import ASK_SECONDS, PAUSE_SECONDS, wait_wanted
+from coordinator.runtime.http.errors import ApiError, error_answer, json_answer, query_flag
+from coordinator.runtime.http.event_stream import KEEPALIVE_SECONDS, events_response, write_events
+from coordinator.runtime.participants.stream_readers import StreamReader
+from protocol.control.operator_requests import Listener
+from protocol.streams import EVENT_ID
+
+if TYPE_CHECKING:
+    from coordinator.runtime.api.replies import ReplyRequests
+    from coordinator.runtime.api.running import RunningCoordinator
+    from coordinator.runtime.participants.stream_readers import Events
+
+_END: Final = "end"
+"""Id of the last event. A browser comes back with it, and is told that there is no more."""
+_LOOK_SECONDS: Final = 1.0
+"""A listener that waits looks so often whether its agent has moved."""
+_LAST_READS_MAX: Final = 25
+
+
+class _Call(NamedTuple):
+    agent: str
+    message: str
+    raw: bool
+
+
+class StreamRequests:
+    """The handlers."""
+
+    def __init__(self, service: RunningCoordinator, replies: ReplyRequests) -> None:
+        self._service = service
+        self._replies = replies
+        self._readers: dict[int, StreamReader] = {}
+
+    async def by_token(self, request: web.Request) -> web.StreamResponse:
+        """What is streamed for the call with this token, and then its reply.
+
+        Returns:
+            [Server-sent events](docs/reference/streams.md#over-http). With ``wait``: `StreamRequests._page`.
+        """
+        token, _ = request.match_info["token"], last_id(request)
+        if not token.isprintable():
+            raise ApiError(400, "bad-value", f"{token[:40]!a} is no token")
+        with self._replies.room():
+            if self._service.leads:
+                found = await self._replies.find(token, asyncio.get_running_loop().time() + ASK_SECONDS)
+            else:
+                answer = await self._of_leader(request, f"/v1/streams/{quote(token, safe='')}?wait=0s", ASK_SECONDS)
+                if answer.status != 200:
+                    return answer
+                found = document_of(answer)
+        return await self.serve(request, found["agent"], found["message"], wait_wanted(request))
+
+    async def by_message(self, request: web.Request) -> web.StreamResponse:
+        """What is streamed for the call with this message id, and then its reply. Only the agent's host is asked.
+
+        Returns:
+            [Server-sent events](docs/reference/streams.md#over-http). With ``wait``: `StreamRequests._page`.
+        """
+        agent, message = checked_agent(request.match_info["agent"]), request.match_info["message"]
+        if not re.fullmatch("[0-9a-f]{32}", message):
+            raise ApiError(400, "bad-value", f"{message[:40]!a} is no id of a message")
+        return await self.serve(request, agent, message, wait_wanted(request))
+
+    async def serve(self, request: web.Request, agent: str, message: str, wait: float | None) -> web.StreamResponse:
+        """Answer with one page, or without `wait` with all events.
+
+        Query:
+            raw: 1: items and the reply as participants read them, in base64.
+        """
+        call, after = _Call(agent, message, query_flag(request, "raw")), last_id(request)
+        if after == _END:
+            return web.Response(status=204)
+        with self._replies.room():
+            if wait is not None:
+                return await self._page(request, call, after, wait)
+            first = await self._page_or_error(request, call, after, 0)
+            if first.status == 404:
+                return first
+            response = events_response()
+            with suppress(ConnectionError, TimeoutError):  # the listener comes back with its Last-Event-ID
+                await response.prepare(request)
+                await self._follow(request, response, call, after)
+            return response
+
+    async def _follow(self, request: web.Request, response: web.StreamResponse, call: _Call, after: str) -> None:
+        reply = asyncio.create_task(self._end(request, call), name="reply to a stream")
+        page: asyncio.Task[web.Response] | None = None
+        loop, in_vain = asyncio.get_running_loop(), 0
+        written = loop.time()
+        try:
+            while not self._service.events.closed:
+                ended = reply.done()
+                page = asyncio.create_task(self._page_or_error(request, call, after, 0 if ended else KEEPALIVE_SECONDS))
+                await asyncio.wait({page} if ended else {page, reply}, return_when=asyncio.FIRST_COMPLETED)
+                if page.cancel():
+                    continue
+                reached = page.result().status == 200
+                events = document_of(page.result())["events"] if reached else []
+                in_vain += ended and not reached
+                if ended and not events and (reached or in_vain >= _LAST_READS_MAX):
+                    await write_events(response, _frame(reply.result()))
+                    return
+                if events or loop.time() - written >= KEEPALIVE_SECONDS:
+                    await write_events(response, b"".join(map(_frame, events)) or b": keep-alive\n\n")
+                    after, written = events[-1]["id"] if events else after, loop.time()
+                if not reached:
+                    await asyncio.sleep(PAUSE_SECONDS)
+        finally:
+            reply.cancel()
+            if page is not None:
+                page.cancel()
+
+    async def _end(self, request: web.Request, call: _Call) -> dict[str, Any]:
+        """The last event."""
+        path = f"/v1/agents/{quote(call.agent, safe='')}/replies/{call.message}?wait={ASK_SECONDS:g}s&raw={call.raw:d}"
+        while True:
+            try:
+                if self._service.leads:
+                    end = asyncio.get_running_loop().time() + ASK_SECONDS
+                    answer = await self._replies.reply(call.agent, call.message, end, raw=call.raw)
+                else:
+                    answer = await self._of_leader(request, path, ASK_SECONDS)
+            except ApiError as error:
+                answer = error_answer(error)
+            if answer.status == 200:
+                return {"id": _END, "event": "reply", "data": document_of(answer)["reply"]}
+            if 400 <= answer.status < 500 and answer.status != 429:
+                return {"id": _END, "event": "failed", "data": document_of(answer)["error"]}
+            if answer.status != 202:
+                await asyncio.sleep(PAUSE_SECONDS)
+
+    async def _page_or_error(self, request: web.Request, call: _Call, after: str, seconds: float) -> web.Response:
+        try:
+            return await self._page(request, call, after, seconds)
+        except ApiError as error:
+            return error_answer(error)
+
+    async def _page(self, request: web.Request, call: _Call, after: str, seconds: float) -> web.Response:
+        """The next events, once there are some or the time is up. The reply is not among them."""
+        if not self._service.leads:
+            path = f"/v1/agents/{quote(call.agent, safe='')}/streams/{call.message}"
+            query = f"wait={round(seconds * 1000)}ms&after={after}&raw={call.raw:d}"
+            return await self._of_leader(request, f"{path}?{query}", seconds)
+        session = self._replies.session_of(call.agent)
+        if not session and self._replies.all_are_there():
+            raise ApiError(404, "no-agent", f"no participant hosts {call.agent}")
+        events = await self._read(session, call, after, seconds) if session else None
+        if events is None:
+            text = f"the participant of {call.agent} is away or starts"
+            raise ApiError(503, "not-connected", text, "try again", headers={"Retry-After": "1"})
+        return json_answer(
+            {
+                "agent": call.agent,  # its id
+                "message": call.message,  # the id of the call's message
+                "events": events,  # each with id, event and data
+            }
+        )
+
+    async def _read(self, session: int, call: _Call, after: str, seconds: float) -> Events | None:
+        if session not in self._readers:
+            self._readers = {number: each for number, each in self._readers.items() if each.waiting}
+            self._readers[session] = StreamReader(self._service.driver.hub, session)
+        loop, message = asyncio.get_running_loop(), bytes.fromhex(call.message)
+        future = self._readers[session].read(Listener(call.agent, message, after, call.raw, waits=seconds > 0))
+        end = loop.time() + seconds
+        try:
+            while seconds and not future.done():
+                if loop.time() >= end or session != self._replies.session_of(call.agent) or self._service.events.closed:
+                    return []
+                await asyncio.wait({future}, timeout=min(_LOOK_SECONDS, end - loop.time()))
+            return await future
+        finally:
+            future.cancel()
+
+    async def _of_leader(self, request: web.Request, path: str, seconds: float) -> web.Response:
+        forward = self._service.forward
+        return await forward.pass_on(request, seconds_max=seconds + ASK_SECONDS, path=path, lasting=True, reads=True)
+
+
+def last_id(request: web.Request) -> str:
+    """Where a listener is.
+
+    Query:
+        after: Only events after the one with this id. The header ``Last-Event-ID`` goes before it.
+    """
+    found = request.headers.get("Last-Event-ID") or request.query.get("after", "")
+    if found not in {"", _END} and not EVENT_ID.fullmatch(found):
+        raise ApiError(400, "bad-value", f"{found[:60]!a} is no id of an event", "leave it out to read from the start")
+    return found
+
+
+def document_of(answer: web.Response) -> dict[str, Any]:
+    """What an answer says."""
+    assert isinstance(answer.body, bytes), "answers are made of bytes"
+    return dict(json.loads(answer.body))
+
+
+def _frame(event: dict[str, Any]) -> bytes:
+    # ASCII JSON on one line: nothing in it can end the field or the event.
+    return f"id: {event['id']}\nevent: {event['event']}\ndata: {json.dumps(event['data'])}\n\n".encode()

@@ -1,0 +1,86 @@
+"""Fetches events of streams from participants. One question to a participant serves all its listeners.
+
+The participant answers when one of the streams has news, or when the next question comes. Only a listener that has
+written its last events out asks for more. So a slow one holds up nobody, and nothing piles up here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from typing import TYPE_CHECKING, Any, Final
+
+from coordinator.runtime.http.errors import ApiError
+from protocol.control.messages import Consult, Consulted
+from protocol.control.operator_requests import ReadStreams
+
+if TYPE_CHECKING:
+    from coordinator.runtime.participants.connections import ParticipantHub
+    from protocol.control.operator_requests import Listener
+
+_WAIT_MS: Final = 5_000
+_GRACE_SECONDS: Final = 3.0
+_PAUSE_SECONDS: Final = 0.001
+"""At least so long lies between two questions to one participant."""
+_PAUSE_SECONDS_EACH: Final = 0.000_05
+"""Each listener adds this, since it makes the question longer."""
+
+Events = list[dict[str, Any]]
+
+
+class StreamReader:
+    """The listeners that wait for one session."""
+
+    def __init__(self, hub: ParticipantHub, session: int) -> None:
+        self._hub = hub
+        self._session = session
+        self.waiting: dict[asyncio.Future[Events | None], Listener] = {}
+        self._asking: list[asyncio.Task[None]] = []
+        self._due = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._free_at = 0.0
+
+    def read(self, listener: Listener) -> asyncio.Future[Events | None]:
+        """The listener's next events; None: the participant has not answered. Cancel it to give up."""
+        future: asyncio.Future[Events | None] = asyncio.get_running_loop().create_future()
+        self.waiting[future] = listener
+        future.add_done_callback(self.waiting.pop)
+        self._due = True
+        self._ask_soon()
+        return future
+
+    def _ask_soon(self) -> None:
+        # A participant that hangs gets no more than two questions.
+        if self._timer is None and (self._due or not self._asking) and len(self._asking) < 2:
+            self._timer = asyncio.get_running_loop().call_at(self._free_at, self._ask_now)
+
+    def _ask_now(self) -> None:
+        self._timer, self._due = None, False
+        if asked := {future: each for future, each in self.waiting.items() if not future.done()}:
+            self._free_at = asyncio.get_running_loop().time() + _PAUSE_SECONDS + len(asked) * _PAUSE_SECONDS_EACH
+            self._asking.append(asyncio.create_task(self._ask(asked), name="streams of a participant"))
+            self._asking[-1].add_done_callback(self._answered)
+
+    def _answered(self, task: asyncio.Task[None]) -> None:
+        self._asking.remove(task)
+        if not task.cancelled():
+            self._ask_soon()
+
+    async def _ask(self, asked: dict[asyncio.Future[Events | None], Listener]) -> None:
+        futures, what = list(asked), ReadStreams(listeners=tuple(asked.values()), wait_ms=_WAIT_MS)
+        pages: list[tuple[int, Events | None]] = [(index, None) for index in range(len(futures))]
+        try:
+            answer = await self._hub.asks.ask(
+                self._hub,
+                self._session,
+                lambda number: Consult(session=self._session, request=number, what=what),
+                _WAIT_MS / 1000 + _GRACE_SECONDS,
+            )
+            if isinstance(answer, Consulted):
+                pages = json.loads(answer.body)
+        except ApiError:
+            pass
+        finally:
+            for index, events in pages:
+                if not futures[index].done():
+                    futures[index].set_result(events)

@@ -1,0 +1,258 @@
+"""What turns stream, and what is kept of it for the listeners of one call from outside. Pure.
+
+Rules:
+    * A stream is a side channel. No epoch and no log has it, and a turn never waits for it.
+    * When a turn or a step runs again, what it has streamed is void. The stream then gets a new *edition*, which has only
+      the items that still stand.
+    * A listener's place is the id of its last event: the edition, and a number. With any other edition it is told
+      `Restarted`, and reads from the beginning. A new process has new editions, so a crash needs no rule of its own.
+    * What is lost on the way, or has made room, is told as `Missed`.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Any, Final, NamedTuple, Protocol
+
+import msgspec
+
+from participant.agents.calls.answer_types import encode_answer
+from protocol.limits import STREAM_BYTES_MAX, STREAM_ITEM_BYTES_MAX
+from protocol.plain import Plain
+from protocol.streams import ITEM, MISSED, NOWHERE, RESTARTED, event_id, place_of
+
+_ITEM_COST: Final = 200
+"""Bytes of memory that an item needs beside its value."""
+_TURNS_MAX: Final = 4_096
+_TYPES_MAX: Final = 1_024
+_LOST: Final = "the agent has been restored or moved"
+
+
+class Restarted(Plain, frozen=True):
+    """In a stream: forget all items so far, because a turn or a step runs again. Those that still stand come again."""
+
+    reason: str = ""
+    """For people."""
+
+
+class Missed(Plain, frozen=True):
+    """In a stream: some items are left out here. The listener was too slow or too late, or they were lost on the way."""
+
+    count: int
+
+
+class Record(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """An item on its way to the stream, or the news that something runs again."""
+
+    turn: bytes
+    run: str
+    """Names one attempt of that turn, in one process."""
+    number: int
+    """Among the records of the run, from 1."""
+    steps: tuple[int, ...]
+    """The calls of steps' functions in which it was made, the outermost first."""
+    type: str
+    """See `encode_answer`; "": it is no item. The last of `steps` runs again then, or else the turn."""
+    value: bytes
+    """Empty: the item was too large."""
+    by: str = ""
+    """For people: what runs again."""
+
+
+class Event(NamedTuple):
+    """What a listener reads."""
+
+    id: str
+    name: str
+    """See `protocol.streams`."""
+    data: Any
+    """Of an item: its type's name and its encoding. Otherwise the fields of `Restarted` or `Missed`."""
+
+
+class StepSource:
+    """One call of a step's function. It is the value of `STEP_SOURCE` in the ``with`` block, and in what that starts."""
+
+    __slots__ = ("_before", "number", "outer", "over")
+
+    def __init__(self) -> None:
+        self.number = 0
+        """It gets one with its first item."""
+        self.over = False
+        self.outer = STEP_SOURCE.get()
+
+    def __enter__(self) -> None:
+        self._before = STEP_SOURCE.set(self)
+
+    def __exit__(self, kind: object, error: object, traceback: object) -> None:
+        self.over = True
+        if kind is not GeneratorExit:  # the collector may run this, in any context
+            STEP_SOURCE.reset(self._before)
+
+
+STEP_SOURCE: Final[ContextVar[StepSource | None]] = ContextVar("cleancut streaming step", default=None)
+
+
+@dataclass(slots=True)
+class TurnSource:
+    """One attempt of a turn that has streamed."""
+
+    turn: bytes
+    run: str
+    records: int = 0
+    steps: int = 0
+
+    def record(self, step: StepSource | None, name: str, value: bytes, by: str = "") -> Record:
+        """The next record."""
+        steps: tuple[int, ...] = ()
+        while step is not None:
+            if not step.number:
+                step.number = self.steps = self.steps + 1
+            steps, step = (step.number, *steps), step.outer
+        self.records += 1
+        return Record(self.turn, self.run, self.records, steps, name, value, by)
+
+
+class Streamer(Protocol):
+    """Takes what turns stream. Each method gets a `Context`, whose module imports this one."""
+
+    turns: OrderedDict[bytes, None]
+    """The newest turns that have streamed. Only these need `turn_begins`."""
+
+    def stream(self, context: Any, item: object) -> None:  # noqa: ANN401 - see the class
+        """See `Context.stream`."""
+        ...
+
+    def turn_begins(self, context: Any) -> None:  # noqa: ANN401 - see the class
+        """Tell the listeners if an earlier attempt has streamed."""
+        ...
+
+    def step_again(self, context: Any, before: StepSource, name: str) -> None:  # noqa: ANN401 - see the class
+        """The function of a step is called again, after a call that has streamed."""
+        ...
+
+
+STREAMED_TYPES: Final[dict[str, type]] = {}
+"""Classes that this process has streamed, by the names that items give them."""
+
+
+def encode_item(item: object, agent: str) -> tuple[str, bytes]:
+    """The name of an item's type, and its encoding, which is empty if it is too large.
+
+    Raises:
+        Unsavable: It would not come back as it is.
+    """
+    name, value = encode_answer(item, Any, agent)
+    if name.count("[") == 1 and name != '["Any"]' and (name in STREAMED_TYPES or len(STREAMED_TYPES) < _TYPES_MAX):
+        STREAMED_TYPES[name] = type(item)
+    return name, value if len(value) <= STREAM_ITEM_BYTES_MAX else b""
+
+
+@dataclass(slots=True)
+class _Heard:
+    """What has come from one turn."""
+
+    run: str
+    number: int = 0
+    former: list[str] = field(default_factory=list)
+
+
+class Buffer:
+    """The stream of one call from outside.
+
+    Args:
+        agent: That was called.
+        name: No other buffer of the cluster has had it.
+    """
+
+    def __init__(self, agent: str, name: str) -> None:
+        self.agent = agent
+        self.size = 0
+        """Bytes of memory."""
+        self.written_at = 0
+        self._name = self._edition = name
+        self._restarts = 0
+        self._reason = _LOST
+        self._kept: deque[Record | int] = deque()
+        """A number stands for so many items that are lost."""
+        self._dropped = 0
+        """How many were before the first that is kept."""
+        self._heard: dict[bytes, _Heard] = {}
+
+    def take(self, record: Record) -> None:
+        """Add a record. The network may have lost earlier ones, and may bring one twice."""
+        heard = self._heard.pop(record.turn) if record.turn in self._heard else _Heard(record.run)
+        self._heard[record.turn] = heard
+        if len(self._heard) > _TURNS_MAX:
+            del self._heard[next(iter(self._heard))]
+        if record.run in heard.former:
+            return
+        if record.run != heard.run:
+            heard.former = [*heard.former[-7:], heard.run]
+            heard.run, heard.number = record.run, 0
+            self._void(record.turn, (), record.by or "a turn")
+        if record.number <= heard.number:
+            return
+        if lost := record.number - heard.number - 1:
+            self._add(lost)
+        heard.number = record.number
+        if record.type:
+            self._add(record if record.value else 1)
+        elif record.steps:
+            self._void(record.turn, record.steps, record.by)
+
+    def _add(self, entry: Record | int) -> None:
+        self._kept.append(entry)
+        self.size += _cost(entry)
+        while self.size > STREAM_BYTES_MAX:
+            self.size -= _cost(self._kept.popleft())
+            self._dropped += 1
+
+    def _void(self, turn: bytes, steps: tuple[int, ...], by: str) -> None:
+        def stands(each: Record | int) -> bool:
+            return isinstance(each, int) or each.turn != turn or each.steps[: len(steps)] != steps
+
+        kept = deque(filter(stands, self._kept))
+        if len(kept) < len(self._kept) or self._dropped:
+            self._kept, self.size = kept, sum(map(_cost, kept))
+            self._restarts += 1
+            self._edition, self._reason = f"{self._name}.{self._restarts}", f"{by} runs again"
+
+    def empty(self) -> None:
+        """Free the memory. The numbers stay, so a listener learns what it has missed."""
+        self._dropped += len(self._kept)
+        self._kept.clear()
+        self.size = 0
+
+    def after(self, last_id: str) -> list[Event]:
+        """The next events for a listener. Together they are no larger than one item may be."""
+        edition, number = place_of(last_id)
+        events = []
+        if edition != self._edition and number:
+            reason = self._reason if edition.partition(".")[0] == self._name else _LOST
+            events.append(Event(event_id(self._edition, 0), RESTARTED, {"reason": reason}))
+            number = 0
+        if number < self._dropped:
+            events.append(Event(event_id(self._edition, self._dropped), MISSED, {"count": self._dropped - number}))
+            number = self._dropped
+        # Most listeners are near the end.
+        waiting = list(islice(reversed(self._kept), max(0, self._dropped + len(self._kept) - number)))
+        size = 0
+        for entry in reversed(waiting):
+            if size and size + _cost(entry) > STREAM_ITEM_BYTES_MAX:
+                break
+            size, number = size + _cost(entry), number + 1
+            name, data = (MISSED, {"count": entry}) if isinstance(entry, int) else (ITEM, (entry.type, entry.value))
+            events.append(Event(event_id(self._edition, number), name, data))
+        return events
+
+
+def without_buffer(last_id: str) -> list[Event]:
+    """As `Buffer.after`, at an agent's host where nothing has been streamed for the call."""
+    return [Event(NOWHERE, RESTARTED, {"reason": _LOST})] if place_of(last_id)[1] else []
+
+
+def _cost(entry: Record | int) -> int:
+    return _ITEM_COST + (0 if isinstance(entry, int) else len(entry.value))

@@ -1,0 +1,128 @@
+"""`Stream`: a call from outside, with what is streamed while it waits."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import logging
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from typing import Any, Final
+
+from participant.agents.calls.answer_types import schema_of
+from participant.agents.calls.answers import value_of
+from participant.agents.calls.errors import CallTimeout
+from participant.agents.streaming import STREAMED_TYPES, Event, Missed, Restarted
+from participant.state.warn_once import warn_once
+from protocol.calls import Answer
+from protocol.errors import LocalProtocolError, UndecodableMessage
+from protocol.streams import ITEM, MISSED, RESTARTED, place_of
+
+log = logging.getLogger("cleancut.participant")
+
+_WAIT_SECONDS: Final = 5.0
+_LAST_READS_MAX: Final = 25
+"""So often the last items are asked for in vain before the reply is given without them."""
+_NONE_YET: Final = object()
+
+
+class Stream:
+    """What ``stream`` returns. ``async for`` sends the message, and gives the items. Then `reply` has the reply.
+
+    Among the items may be a `Restarted` or a `Missed`. The loop raises what ``call`` would, after the last item. To leave
+    it early does nothing to the turn.
+    """
+
+    def __init__(
+        self,
+        agent: str,
+        message: object,
+        *,
+        call: Callable[[Callable[[bytes], None]], Awaitable[Any]],
+        read: Callable[[bytes, str, float], Awaitable[list[Event] | None]],
+        item: object = None,
+        after: str = "",
+    ) -> None:
+        # `call` tells the id of its message when that is taken. `read` gets this id, the last event's, and seconds to
+        # wait; it returns None, after a pause, if the agent's host was not reached.
+        place_of(after)
+        if item is not None:
+            schema_of(item)
+        self._agent, self._request, self._item = agent, type(message), item
+        self._call, self._read = call, read
+        self._reply: Any = _NONE_YET
+        self._last_id = after
+
+    @property
+    def last_id(self) -> str:
+        """Id of the item that the loop has got last. With the same token and ``after=`` this, any process goes on from there."""
+        return self._last_id
+
+    @property
+    def reply(self) -> Any:  # noqa: ANN401 - the handler's own type
+        """What the handler has returned. It is there when the loop has ended."""
+        if self._reply is _NONE_YET:
+            raise LocalProtocolError(f"the stream of {self._agent} has no reply yet: read it to its end with async for")
+        return self._reply
+
+    def around(self, wait: Callable[[Awaitable[Any]], Awaitable[Any]]) -> Stream:
+        """For `testing.Cluster`, not for programs: have the call awaited by this function."""
+        call = self._call
+        self._call = lambda told: wait(call(told))
+        return self
+
+    async def __aiter__(self) -> AsyncGenerator[Any, None]:
+        taken: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        call = asyncio.ensure_future(self._call(taken.set_result))
+        call.add_done_callback(lambda _: call.cancelled() or call.exception())  # the listener may have gone
+        reading: asyncio.Future[list[Event] | None] | None = None
+        try:
+            await asyncio.wait({call, taken}, return_when=asyncio.FIRST_COMPLETED)
+            in_vain = 0
+            while taken.done() and not (call.done() and isinstance(call.exception(), CallTimeout)):
+                ended = call.done()
+                reading = asyncio.ensure_future(
+                    self._read(taken.result(), self._last_id, 0 if ended else _WAIT_SECONDS)
+                )
+                await asyncio.wait({reading} if ended else {reading, call}, return_when=asyncio.FIRST_COMPLETED)
+                if reading.cancel():
+                    continue
+                events = reading.result()
+                for event in events or ():
+                    item = self._value(event)
+                    self._last_id = event.id
+                    yield item
+                if ended and events is None and (in_vain := in_vain + 1) >= _LAST_READS_MAX:
+                    log.warning("the last items of a stream of %s may be missing: its host is not reached", self._agent)
+                    break
+                if ended and events == []:
+                    break
+            self._reply = call.result()
+        finally:
+            call.cancel()
+            if reading is not None:
+                reading.cancel()
+
+    def _value(self, event: Event) -> Any:  # noqa: ANN401 - whatever was streamed
+        if event.name != ITEM:
+            return {RESTARTED: Restarted, MISSED: Missed}[event.name](**event.data)
+        name, value = event.data
+        answer, wanted = Answer(b"", type=name, value=value), self._item or STREAMED_TYPES.get(name)
+        try:
+            return value_of(answer, self._agent, wanted=wanted, request=self._request, module="__main__")
+        except UndecodableMessage as error:
+            if self._item is not None:
+                raise UndecodableMessage(f"an item in the stream of {self._agent}: {error}") from None
+        warn_once(f"streamed items of the type {name} come as plain data. To get their class, name it with item=...")
+        return schema_of(Any).read(value)
+
+
+def events_of(documents: Iterable[dict[str, Any]]) -> list[Event]:
+    """Events as the API gives them with ``raw=1``."""
+    return [
+        Event(
+            each["id"],
+            each["event"],
+            (each["data"]["type"], base64.b64decode(each["data"]["value"])) if each["event"] == ITEM else each["data"],
+        )
+        for each in documents
+    ]

@@ -1,0 +1,259 @@
+"""What turns stream reaches the listeners of the call from outside."""
+
+import asyncio
+import threading
+from collections import Counter
+from dataclasses import dataclass
+
+import pytest
+
+from participant import (
+    Agent,
+    Backoff,
+    BlockingContext,
+    CallCancelled,
+    Context,
+    Missed,
+    Participant,
+    Restarted,
+    Retry,
+    current,
+    handler,
+)
+from participant.testing import Cluster
+from protocol.errors import LocalProtocolError, Unsavable
+from protocol.limits import STREAM_BYTES_MAX, STREAM_ITEM_BYTES_MAX
+from tests.waiting import until
+
+RUNS = Counter()
+HELD = set()
+SOON = Retry(attempts=3, backoff=Backoff(first=0.02))
+
+
+@pytest.fixture(autouse=True)
+def fresh():
+    RUNS.clear()
+    HELD.clear()
+
+
+@dataclass
+class Tell:
+    how: str
+    to: tuple[str, ...] = ()
+
+
+@dataclass
+class TellInThread:
+    pass
+
+
+@dataclass
+class Word:
+    text: str
+
+
+async def words(name: str, failures: int = 0) -> str:
+    RUNS[name] += 1
+    current().stream(f"{name}1")
+    await until(lambda: name not in HELD)
+    if RUNS[name] <= failures:
+        raise OSError(name)
+    current().stream(f"{name}2")
+    return name
+
+
+def plain_words() -> None:
+    current().stream("thread1")
+    current().blocking.stream("thread2")
+
+
+class Teller(Agent, kind="teller"):
+    failure = SOON
+
+    @handler
+    async def on_tell(self, ctx: Context, tell: Tell) -> str:
+        if tell.to:
+            ctx.stream(f"{ctx.self_id} calls")
+            answer = await ctx.call(tell.to[0], Tell(tell.how, tell.to[1:]), answer=str)
+            ctx.stream(f"{ctx.self_id} has it")
+            return answer
+        return await getattr(self, tell.how)(ctx) or "done"
+
+    @handler(blocking=True)
+    def on_tell_in_thread(self, ctx: BlockingContext, _: TellInThread) -> None:
+        ctx.stream("blocking")
+        ctx.step(plain_words)
+        current().stream("last")
+
+    async def everywhere(self, ctx):
+        ctx.stream(Word("handler"))
+        await ctx.step(words, "model", repeatable=True)
+        await ctx.step(words, "once")
+        await ctx.step(plain_words)
+        await ctx.step(plain_words, idempotent=True)
+        ctx.stream({"last": [1, b"\xff"]})
+        with pytest.raises(Unsavable):
+            ctx.stream(object())
+
+    async def model(self, ctx):
+        return await ctx.step(words, "model", repeatable=True)
+
+    async def flaky_step(self, ctx):
+        ctx.stream("before")
+        flaky = ctx.step(words, "flaky", 1, repeatable=True, retry=SOON)
+        await asyncio.gather(ctx.step(words, "steady", repeatable=True), flaky)
+
+    async def flaky_turn(self, ctx):
+        if not ctx.committed:
+            ctx.stream("committed")
+            await ctx.commit()
+        RUNS["turn"] += 1
+        if RUNS["turn"] == 1:
+            ctx.stream("void")
+            await until(lambda: "turn" not in HELD)
+            raise OSError("once")
+
+    async def too_slow(self, ctx):
+        late = threading.Event()
+
+        def model() -> None:
+            RUNS["slow"] += 1
+            if RUNS["slow"] == 1:
+                late.wait(10)
+                ctx.stream("late")
+                RUNS["late"] += 1
+            else:
+                late.set()
+
+        async def wait() -> None:
+            await until(lambda: RUNS["late"])
+
+        await ctx.step(model, repeatable=True, retry=SOON, timeout=0.2)
+        await ctx.step(wait)
+
+    async def flood(self, ctx):
+        for number in range(3_000):
+            ctx.stream([number, "x" * 4_000])
+        ctx.stream("x" * STREAM_ITEM_BYTES_MAX)
+
+    async def asks(self, ctx):
+        ctx.stream(ctx.input_token)
+        return await ctx.ask("well?", answer=str)
+
+
+def standing(items):
+    shown = []
+    for item in items:
+        shown = [] if isinstance(item, Restarted) else [*shown, item]
+    return shown
+
+
+async def gathered(stream, release_at=None):
+    """All items. What is held goes on when `release_at` has come."""
+    items = []
+    async for item in stream:
+        items.append(item)
+        if item == release_at:
+            HELD.clear()
+    return items
+
+
+@pytest.mark.parametrize("durability", ["epoch", "turn"])
+async def test_items_come_in_order_while_the_turn_runs(tmp_path, durability):
+    HELD.add("model")
+    async with Participant(Teller("a"), folder=tmp_path, durability=durability) as team:
+        stream = team.stream("teller/a", Tell("everywhere"), token="m1")
+        with pytest.raises(LocalProtocolError, match="no reply yet"):
+            _ = stream.reply
+        expected = [Word("handler"), "model1", "model2", "once1", "once2", *["thread1", "thread2"] * 2]
+        assert await gathered(stream, "model1") == [*expected, {"last": [1, b"\xff"]}]
+        assert stream.reply == "done"
+        assert await gathered(team.stream("teller/a", TellInThread())) == ["blocking", "thread1", "thread2", "last"]
+    assert not [path for path in tmp_path.rglob("*") if path.is_file() and b"thread2" in path.read_bytes()]
+
+
+async def test_a_listener_leaves_comes_late_and_goes_on(tmp_path):
+    HELD.add("model")
+    async with Cluster(Teller("a"), local=str(tmp_path)) as cluster:
+        first = cluster.stream("teller/a", Tell("model"), token="m1")
+        async for _ in first:
+            break
+        late = cluster.stream("teller/a", Tell("model"), token="m1")
+        assert await gathered(late, "model1") == ["model1", "model2"]
+        rest = cluster.stream("teller/a", Tell("model"), token="m1", after=first.last_id)
+        assert (await gathered(rest), rest.reply, RUNS["model"]) == (["model2"], "model", 1)
+
+        await cluster.advance(600)
+        await cluster.epoch()
+        assert cluster.statistics()["stream_bytes"] == 0
+        assert await gathered(cluster.stream("teller/a", Tell("model"), token="m1")) == [Missed(2)]
+        with pytest.raises(ValueError, match="no id of an event"):
+            cluster.stream("teller/a", Tell("model"), after="7")
+
+
+async def test_a_step_that_runs_again_voids_only_its_own_items():
+    HELD.add("flaky")
+    async with Cluster(Teller("a")) as cluster:
+        items = await gathered(cluster.stream("teller/a", Tell("flaky_step"), timeout=None), "flaky1")
+    assert [item for item in items if isinstance(item, Restarted)] == [Restarted("step words of teller/a runs again")]
+    assert sorted(standing(items)) == ["before", "flaky1", "flaky2", "steady1", "steady2"]
+
+
+async def test_a_turn_that_runs_again_voids_what_came_after_its_last_commit():
+    HELD.add("turn")
+    async with Cluster(Teller("a")) as cluster:
+        items = await gathered(cluster.stream("teller/a", Tell("flaky_turn")), "void")
+    assert items == ["committed", "void", Restarted("the turn of teller/a runs again"), "committed"]
+
+
+async def test_a_thread_that_has_outlived_its_time_limit_streams_nothing(tmp_path):
+    async with Participant(Teller("a"), folder=tmp_path) as team:
+        assert await gathered(team.stream("teller/a", Tell("too_slow"))) == []
+
+
+@pytest.mark.parametrize("durability", ["epoch", "turn"])
+async def test_items_go_up_a_chain_of_calls_and_a_crash_is_told(tmp_path, durability):
+    HELD.add("model")
+    groups = [Teller("a"), Teller("b")], Teller("c"), Teller("d")
+    async with Cluster(*groups, durability=durability, local=str(tmp_path)) as cluster:
+        items = []
+        stream = cluster.stream("teller/a", Tell("model", ("teller/b", "teller/c", "teller/d")), timeout=None)
+        async for item in stream:
+            items.append(item)
+            if item == "model1" and RUNS["model"] == 1:
+                await cluster.crash(cluster.participant_of("teller/d").id)
+                await (cluster.resume() if durability == "turn" else cluster.restore())
+            elif item == "model1":
+                HELD.clear()
+    assert any(isinstance(item, Restarted) for item in items)
+    there, back = ([f"teller/{name} {what}" for name in "abc"] for what in ("calls", "has it"))
+    assert (standing(items), stream.reply) == ([*there, "model1", "model2", *back[::-1]], "model")
+
+
+async def test_a_cancelled_turn_ends_its_stream_with_the_error():
+    HELD.add("model")
+    async with Cluster(Teller("a")) as cluster:
+        items = aiter(cluster.stream("teller/a", Tell("model"), timeout=None))
+        assert await anext(items) == "model1"
+        await cluster.cancel("teller/a")
+        with pytest.raises(CallCancelled):
+            await anext(items)
+
+
+async def test_a_stream_is_bounded_and_says_what_is_left_out():
+    async with Cluster(Teller("a")) as cluster:
+        missed, *items, large = await gathered(cluster.stream("teller/a", Tell("flood")))
+        assert cluster.statistics()["stream_bytes"] <= STREAM_BYTES_MAX
+    assert ([item[0] for item in items], large) == (list(range(missed.count, 3_000)), Missed(1))
+
+
+async def test_a_question_has_the_token_of_the_input_that_began_the_chain(tmp_path):
+    async with Cluster(Teller("a"), Teller("b"), local=str(tmp_path)) as cluster:
+        await cluster.send("teller/a", Tell("asks", ("teller/b",)), token="m1")
+        await cluster.idle()
+        await cluster.epoch()
+        await cluster.crash(cluster.participant_of("teller/b").id)
+        await cluster.restore()
+        await cluster.idle()
+        assert [(each.agent, each.input_token) for each in cluster.questions()] == [("teller/b", "m1")]
+        assert cluster.statistics()["stream_bytes"] == 0
