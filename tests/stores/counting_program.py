@@ -20,7 +20,8 @@ class Counter(Agent, kind="counter"):
     @handler
     async def on_number(self, ctx: Context, number: Number) -> None:
         assert number.n == self.last + 1
-        self.last = await ctx.step(same, number.n)
+        # A full disk may take the claim and not the end. Another step would then be in doubt after the restart.
+        self.last = await ctx.step(same, number.n, idempotent=True)
         ctx.send("echo/a", number)
 
 
