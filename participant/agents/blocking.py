@@ -37,22 +37,20 @@ class BlockingContext:
         self._wait = wait
         self._on_loop = on_loop
         self._lock = Lock()
-        self._take(context)
-
-    def _take(self, context: Context) -> None:
-        self.self_id = context.self_id
-        self.message_id = context.message_id
-        self.source = context.source
-        self.input_token = context.input_token
+        turn = self._context
+        self.self_id = turn.self_id
+        self.message_id = turn.message_id
+        self.source = turn.source
+        self.input_token = turn.input_token
         # These only add to lists of the turn, which nobody reads before its end.
-        self.send = self._alone(context.send)
-        self.after = self._alone(context.after)
-        self.uuid = self._alone(context.uuid)
-        self.lane = context.lane
-        self.stream = context.stream
-        self.forget = self._alone(context.forget)
-        self.emit = self._alone(context.emit)
-        self.request_epoch = self._alone(context.request_epoch)
+        self.send = self._alone(turn.send)
+        self.after = self._alone(turn.after)
+        self.uuid = self._alone(turn.uuid)
+        self.lane = turn.lane
+        self.stream = turn.stream
+        self.forget = self._alone(turn.forget)
+        self.emit = self._alone(turn.emit)
+        self.request_epoch = self._alone(turn.request_epoch)
 
     def _alone(self, method: Callable[P, T]) -> Callable[P, T]:
         """A method that one thread runs at a time."""
