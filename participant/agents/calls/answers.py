@@ -88,7 +88,7 @@ def rejection(request: Envelope, error: Rejected, *, read: bool = False) -> Answ
     data = encode_error(error)
     object.__setattr__(error, "__cause__", cause)
     to = "" if request.source == OUTSIDE else request.type
-    return Answer(request.id, to, type(error).__name__, reason=describe(error), error=data, read=read)
+    return Answer(request.id, to, type(error).__name__, error=data, read=read)
 
 
 def failure_sentence(target: str, request: bytes, reason: str, *, read: bool = False) -> str:

@@ -35,6 +35,7 @@ from participant.snapshots.loading import read_agent
 from participant.state.encoding.serializers import allow_own_pickle
 from participant.state.fields import CutClock
 from protocol.calls import ANSWER_TYPE, FAILED, READ_TYPE, Answer
+from protocol.control.alerts import one_line
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.epochs.packs import ChunkReader
 from protocol.errors import LimitExceeded, LocalProtocolError, Overloaded, Refused, SnapshotError, describe
@@ -45,6 +46,7 @@ from protocol.limits import (
     MESSAGE_BYTES_MAX,
     READ_SECONDS,
     READS_MAX,
+    REASON_CHARS_MAX,
     WAKE_READERS_MAX,
 )
 
@@ -141,6 +143,8 @@ class Reads(Part):
         """Run a read, as soon as the agents run. None: its agent is not here."""
         core, agent = self._core, request.target
         to = "" if request.source == OUTSIDE else request.type
+        if (host := core.roster.get(agent)) is not None and host.beginning and host.turn is None:
+            await asyncio.sleep(_PAUSE_SECONDS)  # its `on_start` or `on_restored` is about to run
         while not core.lifetime.ended.is_set():
             if self._scheduler.running:
                 if not core.machine.router.is_here(agent):
@@ -156,7 +160,7 @@ class Reads(Part):
                     # A page that asks each second must not fill the log. The 1st, 10th, 100th failure and so on say enough.
                     if str(self._failures).rstrip("0") == "1":
                         log.warning("agent %s: a read has failed (%d so far)", agent, self._failures, exc_info=error)
-                    return Answer(request.id, to, reason=describe(error), read=True)
+                    return Answer(request.id, to, reason=one_line(describe(error), REASON_CHARS_MAX), read=True)
             await asyncio.sleep(_PAUSE_SECONDS)
         return None
 

@@ -45,6 +45,7 @@ class InThread:
 class Look:
     agent: str
     asks: bool = False
+    does: str = ""
 
 
 @dataclass
@@ -128,7 +129,7 @@ class Page(Agent, kind="page"):
 
     @handler
     async def on_look(self, ctx: Context, look: Look) -> int:
-        self.seen = (await ctx.call(look.agent, History()))[1]
+        self.seen = (await ctx.call(look.agent, History(look.does)))[1]
         await ctx.step(pay, f"saw {self.seen}")
         if look.asks:
             await ctx.ask("and now?")
@@ -209,6 +210,17 @@ async def test_a_read_changes_nothing_and_is_told_so(does, named):
         with pytest.raises(CallFailed, match=f"Talk.on_history is read-only, and .* {named}"):
             await cluster.call("talk/ann", History(does))
         assert await cluster.call("talk/ann", History()) == ONE
+
+
+async def test_an_error_may_have_any_text():
+    class Impatient(Page, kind="page"):
+        failure = Retry(attempts=2)
+
+    async with Cluster(Talk("ann"), Impatient("main")) as cluster:
+        for raised, expected in (("Rejected", Rejected), ("ValueError", CallFailed)):
+            with pytest.raises(expected, match="ud800"):
+                await cluster.call("page/main", Look("talk/ann", does=f"raise {raised}(chr(0xD800))"))
+        assert cluster.statistics()["reads_failed"] == 2
 
 
 async def test_a_long_list_is_read_without_the_running_turns_changes():
