@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, TypeAlias
 
 import msgspec
 from blake3 import blake3
@@ -13,6 +13,21 @@ OUTSIDE: Final = AgentId("outside/ingest")
 """Source of outside input."""
 MIGRATION_TYPE: Final = "cleancut.migration"
 """Type of the message that holds an agent's old state until it is migrated. It crosses no channel, so it may have any size."""
+
+Schedule: TypeAlias = tuple[str | int, str]
+"""A cron expression and the name of its time zone; or a period in nanoseconds, and an empty name."""
+
+
+class Timer(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """What the message of a timer has beside its delay. Append-only."""
+
+    key: str = ""
+    at: int = 0
+    """Time of day for which it was set, nanoseconds since 1970; 0: it was set for a delay."""
+    schedule: Schedule | None = None
+    """With one, no handler gets this message. Its turn sets a timer for a copy without it, and one for the next time."""
+    of_tick: bool = False
+    """Such a turn has set it, so it has replaced no other timer with its key."""
 
 
 class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -38,6 +53,8 @@ class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """How often its handler has committed on the way. Each commit ends a turn, and begins the message's next one."""
     token: str = ""
     """Token of the outside input that this is, or that has begun the chain of calls in which this is a request."""
+    timer: Timer | None = None
+    """Set if it comes from a timer with a key or a time of day."""
 
     @property
     def turn_id(self) -> bytes:

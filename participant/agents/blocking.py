@@ -45,6 +45,9 @@ class BlockingContext:
         # These only add to lists of the turn, which nobody reads before its end.
         self.send = self._alone(turn.send)
         self.after = self._alone(turn.after)
+        self.at = self._alone(context.at)
+        self.every = self._alone(context.every)
+        self.cancel_timer = self._alone(context.cancel_timer)
         self.uuid = self._alone(turn.uuid)
         self.lane = turn.lane
         self.stream = turn.stream

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, Literal, TypeAlias, get_args
 import msgspec
 
 from participant.agents.messages import RESERVED_PREFIX
+from participant.agents.timers import is_tick
 from protocol.envelope import OUTSIDE
 from protocol.epochs.journal import CANCEL, FinishedStep, Position
 from protocol.errors import Refused
@@ -89,7 +90,7 @@ def work_of(host: AgentHost | None, coming: Iterable[Envelope] = ()) -> list[Env
     found = [] if host is None else [message for message, _ in host.unhandled()]
     if host is not None and host.parked is not None:
         found.sort(key=lambda message: message.id != host.mailbox[0][0].id)
-    return [message for message in (*found, *coming) if not message.type.startswith(RESERVED_PREFIX)]
+    return [each for each in (*found, *coming) if not each.type.startswith(RESERVED_PREFIX) and not is_tick(each)]
 
 
 def in_the_way(agent: str, host: AgentHost | None, coming: Iterable[Envelope], when_busy: WhenBusy) -> list[Named]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, tzinfo
 from functools import wraps
 from random import Random  # noqa: TID251 - seeded by the turn
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol, TypeVar, cast, overload
@@ -20,6 +20,7 @@ from participant.agents.blocking import BlockingContext
 from participant.agents.failures.policies import Retry
 from participant.agents.lanes import LANE, Lane, Lanes
 from participant.agents.messages import is_message_type
+from participant.agents.schedules import duration_ns, moment_ns, next_time, read_schedule
 from participant.agents.steps.rules import (
     BY_PLACE,
     DEFAULT_LIMIT,
@@ -37,15 +38,15 @@ from participant.agents.steps.rules import (
     step_call,
 )
 from participant.agents.steps.signatures import with_checked_arguments
+from participant.agents.timers import CANCEL_TIMER_TYPE, checked_key
 from participant.state.encoding.lenient import encode_plain
 from participant.state.encoding.schema import Schema
 from participant.state.warn_once import warn_once
-from protocol.envelope import Envelope
+from protocol.envelope import Envelope, Timer
 from protocol.errors import ConfigError, LimitExceeded, LocalProtocolError, Overloaded, Unsavable
 from protocol.ids import MESSAGE_ID_BYTES, AgentId, MessageId, agent_id
 from protocol.limits import CALL_SECONDS, MESSAGE_BYTES_MAX
 from protocol.outputs.output import output_id
-from protocol.settings import read_duration_ms
 from protocol.values.arrays import holds_array
 
 if TYPE_CHECKING:
@@ -56,9 +57,6 @@ if TYPE_CHECKING:
     from participant.agents.streaming import Streamer, TurnSource
     from participant.state.in_step import HandlerAtRest
 
-NS_PER_SECOND: Final = 1_000_000_000
-DELAY_SECONDS_MAX: Final = 100 * 366 * 24 * 3600
-"""A century: the instant still fits into 64 bits."""
 SENDS_MAX: Final = 100_000
 """Messages that one turn may send. A handler that sends in an endless loop gets an error before memory runs out."""
 TARGETS_REMEMBERED_MAX: Final = 4_096
@@ -174,6 +172,10 @@ class Caller(Protocol):
 
     def now(self, context: Context) -> int:
         """See `Context.now`; nanoseconds since 1970."""
+        ...
+
+    def time_of_day(self) -> int:
+        """Nanoseconds since 1970. Unlike `now`, it is not recorded."""
         ...
 
     def sleep(self, context: Context, ns: int) -> Awaitable[None]:
@@ -406,7 +408,7 @@ class Context:
                 if len(targets) >= TARGETS_REMEMBERED_MAX:
                     targets.clear()
                 targets[target] = known
-        self.sends.append(self._envelope(known, message))
+        self.sends.append(self._envelope(known, self._host.registry.encode(message, self._host.id)))
 
     @overload
     def call(
@@ -473,25 +475,72 @@ class Context:
         self.calls = self.calls or TurnSteps()
         return host.caller.call(self, known, message, settings)
 
-    def after(self, seconds: float, message: object) -> None:
-        """Send a message to this agent itself, later.
-
-        The timer is durable: each cut records it, with the time that is left.
+    def after(self, seconds: float | str | timedelta, message: object, *, key: str | None = None) -> None:
+        """Send a message to this agent itself, later. The timer is durable: each cut records the time that is left.
 
         Args:
-            seconds: Counted from the end of the turn; 0 or more.
+            seconds: Counted from the end of the turn: a number, a `timedelta`, or a text such as ``"30m"``.
             message: As for `send`.
+            key: The timer replaces this agent's timer with the same key, and `cancel_timer` can end it.
 
         Raises:
-            ValueError: `seconds` is negative, not finite or beyond a century.
+            ValueError: It is no duration of 0 seconds to a century.
             Unsavable: As for `send`.
         """
-        if not 0 <= seconds <= DELAY_SECONDS_MAX:
-            raise ValueError(f"after({seconds!r}, ...): the delay must be 0 to {DELAY_SECONDS_MAX} seconds")
-        envelope, data = self._envelope(self._host.id, message)
+        delay, timer = duration_ns("after", seconds), None if key is None else Timer(checked_key(key))
+        self.set_timer(delay, self._host.registry.encode(message, self._host.id), timer)
+
+    def at(self, when: datetime, message: object, *, key: str | None = None) -> None:
+        """As `after`, for a moment. If that is over, the message comes at once.
+
+        Raises:
+            ValueError: `when` has no time zone, or is more than a century away.
+        """
+        timer = Timer("" if key is None else checked_key(key), moment_ns(when, self.wall()))
+        self.set_timer(0, self._host.registry.encode(message, self._host.id), timer)
+
+    def every(
+        self, schedule: float | str | timedelta, message: object, *, zone: str | tzinfo = "UTC", key: str | None = None
+    ) -> str:
+        """Send a message to this agent itself again and again. For all times that were missed, it comes once.
+
+        Args:
+            schedule: A cron expression, such as ``"0 9 * * 1-5"``, or a duration as for `after`.
+            message: As for `send`.
+            zone: The time zone of a cron expression, such as ``"Europe/Berlin"``.
+            key: As for `after`. Default: one that is made of the other arguments, so the same call again adds nothing.
+
+        Returns:
+            The key, for `cancel_timer`.
+
+        Raises:
+            ValueError: The schedule or the zone is none.
+        """
+        rule, content = read_schedule(schedule, zone), self._host.registry.encode(message, self._host.id)
+        if key is None:
+            key = f"every {blake3(msgspec.msgpack.encode((rule, content))).hexdigest(length=8)}"
+        now = self.wall()
+        self.set_timer(0, content, Timer(checked_key(key), next_time(rule, now, now), rule))
+        return key
+
+    def cancel_timer(self, key: str) -> None:
+        """End the timer or schedule with this key, if there is one, when the turn commits.
+
+        Its message does not come any more, even if it is due already and waits behind this one.
+        """
+        self.set_timer(0, (CANCEL_TIMER_TYPE, 1, b"\xc0"), Timer(checked_key(key)))
+
+    def set_timer(self, delay: int, content: tuple[str, int, bytes], timer: Timer | None) -> None:
+        """For the participant, not for handlers. `content`: type, version and body of the message."""
+        made = self._envelope(self._host.id, content, timer)
         if self._timers is None:
             self._timers = []
-        self._timers.append((round(seconds * NS_PER_SECOND), envelope, data))
+        self._timers.append((delay, *made))
+
+    def wall(self) -> int:
+        """For the participant, not for handlers: see `Caller.time_of_day`."""
+        assert self._host.caller is not None, "turns have a scheduler"
+        return self._host.caller.time_of_day()
 
     def emit(self, sink: SinkName | str, payload: object) -> None:
         """Give something to the world outside. It reaches the sink once, when it cannot be rolled back any more.
@@ -735,17 +784,8 @@ class Context:
             ValueError: It is no duration of 0 seconds to a century.
             LocalProtocolError: Inside a step that must not be repeated, or after the turn.
         """
-        seconds: object = duration.total_seconds() if isinstance(duration, timedelta) else duration
-        if isinstance(duration, str):
-            try:
-                seconds = read_duration_ms("sleep", duration) / 1000
-            except ConfigError as error:
-                raise ValueError(str(error)) from None
-        if not isinstance(seconds, int | float) or not 0 <= seconds <= DELAY_SECONDS_MAX:
-            raise ValueError(
-                f"sleep({duration!r}): give 0 to {DELAY_SECONDS_MAX} seconds, a timedelta, or a text like '2h'"
-            )
-        return self._caller_for("sleep()").sleep(self, round(seconds * NS_PER_SECOND))
+        ns = duration_ns("sleep", duration)
+        return self._caller_for("sleep()").sleep(self, ns)
 
     @contextmanager
     def lane(self, name: str) -> Iterator[None]:
@@ -895,16 +935,20 @@ class Context:
                 "again, so that is lost if its turn runs again. Return what is needed from the step, and call it in the handler"
             )
 
-    def _envelope(self, target: AgentId, message: object) -> tuple[Envelope, bytes]:
+    def _envelope(
+        self, target: AgentId, content: tuple[str, int, bytes], timer: Timer | None = None
+    ) -> tuple[Envelope, bytes]:
         if self.closed or self.calls is not None:
             self._check_place("ctx.send or ctx.after")
         host = self._host
-        name, version, body = host.registry.encode(message, host.id)
+        name, version, body = content
         ordinal = self._ordinal
         if ordinal >= SENDS_MAX:
             raise LimitExceeded(f"agent {host.id}: more than {SENDS_MAX} messages in one turn")
         identity = child_id_with(host.hasher, self.turn_id, host.id_bytes, ordinal)
         envelope = Envelope(identity, host.id, target, name, version, body, self.taken_in)
+        if timer is not None:
+            envelope = msgspec.structs.replace(envelope, timer=timer)
         data = encode_envelope(envelope)
         if len(data) > MESSAGE_BYTES_MAX:
             raise too_long(name, len(data))

@@ -23,13 +23,13 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass
 from functools import lru_cache
-from heapq import heapify, heappop, heappush
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 from blake3 import blake3
 
+from participant.agents import timers as timing
 from participant.agents.agent import Agent, Handler
 from participant.agents.calls.answers import answering
 from participant.agents.calls.replies import KeptReplies
@@ -90,6 +90,7 @@ if TYPE_CHECKING:
 _CAUSES_MAX: Final = 16
 START_TYPE: Final = "cleancut.start"
 """Registered name of the message for which `Agent.on_start` is called."""
+_TICK: Final = Handler("every", timing.tick)
 
 _decode_envelope = msgspec.msgpack.Decoder(Envelope).decode
 _decode_restoration = msgspec.msgpack.Decoder(Restoration).decode
@@ -119,13 +120,15 @@ class TurnResult(NamedTuple):
     outputs: Sequence[tuple[bytes, str, bytes]] = ()
     """Id, sink and encoded payload of each output, in order."""
     timers: Sequence[tuple[int, Envelope, bytes]] = ()
-    """Timers that the turn set: delay in nanoseconds, and the message that comes then."""
+    """Timers that the turn set or cancelled: delay in nanoseconds, and the message that comes then."""
     changes: Sequence[Change] = ()
     """Changes of the agent's state; empty unless turns are logged."""
     steps: Sequence[FinishedStep] = ()
     """Finished steps, in the order in which they ended; empty unless turns are logged."""
     past: int = 0
     """The agent's `AgentHost.past` after the turn; 0 unless turns are logged."""
+    freed: int = 0
+    """Bytes of the messages of cancelled timers that have left the mailbox."""
 
 
 @dataclass(slots=True)
@@ -251,17 +254,12 @@ class Turn:
         if host.undone is not None:
             host.undone.turn_over(context.turn_id)
         host.turns += 1
-        due = None
-        if context.timers:
-            for delay, envelope, data in context.timers:
-                host.set_timer(now + delay, envelope, data)
-            due = host.timers[0][0]
-        outputs = context.outputs
+        timers, freed = timing.commit(host, context, now) if context.timers else ((), 0)
+        due = host.timers[0][0] if timers and host.timers else None
+        sends, requests, outputs = context.sends, context.epoch_requests, context.outputs
         if not state.logged:
-            return TurnResult(context.sends, due, context.epoch_requests, outputs)
-        return TurnResult(
-            context.sends, due, context.epoch_requests, outputs, context.timers, state.changes, steps, host.past
-        )
+            return TurnResult(sends, due, requests, outputs, (), (), (), 0, freed)
+        return TurnResult(sends, due, requests, outputs, timers, state.changes, steps, host.past, freed)
 
     def steps_for_log(self) -> tuple[FinishedStep, ...]:
         """See `TurnResult.steps`."""
@@ -420,6 +418,7 @@ class AgentHost:
         "stop_cause",
         "stored",
         "targets",
+        "timer_keys",
         "timers",
         "turn",
         "turns",
@@ -445,8 +444,9 @@ class AgentHost:
         self.whole = self.state.cells.get("capture") if agent.__cleancut_captures__ else None
         self.mailbox: deque[tuple[Envelope, bytes]] = deque()
         """The next message to handle comes first. That of a running turn stays the first until the turn commits."""
-        self.timers: list[tuple[int, int, Envelope, bytes]] = []
-        """Heap of (due instant, order of setting, envelope, encoded envelope)."""
+        self.timers: list[timing.Pending] = []
+        """Sorted: the next to fire comes first."""
+        self.timer_keys: timing.Keys | None = None
         self.turn: Turn | None = None
         self.dead = False
         """Stopped by its failure policy."""
@@ -682,21 +682,9 @@ class AgentHost:
     def set_timer(self, due: int, envelope: Envelope, data: bytes) -> None:
         """Put a message into the mailbox at this instant."""
         self._timer_ordinal += 1
-        heappush(self.timers, (due, self._timer_ordinal, envelope, data))
+        timing.add(self, (due, self._timer_ordinal, envelope, data))
 
-    def restore_timers(self) -> None:
-        """Make the timers a heap again, after one was taken out."""
-        heapify(self.timers)
-
-    def fire_timers(self, now: int) -> int:
-        """Move the messages of due timers into the mailbox. Returns how many there were."""
-        fired = 0
-        timers = self.timers
-        while timers and timers[0][0] <= now:
-            _, _, envelope, data = heappop(timers)
-            self.mailbox.append(Fired(envelope, data))
-            fired += 1
-        return fired
+    fire_timers = timing.fire
 
     def begin_turn(self, now: int) -> Turn | DeadLettered:
         """Begin to handle the message at the head of the mailbox.
@@ -710,6 +698,8 @@ class AgentHost:
         assert self.turn is None, "one turn at a time per agent"
         envelope, data = self.mailbox[0]
         entry = self._dispatch.get((envelope.type, envelope.version))
+        if envelope.timer is not None and timing.is_tick(envelope):
+            entry = _no_message, _TICK
         if entry is None and (entry := self._first_of_type(envelope)) is None:
             reason = self.registry.why_not(envelope.type, abs(envelope.version), self.id)
             return self._unhandled(reason, envelope, data, now)
@@ -777,7 +767,9 @@ class AgentHost:
         if self.migrating:
             self._dispatch[MIGRATION_TYPE, 1] = (decode_old_state, migration_handler(allowed))
             load_fields(self.agent, {}, None, allowed)
-        self.timers = []
+        self.timers, self.timer_keys = [], None
+        for envelope, _ in self.mailbox:
+            timing.note_fired(self, envelope)
         for left, data in timers:
             self.set_timer(now + left, decode_envelope(data), data)
         self.outputs = dict(enumerate(outputs))

@@ -66,7 +66,7 @@ class InnerContext(Context):
             "run again, so it would be lost after a crash. Return what the handler needs for it, or use ctx.call"
         )
 
-    send = after = emit = forget = request_epoch = _envelope = _refused
+    send = after = at = every = cancel_timer = emit = forget = request_epoch = _envelope = _refused
 
 
 def top_of(context: Context) -> Context:

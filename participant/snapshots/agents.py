@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from heapq import heappop
+from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from participant.snapshots.lists import array_chunks, block_chunks, lasting_chunks
+from participant.snapshots.lists import SHIFTING_BYTES, array_chunks, block_chunks, lasting_chunks, shifting_chunks
 from participant.snapshots.packing import PIECE_BYTES
 from participant.snapshots.segments import encode_cell
 from participant.snapshots.table import Record
@@ -128,6 +128,8 @@ def _list(
         parts = (data for _, data in items)
     elif name == "timers":
         parts = _timers(agent)
+        if any(size > SHIFTING_BYTES for size in accumulate(len(timer[3]) for timer in items)):
+            return (yield from shifting_chunks(parts, len(items), chunks, writer))
     elif name == "letters" or (name == "journal" and sum(len(step.result) for step in items) > PIECE_BYTES):
         return (yield from lasting_chunks(parts, len(items), chunks, writer))
     return (yield from array_chunks(parts, len(items), chunks, writer))
@@ -135,10 +137,7 @@ def _list(
 
 def _timers(agent: FrozenAgent) -> Iterator[bytes]:
     assert agent.origin is not None
-    # Take timers from a heap, one by one. To sort a hundred thousand at once would block the event loop.
-    heap = list(agent.timers)
-    while heap:
-        due, _, _, data = heappop(heap)
+    for due, _, _, data in agent.timers:
         yield b"\x92" + ENCODER.encode(max(0, due - agent.origin)) + data
 
 

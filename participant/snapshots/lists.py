@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, TypeVar
+from zlib import crc32
 
 import msgspec
 
@@ -26,6 +27,8 @@ _Block = TypeVar("_Block")
 
 PARTS_PER_STEP: Final = 512
 """So many messages or timers are encoded between two yields. That takes some 0.3 ms."""
+SHIFTING_BYTES: Final = 16 * 1024
+"""Mean size of `shifting_chunks`. A change writes one of them anew, and a record that names them all."""
 BLOCK_CHUNKS_MAX: Final = 32
 """A block that has grown in so many epochs is written as one chunk again."""
 
@@ -51,8 +54,24 @@ def lasting_chunks(
     return (header, *(yield from joined_chunks(b"", pieces, before, writer)))
 
 
+def shifting_chunks(
+    parts: Iterable[bytes], count: int, before: Chunks, writer: ChunkWriter
+) -> Generator[None, None, Chunks]:
+    """As `array_chunks`, for a list in which items come and go at any place, as timers do.
+
+    An item's own bytes decide whether a chunk ends with it. So a change leaves the chunks behind it as they are.
+    """
+    header = writer.put(container_header(count, is_map=False), {chunk.digest: chunk for chunk in before[:1]})
+    chunks = yield from joined_chunks(b"", parts, before, writer, lambda part: crc32(part) % SHIFTING_BYTES < len(part))
+    return (header, *chunks)
+
+
 def joined_chunks(
-    header: bytes, parts: Iterable[bytes], before: Chunks, writer: ChunkWriter
+    header: bytes,
+    parts: Iterable[bytes],
+    before: Chunks,
+    writer: ChunkWriter,
+    ends: Callable[[bytes], bool] | None = None,
 ) -> Generator[None, None, Chunks]:
     """Chunks that joined are the header and the parts. Raises `LimitExceeded` if no restore could join them."""
     known = {chunk.digest: chunk for chunk in before}
@@ -69,7 +88,7 @@ def joined_chunks(
                 f"more than {CONTENT_BYTES_MAX} bytes of messages, timers or outputs wait in one place, and could not be "
                 "restored; epochs go on when they are fewer"
             )
-        if size >= piece_bytes:
+        if size >= piece_bytes or (ends is not None and ends(part)):
             chunks.append(writer.put(b"".join(waiting), known))
             waiting, size = [], 0
             yield

@@ -23,6 +23,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from datetime import datetime, timedelta
 from functools import partial
 from heapq import heappop, heappush
 from time import monotonic_ns, time_ns
@@ -34,6 +35,7 @@ from participant.agents.cancelling import WhenBusy
 from participant.agents.failures.policies import DeadLettered
 from participant.agents.message_types import RESERVED_PREFIX
 from participant.agents.messages import MessageRegistry
+from participant.agents.schedules import duration_ns
 from participant.effects.backend import MemoryEffects
 from participant.events import ParticipantEvent
 from participant.hooks import Hook
@@ -76,6 +78,8 @@ _STEP_SECONDS: Final = 0.002
 _QUIET_ROUNDS: Final = 3
 _SLOW_NS: Final = 10_000_000_000
 """Real time after which a wait says what it waits for."""
+_PATIENCE_NS: Final = 2_000_000_000
+"""Real time for which a call leaves the clock slow, so that another task of the test can answer a question or cancel."""
 _TRAVEL_STEPS_MAX: Final = 100_000
 _NS_PER_SECOND: Final = 1_000_000_000
 
@@ -83,9 +87,9 @@ _NS_PER_SECOND: Final = 1_000_000_000
 class ManualClock:
     """A `participant.runtime.base.clock.Clock` that moves only when told to."""
 
-    def __init__(self) -> None:
+    def __init__(self, began: datetime | None = None) -> None:
         self._now = _NS_PER_SECOND
-        self._began = time_ns() - self._now
+        self._began = (time_ns() if began is None else round(began.timestamp() * 1e6) * 1000) - self._now
         self._ordinal = 0
         self._waiting: list[tuple[int, int, _Call]] = []
 
@@ -94,10 +98,12 @@ class ManualClock:
         return Instant(self._now)
 
     def wall(self) -> int:
-        """The time of day for ``ctx.now()`` and ``ctx.sleep()``. It begins at the real one, and moves with this clock."""
+        """The time of day for ``ctx.now()`` and ``ctx.sleep()``. It begins at `began` or the real one, and moves with this clock."""
         return self._began + self._now
 
     stopwatch = staticmethod(monotonic_ns)
+    probe_pause_ns_max = 86_400 * _NS_PER_SECOND
+    """A call that waits looks for a deadlock ever more rarely. Otherwise each hour of its wait would take real seconds."""
 
     def call_at(self, at: int, callback: Callable[[], None]) -> _Call:
         """Call when the clock reaches this instant. If it has already, call in the next turn of the event loop."""
@@ -265,6 +271,7 @@ class Cluster:
             undoes the work of an input also loses the input.
         durability: ``epoch``, or ``turn``, which needs `local`. With ``turn``, `resume` brings crashed participants
             back, and the others notice nothing.
+        now: The time of day at which the clock begins, for ``ctx.now``, ``ctx.at`` and ``ctx.every``. Default: the real one.
     """
 
     def __init__(
@@ -279,6 +286,7 @@ class Cluster:
         store: ObjectStore | None = None,
         local: str | None = None,
         durability: Literal["epoch", "turn"] = "epoch",
+        now: datetime | None = None,
     ) -> None:
         self._hosted = hosted_classes(hosts)
         if not agents and not self._hosted:
@@ -291,7 +299,7 @@ class Cluster:
         self._idle_after = idle_after
         self._durability = durability
         self._name = cluster_name("test")
-        self.clock = ManualClock()
+        self.clock = ManualClock(now)
         self.hub = MemoryHub(faults=faults)
         self.store: ObjectStore = MemoryStore(self._name) if store is None else store
         self.coordinator = coordinator_in_memory(
@@ -442,6 +450,7 @@ class Cluster:
 
     async def _answered(self, agent: str, timeout: float | None, call: Awaitable[_T]) -> _T:
         outcome, began = asyncio.ensure_future(call), self.clock.now()
+        quiet, patient_until = 0, monotonic_ns() + _PATIENCE_NS
         try:
             while not (await asyncio.wait({outcome}, timeout=_STEP_SECONDS))[0]:
                 if timeout is not None and self.clock.now() - began >= timeout * _NS_PER_SECOND:
@@ -450,10 +459,25 @@ class Cluster:
                     raise CallTimeout(f"{agent} has not answered within {timeout:g} s{why}")
                 # While handlers await something real, the clock must not run ahead of them.
                 busy = any(participant.busy for participant in self.participants.values())
-                self.clock.move_to(self.clock.now() + (round(_STEP_SECONDS * _NS_PER_SECOND) if busy else _STEP_NS))
+                to = self.clock.now() + (round(_STEP_SECONDS * _NS_PER_SECOND) if busy else _STEP_NS)
+                quiet = quiet + 1 if not busy and self._only_time_helps(agent) else 0
+                if quiet >= _QUIET_ROUNDS and monotonic_ns() > patient_until:
+                    end = None if timeout is None else began + round(timeout * _NS_PER_SECOND)
+                    quiet, to = 0, max(to, min((at for at in (self.clock.next_at, end) if at is not None), default=0))
+                self.clock.move_to(to)
             return outcome.result()
         finally:
             outcome.cancel()
+
+    def _only_time_helps(self, agent: str) -> bool:
+        """Whether nothing travels, and an agent waits in a call, a sleep, a question with a limit, or for a retry."""
+        everybody = self.participants.values()
+        if self.hub.carrying or any(each.outgoing_bytes or _writes_turns(each) for each in everybody):
+            return False
+        host = next(filter(None, (_driver(each).roster.get(agent) for each in everybody)), None)
+        if host is None or (host.questions and all(each.deadline is None for each in host.questions.values())):
+            return False
+        return host.turn is not None or host.next_retry() is not None
 
     async def idle(self) -> None:
         """Wait until no turn runs or can begin, and no message travels.
@@ -489,9 +513,14 @@ class Cluster:
             self.clock.move_to(most if at is None else min(at, most))
         raise LimitExceeded("messages still travel after all this time: do agents send each other in a circle?")
 
-    async def advance(self, seconds: float) -> None:
-        """Move the clock on. Timers that become due on the way fire at their own time."""
-        end = self.clock.now() + round(seconds * _NS_PER_SECOND)
+    async def advance(self, seconds: float | str | timedelta) -> None:
+        """Move the clock on: by seconds, a `timedelta`, or a text such as ``"2h"``.
+
+        Timers that become due on the way fire at their own time.
+        """
+        end = self.clock.now() + (
+            round(seconds * _NS_PER_SECOND) if isinstance(seconds, int | float) else duration_ns("advance", seconds)
+        )
         while True:
             await self._idle()
             at = self.clock.next_at

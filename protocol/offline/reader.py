@@ -18,7 +18,7 @@ from typing import Any, Final
 import msgspec
 
 from protocol.calls import CALL, decode_note
-from protocol.envelope import Envelope
+from protocol.envelope import Envelope, Timer
 from protocol.epochs.contents import (
     decode_channel,
     decode_journal,
@@ -266,7 +266,10 @@ class EpochReader:
             # messages that it had not handled, next to handle first
             "mailbox": [shown_message(envelope) for envelope in self.mailbox(agent)],
             # that were set
-            "timers": [{"in_ns": left, **shown_message(envelope)} for left, envelope in self.timers(agent)],
+            "timers": [
+                {"in_ns": left, **shown_timer(envelope), **shown_message(envelope)}
+                for left, envelope in self.timers(agent)
+            ],
             "outputs": [shown_output(output) for output in self.outputs(agent)],  # that had not left
             "steps": [shown_step(step) for step in self.journal(agent)],  # that its running turn had finished
             "questions": [shown_question(question) for question in self.questions(agent)],  # that nobody had answered
@@ -308,6 +311,16 @@ def shown_message(envelope: Envelope) -> dict[str, Any]:
         "type": envelope.type,  # registered name
         "version": abs(envelope.version),  # registered version
         "body": body,  # its fields
+    }
+
+
+def shown_timer(envelope: Envelope) -> dict[str, Any]:
+    """What a timer has beside its time and its message, as a part of a JSON document."""
+    timer = envelope.timer or Timer()
+    rule, zone = timer.schedule or ("", "")
+    return {
+        "key": timer.key,  # empty: it has none
+        "every": f"{rule / 1e9:.12g}s" if isinstance(rule, int) else f"{rule} {zone}".strip(),  # empty: it comes once
     }
 
 

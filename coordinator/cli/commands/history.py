@@ -201,7 +201,10 @@ def lines_of(turn: Any) -> list[str]:  # noqa: ANN401 - JSON
     for each in items(turn, "timers"):
         delay = field(each, "in_ns")
         after = span(delay / 1_000_000) if isinstance(delay, int) else "?"
-        found.append(f"        timer in {after}: {field(each, 'type')} {_shown(field(each, 'body'))}")
+        known = each if isinstance(each, dict) else {}
+        more = "".join(f", {name} {_shown(known[name])}" for name in ("key", "every") if known.get(name))
+        found.append(f"        timer in {after}{more}: {field(each, 'type')} {_shown(field(each, 'body'))}")
+    found += [f"        cancelled timer {_shown(key)}" for key in items(turn, "cancelled_timers")]
     return found + [
         f"        output to {field(each, 'sink')} {_shown(field(each, 'payload'))}" for each in items(turn, "outputs")
     ]

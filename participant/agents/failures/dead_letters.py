@@ -13,6 +13,7 @@ import msgspec
 from blake3 import blake3
 
 from participant.agents.context import encode_envelope
+from participant.agents.timers import note_fired
 from protocol.calls import CALL
 from protocol.epochs.manifest import StopCause
 from protocol.ids import MESSAGE_ID_BYTES
@@ -136,6 +137,7 @@ def retry(host: AgentHost, identity: bytes) -> tuple[Envelope, bytes] | None:
         return None
     set_journal(host, letter.message.turn_id, letter.steps)
     message = msgspec.structs.replace(letter.message, attempts=0)
+    note_fired(host, message)
     return message, encode_envelope(message)
 
 

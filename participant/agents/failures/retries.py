@@ -102,6 +102,19 @@ class Retries:
             waiting.clear()
             waiting.extend(others)
 
+    def give_back(self, messages: Container[bytes]) -> list[Message]:
+        """Let go of the messages with these ids, and of those that have waited only for them. Returns all these."""
+        found: list[Message] = []
+        for sender in [sender for sender, held in self._held.items() if held.messages[0][0].id in messages]:
+            found += self._held.pop(sender).messages
+        self._due = sorted(each for each in self._due if each[1] in self._held)
+        found += [each for each in self if each[0].id in messages]
+        self.discard(messages)
+        if self._behind and not self._held:
+            found += self._behind
+            self._behind.clear()
+        return found
+
     def keep_order(self, mailbox: deque[Message], now: int) -> None:
         """Put the next message to handle at the head of the mailbox, if there is one.
 

@@ -6,11 +6,12 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from participant.agents.timers import CANCEL_TIMER_TYPE, key_of
 from participant.logs.turns.records import EndedRecord, TurnRecord, decode_records
 from protocol.epochs.contents import decode_envelope, decode_value
 from protocol.epochs.journal import CANCEL, TRAIL
 from protocol.errors import ObjectCorrupt
-from protocol.offline.reader import shown, shown_message, shown_step
+from protocol.offline.reader import shown, shown_message, shown_step, shown_timer
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -51,6 +52,7 @@ def agent_history(batches: Iterable[Batch], agent: str) -> Iterator[dict[str, An
 def _turn(number: int, record: TurnRecord) -> dict[str, Any]:
     """A turn that has committed. For one that did not commit, there is only a reason."""
     name = f"record {number}"
+    timers = [(delay, decode_envelope(envelope, name)) for delay, envelope in record.timers]
     return {
         "number": number,  # of the record in the log
         "at_ms": record.at // 1_000_000,  # by the wall clock
@@ -65,9 +67,13 @@ def _turn(number: int, record: TurnRecord) -> dict[str, Any]:
         # messages that it sent
         "sends": [shown_message(decode_envelope(envelope, name)) for _, _, envelope in record.sends],
         "timers": [  # that it set
-            {"in_ms": delay // 1_000_000, "in_ns": delay, **shown_message(decode_envelope(envelope, name))}
-            for delay, envelope in record.timers
+            {"in_ms": delay // 1_000_000, "in_ns": delay, **shown_timer(message), **shown_message(message)}
+            for delay, message in timers
+            if message.type != CANCEL_TIMER_TYPE
         ],
+        "cancelled_timers": [
+            key_of(message) for _, message in timers if message.type == CANCEL_TIMER_TYPE
+        ],  # their keys
         "outputs": [  # that it gave to sinks
             {"id": identity.hex(), "sink": sink, "payload": _shown(payload)}
             for identity, sink, payload in record.outputs

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
+from participant.agents import timers as timing
 from participant.agents.calls import journal as call_journal
 from participant.agents.cancelling import mark_of, put_mark
 from participant.agents.commits import count_commit
@@ -142,13 +143,15 @@ def _turn_id(host: AgentHost, message: bytes) -> bytes:
 class _Host:
     """One agent while records are applied to it."""
 
-    __slots__ = ("apply", "host", "latest", "mailbox", "timers")
+    __slots__ = ("apply", "host", "keyed", "latest", "mailbox", "timers")
 
     def __init__(self, host: AgentHost) -> None:
         self.host = host
         self.mailbox = host.mailbox
         self.timers: list[bytes] = []
         """Ids of the timers that its logged turns set."""
+        self.keyed: dict[str, list[bytes]] = {}
+        """Of these, those with a key."""
         self.apply: dict[str, Callable[[msgspec.Raw, msgspec.Raw, PickleAllowed | None], None] | None] = {}
         self.latest: dict[str, msgspec.Raw] = {}
         """The last change of fields for which only that counts. It is decoded once, at the end."""
@@ -342,11 +345,7 @@ class Replay:
             else:
                 self._deliver(bytes(send[2]))
         if record.timers:
-            set_at = Clocks(record.at, record.uptime, self._boot)
-            for delay, envelope in record.timers:
-                data = bytes(envelope)
-                agent.timers.append(identity := decode_envelope(data).id)
-                self._timers[identity] = (name, set_at, delay, data)
+            self._change_timers(agent, record)
         for output in record.outputs:
             self._outputs[output[0]] = (name, output)
         if record.steps:
@@ -356,6 +355,20 @@ class Replay:
         if host.journals or host.questions:
             host.forget_journal(turn)
         self._turns += 1
+
+    def _change_timers(self, agent: _Host, record: TurnRecord) -> None:
+        encoded = [(delay, bytes(envelope)) for delay, envelope in record.timers]
+        keys, left = timing.replaced((delay, decode_envelope(data), data) for delay, data in encoded)
+        timing.cancel(agent.host, keys, record.message)
+        for key in keys:
+            for identity in agent.keyed.pop(key, ()):
+                self._timers.pop(identity, None)
+        set_at = Clocks(record.at, record.uptime, self._boot)
+        for delay, envelope, data in left:
+            agent.timers.append(envelope.id)
+            if key := timing.key_of(envelope):
+                agent.keyed.setdefault(key, []).append(envelope.id)
+            self._timers[envelope.id] = (record.agent, set_at, delay, data)
 
     def _committed_so_far(self, agent: _Host, record: CommitRecord) -> None:
         self._put_first(agent, _turn_id(agent.host, record.message))
@@ -408,13 +421,10 @@ class Replay:
 
     def _fired(self, agent: _Host, identity: bytes) -> bytes | None:
         """Remove a timer that came from the epoch, and return its message. None: there is no timer with this id."""
-        timers = agent.host.timers
-        for index, (_, _, envelope, data) in enumerate(timers):
-            if envelope.id == identity:
-                timers[index] = timers[-1]
-                timers.pop()
-                agent.host.restore_timers()
-                return data
+        for timer in agent.host.timers:
+            if timer[2].id == identity:
+                timing.remove(agent.host, timer)
+                return timer[3]
         return None
 
     def _deliver(self, data: bytes) -> None:
@@ -581,6 +591,7 @@ class Replay:
         fired = self._fired(agent, message) if logged is None else logged[3]
         if fired is not None:
             self._deliver(fired)
+            timing.note_fired(agent.host, decode_envelope(fired))
 
     def _signals(self, record: SignalsRecord) -> None:
         host = self._agent(record.agent, loaded=False).host

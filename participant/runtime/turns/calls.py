@@ -194,6 +194,7 @@ class CallRunner:
         self._sleeps: dict[Context, dict[asyncio.Future[None], None]] = {}
         self._circles: dict[str, tuple[int, str]] = {}
         """Agent whose call has closed a circle -> when, and the circle."""
+        self._probe_pause_max: int = getattr(clock, "probe_pause_ns_max", PROBE_PAUSE_NS_MAX)
         self.closed = False
 
     # --- from turns ---------------------------------------------------------------------------------------------------
@@ -273,7 +274,7 @@ class CallRunner:
 
     def time_of_day(self) -> int:
         """Nanoseconds since 1970."""
-        # A clock that a test moves has a time of day of its own.
+        """See `Caller`. A clock that a test moves has a time of day of its own."""
         return cast("int", getattr(self._clock, "wall", self.around.wall)())
 
     @staticmethod
@@ -513,7 +514,7 @@ class CallRunner:
         def due() -> None:
             caller.probe_timer = None
             if caller.waits and not self.closed:
-                self._probe_after(caller, min(2 * pause_ns, PROBE_PAUSE_NS_MAX))
+                self._probe_after(caller, min(2 * pause_ns, self._probe_pause_max))
                 self._probe(caller)
 
         caller.probe_timer = self._later(pause_ns, due)

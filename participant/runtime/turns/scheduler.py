@@ -452,7 +452,7 @@ class TurnScheduler(Part):
             host.turn.abandon()
         # With nothing to do, it does no harm in the queue and the heap. To search these each time would take long.
         host.mailbox.clear()
-        host.timers, host.retries, host.parked = [], Retries(), None
+        host.timers, host.timer_keys, host.retries, host.parked = [], None, Retries(), None
         self._dropped_wakes += len(runner.wakes)
         if 2 * self._dropped_wakes > len(self._wakes):
             self._dropped_wakes = 0
@@ -684,6 +684,7 @@ class TurnScheduler(Part):
         if self.log_turns is not None:
             self._unlogged.append(Committed(turn.envelope, turn.context.attempt, result, so_far))
         sends, due, requests, outputs = result[:4]
+        self.mailbox_bytes -= result.freed
         if sends:
             self._sends += sends
         if outputs:

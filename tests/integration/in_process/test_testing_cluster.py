@@ -386,7 +386,7 @@ async def test_outside_input_is_refused_when_too_much_is_in_flight() -> None:
         participant = cluster.participant_of("thinker/main")
         participant._driver.input._backpressure._bytes_max = 1_000
         for _ in range(7):
-            participant.ingest_nowait("thinker/main", Note("x" * 100))
+            participant.ingest_nowait("thinker/main", Note("x" * 90))
         with pytest.raises(Overloaded, match="the limit is 1000"):
             participant.ingest_nowait("thinker/main", Note("x"))
         thinker.may_end.set()

@@ -1,0 +1,116 @@
+"""Reads the times that handlers give: durations, moments, and the schedules of `Context.every`. Pure.
+
+All times of day are nanoseconds since 1970.
+"""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta, tzinfo
+from typing import TYPE_CHECKING, Any, Final
+from zoneinfo import ZoneInfo
+
+from protocol.errors import ConfigError
+from protocol.settings import read_duration_ms
+
+if TYPE_CHECKING:
+    from protocol.envelope import Schedule
+
+NS_PER_SECOND: Final = 1_000_000_000
+DELAY_SECONDS_MAX: Final = 100 * 366 * 24 * 3600
+"""A century: the instant still fits into 64 bits."""
+
+_1970: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_PERIOD_NS_MIN: Final = 1_000_000
+_CRON_FIELDS: Final = 5
+_NICKNAMES: Final = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+}
+
+
+def duration_ns(what: str, duration: Any) -> int:  # noqa: ANN401 - as a handler gave it
+    """Seconds, a `timedelta` or a text such as ``"30m"``. Raises `ValueError`, which names the method `what`."""
+    seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
+    try:
+        if isinstance(seconds, str):
+            seconds = read_duration_ms(what, duration) / 1000
+        if 0 <= seconds <= DELAY_SECONDS_MAX:
+            return round(float(seconds * NS_PER_SECOND))
+    except ConfigError as error:
+        raise ValueError(str(error)) from None
+    except TypeError:
+        pass
+    hint = "; for a datetime there is ctx.at" if isinstance(duration, datetime) else ""
+    raise ValueError(
+        f"{what}({duration!r}): the delay must be 0 to {DELAY_SECONDS_MAX} seconds, a timedelta, or a text like '2h'{hint}"
+    )
+
+
+def moment_ns(when: object, now: int) -> int:
+    """The moment of `Context.at`. Raises `ValueError`."""
+    if not isinstance(when, datetime) or when.utcoffset() is None:
+        raise ValueError(
+            f"at({when!r}): give a datetime with a time zone, such as datetime(2030, 1, 1, 9, tzinfo=UTC); "
+            "the agent may move to a machine whose local time is another"
+        )
+    at = _ns(when)
+    if at - now > DELAY_SECONDS_MAX * NS_PER_SECOND:
+        raise ValueError(f"at({when!r}): that is more than a century from now")
+    return max(at, 1)
+
+
+def read_schedule(schedule: float | str | timedelta, zone: str | tzinfo) -> Schedule:
+    """The arguments of `Context.every`, as they are saved. Raises `ValueError`."""
+    name = "UTC" if zone is UTC else getattr(zone, "key", zone)
+    if not isinstance(name, str):
+        raise ValueError(f"every: zone is {zone!r}; give a name such as 'Europe/Berlin', or its ZoneInfo")  # noqa: TRY004
+    _zone(name)
+    try:
+        period = duration_ns("every", schedule)
+    except ValueError:
+        fields = _NICKNAMES.get(schedule.strip(), schedule).split() if isinstance(schedule, str) else []
+        if len(fields) in {_CRON_FIELDS, _CRON_FIELDS + 1}:
+            return " ".join(fields), name
+        period = 0
+    if period < _PERIOD_NS_MIN:
+        raise ValueError(
+            f"every({schedule!r}): give a duration of 1ms or more, such as '30m', or the five fields of cron (minute, "
+            "hour, day, month, day of the week), such as '0 9 * * 1-5'"
+        )
+    return period, ""
+
+
+def next_time(schedule: Schedule, last: int, now: int) -> int:
+    """The first time of a schedule after both `last` and `now`. A period counts from `last`. Raises `ValueError`."""
+    rule, zone = schedule
+    after = max(last, now)
+    if isinstance(rule, int):
+        return after + rule - (after - last) % rule
+    from cronsim import CronSim, CronSimError
+
+    start = (_1970 + timedelta(microseconds=after // 1000)).astimezone(_zone(zone))
+    try:
+        # In an hour that the clocks repeat, the library may name a time of its first pass, which is over.
+        return next(at for at in map(_ns, CronSim(rule, start)) if at > after)
+    except CronSimError as error:
+        raise ValueError(
+            f"every({rule!r}): {error}; the fields are minute, hour, day, month, day of the week"
+        ) from None
+    except StopIteration:
+        raise ValueError(f"every({rule!r}): no such time comes in the next 50 years") from None
+
+
+def _zone(name: str) -> tzinfo:
+    try:
+        return UTC if name == "UTC" else ZoneInfo(name)
+    except (KeyError, ValueError, OSError):
+        raise ValueError(
+            f"every: this machine knows no time zone {name[:80]!a}; give a name such as 'Europe/Berlin', or install tzdata"
+        ) from None
+
+
+def _ns(moment: datetime) -> int:
+    return (moment - _1970) // timedelta(microseconds=1) * 1000
