@@ -202,6 +202,12 @@ class UndoneEffects:
         """What earlier runs of a turn have left, and no run has come to since."""
         return list(self._begun.get(message_id, {}).values())
 
+    def open_questions(self) -> list[Entry]:
+        """Questions without a key or an end, whose turns were not undone."""
+        begun = (entry for entries in self._begun.values() for entry in entries.values())
+        asked = (entry for entry in begun if entry.kind is Kind.QUESTION and not entry.ended and not entry.key)
+        return [entry for entry in asked if entry.token not in self._left]
+
     def has_turn(self, message_id: bytes) -> bool:
         """Whether `add_turn` was called for it."""
         return message_id in self._turns

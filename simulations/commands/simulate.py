@@ -37,7 +37,9 @@ def simulate() -> None:
 @click.option("--nodes", type=click.IntRange(2, 16), help="Participants.")
 @click.option(
     "--workload",
-    type=click.Choice(["bank", "ring", "pipeline", "conversation", "growth", "hot-spot", "same-way", "long-turns"]),
+    type=click.Choice(
+        ["bank", "ring", "pipeline", "conversation", "growth", "hot-spot", "same-way", "long-turns", "cancels"]
+    ),
     help="What the agents do.",
 )
 @click.option(

@@ -54,8 +54,8 @@ class SeedRange(click.ParamType[range]):
 @click.option("--mutant", default="", help="Plant this bug in every run (`cleancut simulate mutants` lists them).")
 @click.option(
     "--workload",
-    type=click.Choice(["same-way", "long-turns"]),
-    help="Run only worlds whose handlers are drawn from the seed. No seed has them otherwise.",
+    type=click.Choice(["same-way", "long-turns", "cancels"]),
+    help="Run only worlds with this workload. No seed has it otherwise.",
 )
 @click.option("--runtimes", is_flag=True, expose_value=False, help="Has no effect: the real drivers always run.")
 @click.option("--probes/--no-probes", default=False, help="Fail, with 1, if a rare state was not reached.")

@@ -1,4 +1,4 @@
-"""Draws the worlds of the workloads `same-way` and `long-turns`. They are small, and their turns are interrupted often."""
+"""Draws the worlds of the workloads `same-way`, `long-turns` and `cancels`. They are small, and their turns are interrupted often."""
 
 from __future__ import annotations
 
@@ -23,7 +23,11 @@ def draw_same_way(seed: int, workload: str = SAME_WAY) -> Run:
     """A world as for the workload `calls`, with two participants and more crashes."""
     random = stream(seed, workload)
     turns, deploys = bool(random.chance(1, 2)), bool(random.chance(1, 4))
-    options = draw_run(seed, recovery=True, workload="calls", turns=turns, deploys=deploys).options
+    # An order to cancel is as durable as input. So no input is lost with `cancels`: agents and disks stay where they are.
+    elsewhere, not_here = (
+        (False, (*_NOT_HERE, "disk-lost", "local-lost")) if workload == "cancels" else (None, _NOT_HERE)
+    )
+    options = draw_run(seed, recovery=True, workload="calls", turns=turns, deploys=deploys, elsewhere=elsewhere).options
     options.nodes, options.spares, options.coordinators = 2, min(options.spares, 1), random.pick((1, 1, 1, 3))
     options.faults_ns = log_uniform(random, 5 * SECOND, 8 * SECOND)
     if workload != SAME_WAY:
@@ -32,7 +36,7 @@ def draw_same_way(seed: int, workload: str = SAME_WAY) -> Run:
     options.lease_ns, options.deep, options.disk = 1500 * MS, False, options.disk and bool(random.chance(1, 4))
     # Where everything fails all the time, no turn gets far.
     thinned = random.pick((1, 3, 9))
-    faults = [each for each in draw_faults(options) if each.kind not in _NOT_HERE and random.chance(1, thinned)]
+    faults = [each for each in draw_faults(options) if each.kind not in not_here and random.chance(1, thinned)]
     if deploys:
         faults = with_deploys(options, faults)
     for _ in range(random.between(2, 4)):

@@ -17,6 +17,7 @@ import msgspec
 
 from simulations.mutants import busy as at_busy
 from simulations.mutants import calls as at_calls
+from simulations.mutants import cancels as at_cancels
 from simulations.mutants import checkpoints as at_checkpoints
 from simulations.mutants import dead_letters as at_letters
 from simulations.mutants import drivers as at_drivers
@@ -552,6 +553,7 @@ def _no_retry(patcher: Patcher) -> None:
 _ELSEWHERE: Final[dict[str, Any]] = {"blind": False, "recovery": True, "elsewhere": True}
 _LONG_TURNS: Final[dict[str, Any]] = {"blind": False, "workload": "long-turns"}
 _SAME_WAY: Final[dict[str, Any]] = {"blind": False, "workload": "same-way"}
+_CANCELS: Final[dict[str, Any]] = {"blind": False, "workload": "cancels"}
 _CUT_OFF: Final[dict[str, Any]] = {"blind": False, "cut_off": True}
 _CALLS: Final[dict[str, Any]] = {"blind": False, "recovery": True, "workload": "calls"}
 _SHARDS: Final[dict[str, Any]] = {**_CALLS, "deploys": True, "workload": "customers"}
@@ -1544,6 +1546,39 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="the steps inside a step have other tokens in each run",
         patch=at_long_turns.inner_steps_anew,
         **_LONG_TURNS,
+    ),
+    "order-not-replayed": Mutant(
+        what="after a crash, orders to cancel do not enter again", patch=at_cancels.order_not_replayed, **_CANCELS
+    ),
+    "order-hits-what-runs": Mutant(
+        what="an order to cancel hits whatever turn is current when it enters",
+        patch=at_cancels.order_hits_what_runs,
+        **_CANCELS,
+    ),
+    "turns-before-orders": Mutant(
+        what="after a rollback, turns begin before the orders to cancel have entered again",
+        patch=at_cancels.turns_before_orders,
+        **_CANCELS,
+    ),
+    "mark-not-restored": Mutant(
+        what="an epoch forgets which messages are cancelled", patch=at_cancels.mark_not_restored, **_CANCELS
+    ),
+    "nothing-held-back": Mutant(
+        what="a cancelled turn that runs again begins new steps", patch=at_cancels.nothing_held_back, **_CANCELS
+    ),
+    "never-tidied-up": Mutant(
+        what="a cancelled turn that does not run gets no chance to tidy up",
+        patch=at_cancels.never_tidied_up,
+        **_CANCELS,
+    ),
+    "calls-go-on": Mutant(
+        what="the calls of a cancelled turn are not cancelled", patch=at_cancels.calls_go_on, **_CANCELS
+    ),
+    "questions-stay": Mutant(
+        what="the questions of a cancelled turn stay open", patch=at_cancels.questions_stay, **_CANCELS
+    ),
+    "model-runs-on": Mutant(
+        what="a repeatable step whose wait is cancelled is not stopped", patch=at_cancels.model_runs_on, **_CANCELS
     ),
 }
 """All mutants by name, in the order of the table in ``docs/design/simulator.md``."""

@@ -281,5 +281,14 @@ MEANT_FOR: Final = {
     "others-come-between": "P7",
     "commit-made-again": "P7 P11",
     "inner-steps-anew": "P11",
+    "order-not-replayed": "I47",
+    "order-hits-what-runs": "I47",
+    "turns-before-orders": "I47",
+    "mark-not-restored": "I47",
+    "nothing-held-back": "I47",
+    "never-tidied-up": "I47",
+    "calls-go-on": "I47",
+    "questions-stay": "I47",
+    "model-runs-on": "I47",
 }
 """Planted bug -> the invariants whose oracles are there for it. A run that fails for another reason says nothing of these oracles."""

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 from simulations.workloads.bank import Bank
 from simulations.workloads.base import Workload
 from simulations.workloads.calls import Calls
+from simulations.workloads.cancels import Cancels
 from simulations.workloads.conversation import Conversation
 from simulations.workloads.customers import Customers
 from simulations.workloads.failing import Failing
@@ -56,4 +57,5 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "guests": Guests,
     "same-way": SameWay,
     "long-turns": LongTurns,
+    "cancels": Cancels,
 }

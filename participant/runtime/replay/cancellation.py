@@ -41,7 +41,6 @@ class Cancellation(Wait):
         self._begun = 0
         self.seen = seen
         self.give = self._give
-        order.unseen = self._unseen
         if not seen:
             order.ready(self)
 
@@ -60,11 +59,6 @@ class Cancellation(Wait):
         wait.parks = True
         self._held.append(self._order.loop.create_future())
         return self._held[-1]
-
-    def _unseen(self) -> set[Position]:
-        trail = self._order.trail
-        assert trail is not None, "nothing is handed out before it is read"
-        return self._ended and self._ended.difference(sight.of for sight in trail.sights[: trail.at])
 
     def _give(self) -> None:
         order = self._order

@@ -98,7 +98,7 @@ class Order:
         self.lanes: WeakValueDictionary[str, asyncio.Task[Any]] | None = None
         """The tasks that the handler has started, by their lanes."""
         self.unseen: Callable[[], set[Position]] = set
-        """The recorded ends that a cancelled turn has not come to."""
+        """The recorded ends that a cancelled turn has not seen, and the begun steps that it has not come to."""
         self.may_commit: Callable[[], bool] = bool
         """Whether a cancelled turn had come past the commit that it waits for."""
         self._ready: dict[Position, Wait] = {}
@@ -280,7 +280,8 @@ class Order:
             return cancel()
         if others := [wait for wait in self._ready.values() if wait.of != MARK]:
             return self._give_new(others)
-        return self._when_stuck(trail, cancel, expects=not unseen.isdisjoint(self.calls))
+        expects = any(of in unseen or wait.racy for of, wait in self.calls.items() if not wait.parks)
+        return self._when_stuck(trail, cancel, expects=expects)
 
     def _next_of(self, trail: Trail) -> bool:
         batch = trail.batch()

@@ -278,9 +278,15 @@ class Run:
         if self.cancellation is None and caller is not None:
             interrupt = partial(caller.interrupt, self._context)
             self.cancellation = Cancellation(self.order, self._ended, interrupt, seen=seen)
-            self.order.may_commit = self._may_commit
+            self.order.may_commit, self.order.unseen = self._may_commit, self._unseen
             if not seen:
                 self.read()
+
+    def _unseen(self) -> set[Position]:
+        trail = self.trail
+        left = (made for made in self.matcher.left.values() if made.traits.failures == trail.failures)
+        begun = {made.position for made in left if made.position in self.tokens}
+        return begun | (self._ended and self._ended.difference(sight.of for sight in trail.sights[: trail.at]))
 
     def _may_commit(self) -> bool:
         if self.is_behind():

@@ -17,7 +17,7 @@ from participant.runtime.replay.run import run_of
 from protocol.errors import Refused
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterable
+    from collections.abc import Callable, Container, Coroutine, Iterable, Iterator
 
     from participant.agents.context import Context
     from participant.agents.host import AgentHost
@@ -227,6 +227,13 @@ class Questions:
 def _unlist(host: AgentHost, token: str) -> None:
     if host.questions.pop(token, None) is not None:
         host.touch()
+
+
+def wordings(token: str, asked: Container[str]) -> Iterator[str]:
+    """A question's token, and those of its later wordings that were asked."""
+    yield token
+    while (token := reworded_token(token)) in asked:
+        yield token
 
 
 def _last_wording(host: AgentHost, token: str) -> str:

@@ -41,7 +41,7 @@ from participant.runtime.steps.inner import only_waits
 from participant.runtime.steps.ledger_client import LedgerClient, LedgerListener
 from participant.runtime.steps.left_over import LEFT_OVER, LeftOver
 from participant.runtime.steps.places import Places
-from participant.runtime.steps.questions import Questions
+from participant.runtime.steps.questions import Questions, wordings
 from participant.runtime.steps.stopping import Stopper
 from participant.runtime.steps.trails import Trails
 from protocol.errors import ConfigError, FencedError, LimitExceeded, Refused, StoreError
@@ -757,8 +757,8 @@ class StepRunner(Part):
             return outcome_of(finished, call.answer, host.id)
         except asyncio.CancelledError:
             if top_of(context).cancelled:
-                host.questions.pop(token, None)
-                self.stopper.abandon(token)
+                for wording in wordings(token, calls.tokens):
+                    self.stopper.withdraw_one(host, wording)
             raise
         finally:
             self._leave(context, calls)
@@ -808,6 +808,8 @@ class StepRunner(Part):
         # A step of an undone turn goes on, even if the ledger has not yet answered its claim.
         await self._caller.wait_claimed()
         await self._places.learn(history, undone)
+        for host in undone.hosts:
+            self.stopper.withdraw_orphans(host)
 
     async def _close_turn(
         self, context: Context, calls: TurnSteps, trail: Trail | None, after: int, incarnation: int

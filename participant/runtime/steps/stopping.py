@@ -6,9 +6,11 @@ Other steps run to their end, since nobody could tell afterwards whether they ha
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from participant.effects.entries import WITHDRAWN, Kind, State
+from protocol.errors import Refused
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Coroutine, Iterable
@@ -43,11 +45,28 @@ class Stopper:
         """Withdraw the open questions of a turn. `earlier`: entries of its earlier runs, to which this one has not come."""
         tokens = [token for token, question in host.questions.items() if question.message_id == turn]
         for token in (*tokens, *(each.token for each in earlier if each.kind is Kind.QUESTION and not each.ended)):
-            host.questions.pop(token, None)
-            self.abandon(token)
+            self.withdraw_one(host, token)
+
+    def withdraw_one(self, host: AgentHost, token: str) -> None:
+        """Withdraw a question, unless it has an end."""
+        host.questions.pop(token, None)
+        self._spawn(self._withdraw(token))
+
+    def withdraw_orphans(self, host: AgentHost) -> None:
+        """A crash may have come after the end of a cancelled turn was saved, and before its questions were withdrawn."""
+        if host.undone is not None and (asked := host.undone.open_questions()):
+            turns = {message.turn_id for message, _ in host.unhandled()}
+            for entry in asked:
+                if entry.had_by[-1].message_id not in turns and entry.token not in host.questions:
+                    self.withdraw_one(host, entry.token)
+
+    async def _withdraw(self, token: str) -> None:
+        ledger = self._ledger
+        with suppress(Refused):  # it was not asked yet
+            await ledger.ask(lambda: ledger.backend.end(token, ledger.fence(), b"", State.EXPIRED, reason=WITHDRAWN))
 
     def abandon(self, token: str, *, repeatable: bool = False) -> None:
-        """No turn comes to this step or question again. If it has a claim without an end, see to that."""
+        """No turn comes to this step again. If it has a claim without an end, see to that."""
         self._spawn(self._abandon(token, repeatable=repeatable))
 
     async def _abandon(self, token: str, *, repeatable: bool) -> None:
@@ -55,9 +74,7 @@ class Stopper:
         entry = await ledger.ask(lambda: ledger.backend.entry(token))
         if entry is None or entry.state is not State.CLAIMED or token in self._running:
             return
-        if entry.kind is Kind.QUESTION:
-            await ledger.ask(lambda: ledger.backend.end(token, ledger.fence(), b"", State.EXPIRED, reason=WITHDRAWN))
-        elif repeatable:
+        if repeatable:
             await ledger.ask(lambda: ledger.backend.end(token, ledger.fence(), entry.claim_id, State.RELEASED))
         elif (spare := ledger.extras.spare) is not None:
             # It is in doubt, and stays in sight until somebody settles it.

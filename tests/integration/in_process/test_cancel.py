@@ -75,13 +75,13 @@ class Chat(Agent, kind="chat"):
         await ctx.step(do, f"book {work.name}")
         try:
             await self.wait(ctx, work)
+            await ctx.step(do, f"send {work.name}")
         except asyncio.CancelledError:
             if not (work.tidy and ctx.cancelled):
                 raise
             await ctx.step(do, f"refund {work.name}", idempotent=True)
             self.lines.append("tidied")
             return "tidied"
-        await ctx.step(do, f"send {work.name}")
         return "done"
 
     async def wait(self, ctx, work):
@@ -98,6 +98,8 @@ class Chat(Agent, kind="chat"):
                 await ctx.sleep("2h")
             case "call":
                 await ctx.call("chat/bob", Work("inner", "question", tidy=True))
+            case "quick call":
+                await ctx.call("chat/bob", Note(""))
             case "limit":
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(ctx.step(do, "model", repeatable=True), 0.05)
@@ -207,6 +209,16 @@ async def test_a_crash_while_a_handler_tidies_up_lets_it_finish_that(cluster, wo
     await (cluster.resume() if cluster.durability == "turn" else cluster.restore(epoch))
     assert await cluster.call("chat/ann", Work("a", "question", tidy=True), token="m") == "tidied"
     assert (world.done, cluster.questions()) == ({"book a": 1, "refund a": 1}, ())
+
+
+async def test_a_turn_that_was_cancelled_after_a_crash_first_comes_to_the_step_that_was_under_way(cluster, world):
+    world.slow = {"send a"}
+    await start(cluster, Work("a", "quick call", tidy=True))
+    await until(lambda: world.begun["send a"])
+    await come_back(cluster)
+    assert await cluster.cancel("chat/ann", "m")
+    await cluster.idle()
+    assert (cluster["chat/ann"].lines, cluster.participant_of("chat/ann").parked) == (["a", "tidied"], ())
 
 
 async def test_a_message_that_waits_is_dropped_at_once_and_for_good(cluster, world):

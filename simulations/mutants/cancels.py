@@ -1,0 +1,94 @@
+"""Planted bugs in cancelling. The workload `cancels` finds them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from participant.agents.calls import journal
+from participant.agents.cancelling import work_of
+from participant.agents.host import AgentHost
+from participant.runtime.outside.input_log import InputLog
+from participant.runtime.replay.cancellation import Cancellation
+from participant.runtime.steps.stopping import Stopper
+from participant.runtime.turns.calls import CallRunner
+from participant.runtime.turns.cancelling import Cancelling
+from protocol.epochs.journal import CANCEL
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from participant.logs.inputs import InputRecord
+    from participant.machine.events import Delivery
+    from protocol.envelope import Envelope
+    from simulations.mutants.planted import Patcher
+
+
+def order_not_replayed(patcher: Patcher) -> None:
+    """After a crash the inputs enter again, and the orders do not."""
+
+    def make(enter: Callable[..., None]) -> Callable[..., None]:
+        def planted(self: InputLog, position: int, record: InputRecord, delivery: Delivery) -> None:
+            if record.digest or self.takes_input:
+                enter(self, position, record, delivery)
+
+        return planted
+
+    patcher.method(InputLog, "_enter", make)
+
+
+def order_hits_what_runs(patcher: Patcher) -> None:
+    """An order hits whatever turn is current when it enters."""
+
+    def make(take: Callable[..., None]) -> Callable[..., None]:
+        def planted(host: AgentHost, order: Envelope) -> None:
+            take(host, order)
+            current = [(message.id, 0) for message in work_of(host)[:1]]
+            take(host, msgspec.structs.replace(order, body=msgspec.msgpack.encode(current)))
+
+        return planted
+
+    patcher.method(journal, "take_order", make)
+
+
+def turns_before_orders(patcher: Patcher) -> None:
+    """After a rollback, turns begin before the orders have entered again."""
+    patcher.method(InputLog, "orders_ahead", lambda _: False)
+
+
+def mark_not_restored(patcher: Patcher) -> None:
+    """An epoch does not give the marks of cancelled messages back."""
+
+    def make(load: Callable[..., None]) -> Callable[..., None]:
+        def planted(self: AgentHost, steps: Any, questions: Any, now: int) -> None:  # noqa: ANN401 - the method's own
+            load(self, [step for step in steps if step.kind != CANCEL], questions, now)
+
+        return planted
+
+    patcher.method(AgentHost, "_load_journal", make)
+
+
+def nothing_held_back(patcher: Patcher) -> None:
+    """A cancelled turn that runs again begins new steps."""
+    patcher.method(Cancellation, "holds", lambda _: lambda self, wait: False)
+
+
+def never_tidied_up(patcher: Patcher) -> None:
+    """A cancelled message is dropped, although its turn has done steps."""
+    patcher.method(Cancelling, "has_run", lambda _: lambda self, host, message: False)
+
+
+def calls_go_on(patcher: Patcher) -> None:
+    """The calls of a cancelled turn are not cancelled."""
+    patcher.method(CallRunner, "_cancel_calls", lambda _: lambda self, host, entries: None)
+
+
+def questions_stay(patcher: Patcher) -> None:
+    """The questions of a cancelled turn stay open."""
+    patcher.method(Stopper, "withdraw_one", lambda _: lambda self, host, token: None)
+
+
+def model_runs_on(patcher: Patcher) -> None:
+    """A repeatable step is not stopped."""
+    patcher.method(Stopper, "stop", lambda _: lambda self, token, task: None)

@@ -1,0 +1,243 @@
+"""Workload `cancels`: users give jobs to their chats, and stop most of them. `simulations.oracles.delivery.cancels` judges it.
+
+A job books, waits, and sends. It waits for a model, for time, for its retry, for a person who never answers, or for
+an aide who waits for one. Some jobs commit before they book, and some refund when they are cancelled.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, ClassVar, Final, cast
+
+import msgspec
+
+from participant import Agent, Backoff, Context, Retry, handler, keyed
+from participant.logs.inputs import token_hash, token_message_id
+from protocol.errors import SnapshotError
+from simulations.oracles.delivery.cancels import BEGUN, DONE, TIDIED, CancelJudge, Job, JobRun
+from simulations.workloads.awaited import WorkloadWithoutTotal
+from simulations.world.event_queue import SECOND
+from simulations.world.prng import log_uniform, stream
+from simulations.world.topologies import names_of
+from simulations.world.violations import LivenessViolation, Violation
+
+if TYPE_CHECKING:
+    from participant.agents.cancelling import WhenBusy
+    from participant.runtime.outside.input_gate import InputGate
+    from participant.sinks.base import Sink
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
+
+WAITS: Final = ("model", "both", "sleep", "retry", "question", "call")
+_ENDLESS: Final = frozenset({"both", "question", "call"})
+_DONE_NS: Final = 60 * SECOND
+_RUN: Final[ContextVar[JobRun]] = ContextVar("the run that calls a tool")
+
+
+class Work(msgspec.Struct, frozen=True):
+    """A job."""
+
+    name: str
+    waits: str
+    tidies: bool
+    commits: bool
+
+
+class Line(msgspec.Struct, frozen=True):
+    """A job whose handler never awaits."""
+
+    name: str
+
+
+class Aide(Agent, kind="aide"):
+    """Ends a turn only when its caller is cancelled."""
+
+    @handler
+    async def on_line(self, ctx: Context, line: Line) -> None:
+        """Ask a person."""
+        await ctx.ask(f"aide: {line.name}?")
+
+
+class Chat(Agent, kind="chat"):
+    """Does the jobs of one user."""
+
+    failure = Retry(attempts=4, backoff=Backoff(first=0.4))
+    ends = keyed(str, str)
+
+    def __init__(self, name: str, workload: Cancels) -> None:
+        super().__init__(name)
+        self._workload = workload
+        self.life: ParticipantLife
+
+    @handler
+    def on_line(self, ctx: Context, line: Line) -> None:
+        """Be done at once."""
+        self.ends[line.name] = DONE
+
+    @handler
+    async def on_work(self, ctx: Context, work: Work) -> None:
+        """See the module."""
+        workload, judged = self._workload, self._workload.judged
+        run = judged.begins(work.name)
+        _RUN.set(run)
+        if work.commits and not ctx.committed:
+            self.ends[work.name] = BEGUN
+            await ctx.commit()
+        self.ends[work.name] = DONE
+        try:
+            await ctx.step(workload.tool, "book", work.name, idempotent=True)
+            await self._wait(ctx, work)
+            await ctx.step(workload.tool, "send", work.name, idempotent=True)
+        except asyncio.CancelledError:
+            if ctx.cancelled:
+                judged.cancelled(run)
+                self.life.cluster.probes.hit(f"cancel.in_{work.waits}")
+            if not (ctx.cancelled and work.tidies):
+                raise
+            await ctx.step(workload.tool, "refund", work.name, idempotent=True)
+            self.ends[work.name] = TIDIED
+
+    async def _wait(self, ctx: Context, work: Work) -> None:
+        waits = []
+        if work.waits in {"model", "both"}:
+            waits.append(ctx.step(self._workload.tool, "model", work.name, repeatable=True))
+        if work.waits in {"question", "both"}:
+            waits.append(ctx.ask(f"{work.name}?"))
+        if work.waits == "sleep":
+            waits.append(ctx.sleep(0.4))
+        if work.waits == "call":
+            homes = names_of(self._workload.options)
+            waits.append(ctx.call(f"aide/{homes[ctx.message_id[1] % len(homes)]}", Line(work.name), timeout=None))
+        if work.waits == "retry" and ctx.attempt == 1:
+            raise ConnectionError("the first attempt fails")
+        await (waits[0] if len(waits) == 1 else asyncio.gather(*waits))
+
+
+class Cancels(WorkloadWithoutTotal):
+    """The workload: a chat, its user and an aide at each participant."""
+
+    messages: ClassVar[tuple[type, ...]] = (Work, Line)
+    outside_world: ClassVar[bool] = True
+    kinds: ClassVar[tuple[type[Agent], ...]] = (Chat, Aide)
+
+    def connected(self, cluster: SimulatedCluster) -> None:
+        """See `Workload`."""
+        self.judged = CancelJudge(cluster)
+        self._random = stream(self.options.seed, "cancels")
+        self._names: dict[bytes, str] = {}
+        """Jobs by the ids of their messages."""
+        self._endless: set[bytes] = set()
+        self._checked = 0
+
+    def agents(self, participant: str) -> list[Agent]:
+        """See `Workload`."""
+        return [Chat(participant, self), Aide(participant)]
+
+    def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
+        """See `Workload`."""
+        life.loop.in_order = True
+        cast("Chat", life.agents[0]).life = life
+
+    async def tool(self, tool: str, job: str, token: str) -> None:
+        """The function of all steps."""
+        run = _RUN.get()
+        self.judged.called(run, tool, token)
+        await asyncio.sleep(self._seconds(800 if tool == "model" else 100))
+        if tool == "model" and run.cancelled:
+            await asyncio.sleep(0.001)  # the cancellation may be on its way here
+            self.judged.expect(False, f"the model answers {job}, which is cancelled")  # noqa: FBT003 - a condition
+
+    def _seconds(self, most_ms: int) -> float:
+        return log_uniform(self._random, most_ms // 50, most_ms) / 1000
+
+    # --- users --------------------------------------------------------------------------------------------------------
+
+    def begin(self, life: ParticipantLife) -> None:
+        """See `Workload`."""
+        if not life.visited:
+            life.visited = True
+            life.run(self._use(life), name="user")
+
+    async def _use(self, life: ParticipantLife) -> None:
+        """One thing after the other, so that an order cannot mean a job that is given later."""
+        assert life.driver is not None, "it is a member"
+        agent, gate, random = f"chat/{life.name}", life.driver.input, self._random
+        while not life.driver.lifetime.ended.is_set():
+            await asyncio.sleep(self._seconds(600))
+            with suppress(SnapshotError):
+                if life.now < self.options.faults_ns:
+                    await (self._give(life, gate, agent) if random.chance(1, 2) else self._cancel(gate, agent))
+                elif not self.switch.on:
+                    for message in sorted(self._endless & _waiting(life)):
+                        await self._cancel(gate, agent, self._names[message])
+
+    async def _give(self, life: ParticipantLife, gate: InputGate, agent: str) -> None:
+        random, judged = self._random, self.judged
+        name = f"job {len(judged.jobs)}"
+        work = Work(name, random.pick(WAITS), bool(random.chance(1, 2)), bool(random.chance(1, 3)))
+        when_busy = cast("WhenBusy", random.pick(("wait", "wait", "wait", "cancel", "refuse")))
+        if when_busy == "cancel":
+            judged.may_mean(agent)
+        assert life.driver is not None, "it is a member"
+        message = token_message_id(token_hash(life.driver.core.cluster_identity(), name))
+        job, self._names[message] = judged.jobs.setdefault(name, Job(agent, work.tidies, work.commits)), name
+        given = Line(name) if random.chance(1, 4) else work
+        if given is work and work.waits in _ENDLESS:
+            self._endless.add(message)
+        if when_busy == "wait" and random.chance(1, 5):
+            job.meant = True
+            await gate.cancel(agent, name)  # the order overtakes its input
+            judged.hit(name)
+            await asyncio.sleep(self._seconds(2000))
+        judged.note("Gives", f"{given} {when_busy}")
+        await gate.take(agent, given, name, call=bool(random.chance(1, 2)), when_busy=when_busy)
+        job.acknowledged = True
+
+    async def _cancel(self, gate: InputGate, agent: str, token: str = "") -> None:
+        judged = self.judged
+        own = [name for name, job in judged.jobs.items() if job.agent == agent][-3:]
+        if not token and own and self._random.chance(1, 2):
+            token = self._random.pick(own)
+        if token:
+            judged.jobs[token].meant = True
+        others = [] if token else judged.may_mean(agent)
+        judged.note("Cancels", token or agent)
+        if found := await gate.cancel(agent, token):
+            for job in others:
+                job.meant = False
+            judged.hit(self._names[found])
+
+    # --- judging ------------------------------------------------------------------------------------------------------
+
+    def demand(self, cluster: SimulatedCluster) -> None:
+        """The users cancel the jobs that would wait for ever. Then all turns end, those of the aides too.
+
+        Raises:
+            Violation: I47.
+        """
+        self.switch.on = False
+
+        def at_work() -> list[str]:
+            return [host.id for life in cluster.lives.values() for host in life.hosts if host.unhandled()]
+
+        if not cluster.world.run(cluster.world.now + _DONE_NS, until=lambda: not at_work() and cluster.idle()):
+            raise LivenessViolation("I47", f"turns of {at_work()} do not end")
+        lives = list(cluster.lives.values())
+        self.judged.check_end({job: end for life in lives for job, end in cast("Chat", life.agents[0]).ends.items()})
+        for life in lives:
+            life.run(self._check_withdrawn(life), name="operator")
+        cluster.world.run(cluster.world.now + _DONE_NS, until=lambda: self._checked == len(lives))
+
+    async def _check_withdrawn(self, life: ParticipantLife) -> None:
+        while life.participant.busy:  # noqa: ASYNC110 - nothing tells when the effect ledger has been written
+            await asyncio.sleep(0.05)
+        with suppress(SnapshotError):
+            if left := [entry.shown for entry in await life.participant.effects() if entry.payload]:
+                raise Violation("I47", f"all turns have ended, and these questions are open: {left}")
+        self._checked += 1
+
+
+def _waiting(life: ParticipantLife) -> set[bytes]:
+    return {message.id for host in life.hosts for message, _ in host.unhandled()}

@@ -1,0 +1,24 @@
+"""Orders to cancel hold through crashes and rollbacks, and hit nothing else (I47)."""
+
+from collections import Counter
+
+import pytest
+
+from simulations.run import run
+from simulations.sweeps.seeds import drawn
+from simulations.workloads.cancels import WAITS
+
+pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
+
+
+def test_turns_are_cancelled_in_every_kind_of_wait_with_both_durabilities():
+    reached, worlds = Counter(), set()
+    for seed in range(15):
+        what = drawn(seed, workload="cancels")
+        outcome = run(what)
+        assert outcome.ok, f"seed {seed}: {outcome.text}"
+        reached.update(outcome.probes)
+        worlds.add(what.options.turns)
+    assert [wait for wait in WAITS if not reached[f"cancel.in_{wait}"]] == []
+    assert reached["cancel.runs_again"] > 5
+    assert len(worlds) == 2
