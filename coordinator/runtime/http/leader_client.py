@@ -115,6 +115,8 @@ class LeaderClient:
                     headers={"Cache-Control": "no-store", LEADER: "0", **kept},
                 )
         except (TimeoutError, aiohttp.ClientError, OSError) as error:
+            if isinstance(error, aiohttp.ClientConnectorError) and isinstance(error.os_error, ConnectionRefusedError):
+                raise no_leader() from None  # it has ended, and got nothing, so the client may ask again
             raise ApiError(
                 503,
                 "leader-unreachable",
