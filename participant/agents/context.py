@@ -40,6 +40,7 @@ from participant.agents.steps.rules import (
 from participant.agents.steps.signatures import with_checked_arguments
 from participant.agents.timers import CANCEL_TIMER_TYPE, checked_key
 from participant.state.encoding.lenient import encode_plain
+from participant.state.encoding.message_id import PrintedId
 from participant.state.encoding.schema import Schema
 from participant.state.warn_once import warn_once
 from protocol.envelope import Envelope, Timer
@@ -288,6 +289,7 @@ class Context:
         "_host",
         "_lane",
         "_lanes",
+        "_message_id",
         "_ordinal",
         "_outputs",
         "_requests",
@@ -298,7 +300,6 @@ class Context:
         "committed",
         "forgets",
         "input_token",
-        "message_id",
         "run",
         "sends",
         "source",
@@ -316,8 +317,7 @@ class Context:
         self._host = host
         self.taken_in = taken_in
         """See `Envelope.taken_in`."""
-        self.message_id = message_id
-        """Id of the message being handled: the same whenever it is handled again."""
+        self._message_id = message_id
         self.turn_id = message_id
         """See `Envelope.turn_id`."""
         self.committed = 0
@@ -342,6 +342,11 @@ class Context:
         self._requests: list[str] | None = None
         self._outputs: list[tuple[bytes, str, bytes]] | None = None
         self._ordinal = 0
+
+    @property
+    def message_id(self) -> bytes:
+        """Id of the message being handled: the same whenever it is handled again. It prints as hexadecimal digits."""
+        return PrintedId(self._message_id)
 
     @property
     def host(self) -> ContextHost:

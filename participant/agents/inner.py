@@ -33,7 +33,7 @@ class InnerContext(Context):
     __slots__ = ("_begins", "outer", "step_name", "top", "within")
 
     def __init__(self, outer: Context, step: str, within: str, begins: Callable[[], None]) -> None:
-        super().__init__(outer.host, outer.message_id, outer.source, outer.attempt, outer.taken_in)
+        super().__init__(outer.host, bytes(outer.message_id), outer.source, outer.attempt, outer.taken_in)
         self.turn_id, self.committed, self.input_token = outer.turn_id, outer.committed, outer.input_token
         self.outer, self.step_name, self.within = outer, step, within
         self.top: Context = top_of(outer)

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from participant.agents.context import Context
 from participant.state.committed import CommittedState
+from participant.state.encoding.message_id import PrintedId
 from participant.state.fields import TURN_CONTEXT
 from participant.state.history import MISSING
 from protocol.errors import LocalProtocolError, Unsavable
@@ -28,8 +29,12 @@ if TYPE_CHECKING:
 class Asked(Protocol):
     """What a read is told of its message. A `Context` has that, too."""
 
-    message_id: bytes
     source: Any
+
+    @property
+    def message_id(self) -> bytes:
+        """See `Context.message_id`."""
+        ...
 
     def now(self) -> Any:  # noqa: ANN401 - a datetime
         """The time."""
@@ -44,7 +49,8 @@ class ReadContext:
 
     def __init__(self, reader: str, agent: str, asked: Asked) -> None:
         self._reader = reader
-        self.self_id, self.message_id, self.source, self.now = agent, asked.message_id, asked.source, asked.now
+        self.self_id, self.source, self.now = agent, asked.source, asked.now
+        self.message_id = PrintedId(asked.message_id)
 
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("_") or not hasattr(Context, name):

@@ -30,7 +30,7 @@ import msgspec
 from participant.state.cells import KeyedState, ObjectCell, PlainCell, WholeCell
 from participant.state.encoding.lenient import CapturedForm
 from participant.state.encoding.schema import Kind, Schema
-from participant.state.encoding.serializers import Serializer
+from participant.state.encoding.serializers import Serializer, unpickle_own
 from participant.state.forms import BlocksForm, Form, PickleForm, whole_form
 from participant.state.history import MISSING, Cell, CutClock
 from participant.state.in_step import STEP_WATCH
@@ -238,21 +238,33 @@ class Field(Generic[T]):
 class Value(Field[T]):
     """A field with one value; made by `value`."""
 
-    __slots__ = ("default",)
+    __slots__ = ("_pickled", "default")
 
     def __init__(self, declared: Any, default: Any, redact: Callable[[Any], Any] | None = None) -> None:  # noqa: ANN401 - a type form and its value
         super().__init__(declared, redact)
         self.default: Any = MISSING
+        self._pickled = b""
+        """A default that only cloudpickle can save."""
         if default is not MISSING:
             try:
                 # Kept encoded, so that no two agents share a mutable default.
                 plain = self.schema.kind is Kind.PLAIN
                 self.default = (self.schema.check_plain if plain else self.schema.encode)(default, "", "default")
             except Unsavable as error:
-                raise TypeError(str(error)) from None
+                self._pickled = self._only_pickled(default, error)
+                self.problem = self.problem or str(error)
+
+    def _only_pickled(self, default: object, refusal: Unsavable) -> bytes:
+        """The agent's class is not made yet, so its serializer is not known. A default that suits none is refused at once."""
+        try:
+            return PickleForm(self.declared).save(default, "", "default")
+        except Unsavable as error:
+            raise TypeError(str(error if self.problem else refusal)) from None
 
     def fresh_default(self) -> Any:  # noqa: ANN401 - of the declared type
         """The default, never the same mutable object twice; or MISSING."""
+        if self._pickled:
+            return unpickle_own(self._pickled)
         if self.default is MISSING or self.schema.kind is Kind.PLAIN:
             return self.default
         return self.schema.decode(self.default)
@@ -346,7 +358,8 @@ def value(declared: object, *, default: Any = MISSING, redact: Callable[[Any], A
         redact: Gets a copy of each new value, and returns it without secrets. Only that is saved, and later turns see it.
 
     Raises:
-        TypeError: The default is not of the type. A type without schema is refused when the agent's class is made.
+        TypeError: The default is not of the type. A type or a default that needs cloudpickle is refused when the agent's
+            class is made, unless that is its serializer.
     """
     return Value(declared, default, redact)
 

@@ -23,7 +23,7 @@ from protocol.errors import Unsavable
 from protocol.values import arrays
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
 _decode_change: Final = msgspec.msgpack.Decoder(tuple[int | None, msgspec.Raw]).decode
 _decode_edits: Final = msgspec.msgpack.Decoder(list[Edit]).decode
@@ -106,14 +106,14 @@ class WholeForm:
 
     def again(self, value: Any, before: bytes, agent: str, path: str) -> bytes:  # noqa: ANN401 - of the declared type
         """See `Form`."""
-        if encoding_of(value) == before and self._schema.is_sure(value):
+        if encoding_of(value, self._schema.to_plain) == before and self._schema.is_sure(value):
             return before
         data = self._schema.encode(value, agent, path)
         return before if data == before else data
 
     def is_form_of(self, stored: bytes, value: Any) -> bool:  # noqa: ANN401 - of the declared type
         """See `Form`."""
-        return encoding_of(value) == stored
+        return encoding_of(value, self._schema.to_compare) == stored
 
     def detach(self, value: Any, stored: bytes, before: bytes) -> bool:  # noqa: ANN401 - of the declared type
         """See `Form`."""
@@ -194,7 +194,7 @@ class BlocksForm:
         known = len(before)
         sure = known > 0 and self._schema.is_sure(value)
         for index, items in enumerate(_cut(value, self._items_per_block(value, before))):
-            if sure and index < known and encoding_of(items) == before[index]:
+            if sure and index < known and encoding_of(items, self._schema.to_compare) == before[index]:
                 blocks.append(before[index])
                 continue
             try:
@@ -210,7 +210,9 @@ class BlocksForm:
 
     def is_form_of(self, stored: Blocks, value: Any) -> bool:  # noqa: ANN401 - of the declared type
         """See `Form`."""
-        return type(value) is self._cls and encoding_of(value) == b"".join(joined_blocks(stored, is_map=self.is_map))
+        return type(value) is self._cls and encoding_of(value, self._schema.to_compare) == b"".join(
+            joined_blocks(stored, is_map=self.is_map)
+        )
 
     def detach(self, value: Any, stored: Blocks, before: Blocks) -> bool:  # noqa: ANN401
         """See `Form`: an append to a long list costs the decoding of one block."""
@@ -230,13 +232,12 @@ class BlocksForm:
                 working[index * per_block : index * per_block + len(copies)] = copies
         return True
 
-    @staticmethod
-    def _items_per_block(value: Any, before: Blocks) -> int:  # noqa: ANN401 - a list or dict
+    def _items_per_block(self, value: Any, before: Blocks) -> int:  # noqa: ANN401 - a list or dict
         """As before, so that boundaries stay; anew where there was no full block."""
         if len(before) > 1:
             return max(BLOCK_ITEMS_MIN, size_of(before[0])[0], size_of(before[1])[0])
         sample = next(_cut(value, BLOCK_ITEMS), None)
-        size = len(encoding_of(sample) or b"") if sample else 0
+        size = len(encoding_of(sample, self._schema.to_compare) or b"") if sample else 0
         return max(BLOCK_ITEMS_MIN, min(BLOCK_ITEMS, len(sample or ()) * BLOCK_BYTES // max(size, 1)))
 
     def load(self, stored: Blocks) -> Any:  # noqa: ANN401 - of the declared type
@@ -343,10 +344,10 @@ class PickleForm:
         """See `Form`: that would run code."""
 
 
-def encoding_of(value: Any) -> bytes | None:  # noqa: ANN401 - anything
+def encoding_of(value: Any, named: Callable[[Any], Any]) -> bytes | None:  # noqa: ANN401 - anything
     """The encoding, or None where it fails: the check that follows names the part to blame."""
     try:
-        return ENCODER.encode(value)
+        return ENCODER.encode(named(value))
     except Exception:  # noqa: BLE001 - a pydantic model's own code may raise anything
         return None
 

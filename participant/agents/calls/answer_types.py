@@ -20,7 +20,10 @@ from typing import TYPE_CHECKING, Any, Final, get_args, get_origin
 
 from participant.agents.message_types import class_of, is_message_type, named
 from participant.agents.type_arguments import with_arguments
+from participant.state.encoding.message_id import PrintedId
+from participant.state.encoding.records import holds_choice
 from participant.state.encoding.schema import Schema
+from protocol.errors import Unsavable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -52,12 +55,20 @@ def encode_answer(value: object, declared: Any, agent: str) -> tuple[str, bytes]
     Raises:
         Unsavable: It would not come back as it is.
     """
+    if type(value) is PrintedId:
+        value = bytes(value)
     if is_message_type(type(value)):
         if class_of(declared) is not type(value):
             declared = with_arguments(value)  # a subclass, or one of a union
     elif declared is Any or not _has_schema(declared):
         declared = type(value) if _has_schema(type(value)) else Any
-    return _name_of(declared), schema_of(declared).encode(value, agent, "answer")
+    try:
+        return _name_of(declared), schema_of(declared).encode(value, agent, "answer")
+    except Unsavable:
+        # Released versions passed over such an annotation, so their programs may return what it does not describe.
+        if is_message_type(type(value)) or not holds_choice(schema_of(declared).info):
+            raise
+        return encode_answer(value, Any, agent)
 
 
 @lru_cache(1024)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from participant.effects.entries import UNKNOWN_ARGUMENTS, intent_digest
+from participant.state.encoding.message_id import PrintedId
 from participant.state.encoding.models import is_pydantic
 from participant.state.encoding.protobuf import is_protobuf, protobuf_out
 from participant.state.encoding.schema import type_name
@@ -26,6 +27,8 @@ _ENCODE_ERRORS: Final = (msgspec.MsgspecError, TypeError, ValueError, OverflowEr
 
 
 def _hook_out(value: Any) -> Any:  # noqa: ANN401 - msgspec's hook takes and gives anything
+    if type(value) is PrintedId:
+        return bytes(value)
     if is_pydantic(type(value)):
         plain = value.model_dump(mode="json")
         if _has_sets(value.__class__):

@@ -48,6 +48,7 @@ from participant.agents.steps.codec import Codec
 from participant.agents.steps.errors import decode_error
 from participant.agents.steps.options import OPTIONS, Taken, goes_to_function, taken_by
 from participant.agents.steps.owners import owner_of
+from participant.agents.steps.results import encode_unannotated, read_result, unsavable_class
 from participant.agents.trail import Traits
 from participant.effects.entries import Kind, State, intent_digest, shown_arguments
 from participant.state.encoding.lenient import encode_equal, encode_plain
@@ -611,7 +612,10 @@ def encode_result(schema: Schema, value: object, agent: str, step: str, codec: C
             value = codec.encode(value)
         except (Exception, SystemExit) as error:
             raise Unsavable(agent, what, type_name(value), f"its codec raised {describe(error)}") from error
-    return _bounded(encode_equal(schema, value, agent, what), value, agent, step, STEP_RESULT_BYTES_MAX)
+    # Without an agent it comes from outside, and may be the answer to a question.
+    unannotated = agent and schema.declared is Any
+    data = encode_unannotated(value, agent, what) if unannotated else encode_equal(schema, value, agent, what)
+    return _bounded(data, value, agent, step, STEP_RESULT_BYTES_MAX)
 
 
 def _bounded(data: bytes, value: object, agent: str, step: str, size_max: int = EFFECT_RESULT_BYTES_MAX) -> bytes:
@@ -656,7 +660,7 @@ def outcome_of(finished: FinishedStep, schema: Schema, agent: str) -> Any:  # no
         raise QuestionExpired(f"agent {agent}: nobody answered in time: {finished.shown}")
     what = f"result of {finished.name}" if finished.kind == Kind.STEP else "answer"
     try:
-        return schema.read(finished.result)
+        return read_result(schema, finished.result) if finished.kind == Kind.STEP else schema.read(finished.result)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError) as error:
         raise Unsavable(agent, what, "what is recorded", f"it does not fit the declared type: {error}") from None
 
@@ -729,7 +733,7 @@ def _signature_cached(function: Callable[..., Any]) -> _Signature:
     try:
         declared = typing.get_type_hints(inner).get("return", Any)
     except Exception:  # noqa: BLE001 - annotations are the user's code, and may name what is not there at run time
-        declared = Any
+        declared = unsavable_class(inner)
     try:
         result: Schema | str = Schema(declared)
     except TypeError as error:

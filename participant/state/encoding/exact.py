@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 import msgspec
 import msgspec.inspect as shape
 
+from participant.state.encoding.message_id import PrintedId
 from participant.state.encoding.protobuf import is_protobuf, protobuf_out
 from protocol.limits import NESTING_MAX
 from protocol.values import arrays
@@ -54,6 +55,17 @@ LEAVES: Final[dict[type, type]] = {
 """Types without parts, by msgspec's description of them."""
 _LOOKED_AT: Final = (shape.FloatType, shape.DateTimeType, shape.TimeType)
 """Among them those of which not all values come back, or which others may stand for."""
+
+
+class Choice(shape.UnionType):
+    """A union whose members msgspec does not tell apart (`participant.state.encoding.choices`)."""
+
+
+def class_of_option(info: shape.Type) -> type | None:
+    """The class of a union's member if its instances are written with its name: a record's or a pydantic model's."""
+    if isinstance(info, shape.StructType | shape.DataclassType | shape.NamedTupleType):
+        return record_class(info)  # type: ignore[no-any-return]
+    return info.cls if isinstance(info, shape.CustomType) and hasattr(info.cls, "model_fields") else None
 
 
 # --- a quick yes ------------------------------------------------------------------------------------------------------
@@ -111,6 +123,10 @@ class _Source:
             case shape.LiteralType():
                 options = frozenset((type(option), option) for option in info.values)
                 return f"((type({part}), {part}) in {self._name(options)})"
+            case Choice():
+                # Plain data is checked against the members when it is written.
+                records = "".join(f" or {self._of(each, part)}" for each in info.types if class_of_option(each))
+                return f"({self._name(is_plain)}({part}){records})"
             case shape.UnionType():
                 return self._union(info, part)
             case shape.ListType(item_type=shape.AnyType()) if not _constrained(info):
@@ -143,7 +159,7 @@ class _Source:
             case shape.CustomType():
                 from participant.state.encoding.model_fields import sure_of_model
 
-                return f"{self._name(sure_of_model(info.cls))}({part})"
+                return f"(type({part}) is {self._name(info.cls)} and {self._name(sure_of_model(info.cls))}({part}))"
             case _:
                 return "False"
 
@@ -200,7 +216,7 @@ def exact_types(info: shape.Type) -> frozenset[type] | None:
     """The Python types by which alone a value is known to come back; None: more must be looked at."""
     if isinstance(info, shape.EnumType):
         return frozenset({info.cls})
-    if isinstance(info, shape.UnionType) and len(info.types) == 2:
+    if type(info) is shape.UnionType and len(info.types) == 2:
         both = [exact_types(option) for option in info.types]
         if frozenset({NONE}) in both and None not in both:
             return frozenset().union(*(types for types in both if types is not None))
@@ -282,6 +298,8 @@ def difference(value: Any, copy: Any, path: str, converted: list[Difference] | N
     if cls is not type(copy):
         if cls is int and type(copy) is float and copy == value:
             return None
+        if cls is PrintedId and type(copy) is bytes and copy == value:
+            return None
         if converted is not None and may_become(value, type(copy)) and copy == value:
             converted.append(Difference(path, value, copy))
             return None
@@ -307,6 +325,8 @@ def may_become(value: object, declared: type | None) -> bool:
     """Whether a value is taken for an equal one of this type: a ``StrEnum`` for text, an ``IntEnum`` or int for a number."""
     if isinstance(value, enum.Enum):
         return declared is str if isinstance(value, str) else isinstance(value, int) and declared in _NUMBERS
+    if type(value).__name__ == "TextAccessor" and type(value).__module__.startswith("langchain_core."):
+        return declared is str  # what ``message.text`` gives: text that can also be called
     return type(value) is int and declared is decimal.Decimal
 
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
+import decimal
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -24,6 +25,19 @@ def json_decoder(declared: Any, *, has_models: bool) -> Callable[[bytes], Any]: 
     # Of a float, pydantic makes a Decimal by its text.
     decode = msgspec.json.Decoder(declared, dec_hook=validated, float_hook=Digits).decode
     return lambda text: _without_digits(decode(text))
+
+
+def parsed(text: bytes) -> Any:  # noqa: ANN401 - plain data
+    """JSON as plain data that has all digits of its numbers."""
+    return msgspec.json.Decoder(float_hook=decimal.Decimal).decode(text)
+
+
+def converted(plain: Any, declared: Any) -> Any:  # noqa: ANN401 - plain data, a type form
+    """A value of a type out of a part of some JSON that `parsed` has read."""
+    return json_decoder(declared, has_models=True)(_ENCODER.encode(plain))
+
+
+_ENCODER: Final = msgspec.json.Encoder(decimal_format="number")
 
 
 def validated(cls: Any, plain: Any) -> Any:  # noqa: ANN401 - a model's class, plain data

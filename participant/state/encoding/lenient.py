@@ -37,7 +37,7 @@ def encode_equal(schema: Schema, value: Any, agent: str, path: str) -> bytes:  #
 
 def _equal_encoding(schema: Schema, value: Any) -> bytes | None:  # noqa: ANN401 - any value
     try:
-        data = encode(value)
+        data = encode(schema.to_plain(value))
         copy = schema.decode(data)
         equal = bool(copy == value) or (type(copy) is type(value) and _is_record(copy))
     except Exception:  # noqa: BLE001 - a value's own code may raise anything

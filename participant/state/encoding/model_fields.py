@@ -101,7 +101,7 @@ def _codec_of(annotation: Any) -> FieldCodec | None:  # noqa: ANN401 - a type fo
     from participant.state.encoding.schema import Schema
 
     try:
-        return Schema(annotation)
+        return Schema(annotation, choices=False)
     except TypeError:
         pass
     annotation = getattr(annotation, "__value__", annotation)  # ``type Pet = Cat | Dog``
@@ -154,7 +154,7 @@ def _checked(plain: Any, cls: type) -> Any:  # noqa: ANN401 - plain data
 
 TYPE: Final = "__type__"
 """Which of several types it is: its name."""
-_VALUE: Final = "__value__"
+VALUE: Final = "__value__"
 
 
 class _Choice(NamedTuple):
@@ -172,7 +172,7 @@ class _Choice(NamedTuple):
         for name, codec in self._others(value):
             if comes_back(codec, value):
                 plain = codec.to_plain(value)
-                return plain if type(value) is type(self._again(plain)) else {TYPE: name, _VALUE: plain}
+                return plain if type(value) is type(self._again(plain)) else {TYPE: name, VALUE: plain}
         raise TypeError(f"{name} is none of the declared types")
 
     def _others(self, value: Any) -> list[tuple[str, FieldCodec]]:  # noqa: ANN401 - any value
@@ -189,8 +189,8 @@ class _Choice(NamedTuple):
         if type(plain) is not dict or plain.get(TYPE) not in self.options:
             return self.unnamed(plain)
         codec = self.options[plain[TYPE]]
-        if _VALUE in plain:
-            return codec.from_plain(plain[_VALUE])
+        if VALUE in plain:
+            return codec.from_plain(plain[VALUE])
         return codec.from_plain({name: item for name, item in plain.items() if name != TYPE})
 
     def unnamed(self, plain: Any) -> Any:  # noqa: ANN401 - any value

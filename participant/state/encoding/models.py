@@ -21,7 +21,9 @@ UNSET: Final = "__unset__"
 PRIVATE: Final = "__private__"
 VALUES: Final = "__values__"
 """Names of the fields with ``use_enum_values`` that had plain values."""
-MARKS: Final = frozenset({UNSET, PRIVATE, VALUES, TYPE})
+SUBCLASS: Final = "__subclass__"
+"""Module and name of the model's class, where a base of it is declared."""
+MARKS: Final = frozenset({UNSET, PRIVATE, VALUES, TYPE, SUBCLASS})
 
 
 def is_pydantic(candidate: object) -> bool:
@@ -57,10 +59,31 @@ def model_out(model: Any) -> dict[str, Any]:  # noqa: ANN401 - a pydantic model
     return plain
 
 
+def subclass_out(model: Any) -> dict[str, Any]:  # noqa: ANN401 - a pydantic model
+    """What is encoded for a model where a base of its class is declared."""
+    return {SUBCLASS: f"{type(model).__module__}:{type(model).__name__}", **model_out(model)}
+
+
+def class_in(cls: Any, plain: dict[str, Any]) -> Any:  # noqa: ANN401 - a model's class
+    """The declared class, or the subclass that the data names. It may have moved to another module. Nothing is imported."""
+    if SUBCLASS not in plain:
+        return cls
+    module, _, name = str(plain[SUBCLASS]).rpartition(":")
+    family = [cls]
+    for each in family:
+        family += type.__subclasses__(each)
+    named = [each for each in dict.fromkeys(family) if each.__name__ == name]
+    found = [each for each in named if each.__module__ == module][-1:] or named
+    if len(found) != 1:
+        raise ValueError(f"it is a {name}, which is not known here as a subclass of {cls.__name__}: import {module}")
+    return found[0]
+
+
 def model_in(cls: Any, plain: Any) -> Any:  # noqa: ANN401 - a model's class, what was decoded
     """The model of what was decoded; raises what validation raises."""
     if not isinstance(plain, dict):
         return _released(cls, plain)
+    cls = class_in(cls, plain)
     if _is_for_validation(cls, plain):
         return _validated_by_name(cls, plain)
     if not MARKS.isdisjoint(plain):

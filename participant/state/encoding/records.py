@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, Union
 import msgspec
 import msgspec.inspect as shape
 
-from participant.state.encoding.exact import LEAVES, SCALARS, record_class, runs_code
+from participant.state.encoding.exact import LEAVES, SCALARS, Choice, record_class, runs_code
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -43,19 +43,30 @@ def parts_of(info: shape.Type) -> Iterator[shape.Type]:
             return
 
 
-def runs_inside(info: shape.Type) -> bool:
-    """Whether a value of the type can hold something whose class runs code when an instance is made."""
-    seen: dict[int, shape.Type] = {}
+def all_inside(info: shape.Type) -> Iterator[shape.Type]:
+    """A type and all types inside it, each once."""
+    seen: set[int] = set()
     waiting = [info]
     while waiting:
         each = waiting.pop()
-        if id(each) in seen:
-            continue
-        seen[id(each)] = each
-        if isinstance(each, shape.StructType | shape.DataclassType) and runs_code(record_class(each)):
-            return True
-        waiting.extend(parts_of(each))
-    return False
+        if id(each) not in seen:
+            seen.add(id(each))
+            yield each
+            waiting.extend(parts_of(each))
+
+
+def holds_choice(info: shape.Type) -> bool:
+    """Whether a value of the type can hold one of a union that msgspec cannot read."""
+    return any(isinstance(each, Choice) for each in all_inside(info))
+
+
+def needs_maker(info: shape.Type) -> bool:
+    """Whether a value of the type can hold a `Choice`, or something whose class runs code when an instance is made."""
+    return any(
+        isinstance(each, Choice)
+        or (isinstance(each, shape.StructType | shape.DataclassType) and runs_code(record_class(each)))
+        for each in all_inside(info)
+    )
 
 
 def declared_type(info: shape.Type) -> Any:  # noqa: ANN401 - a type form; one way out for each kind of type
@@ -83,24 +94,26 @@ def declared_type(info: shape.Type) -> Any:  # noqa: ANN401 - a type form; one w
             return getattr(info, "cls", None) or LEAVES.get(type(info), Any)
 
 
-def maker_of(info: shape.Type, convert: Callable[[Any, Any], Any], encode: Callable[[Any], bytes]) -> Make:
-    """What makes values of a type out of plain data.
+class Makers:
+    """Makes the functions that make values of a type out of plain data.
 
     Args:
-        info: The type.
         convert: Plain data and a type form to a value, as `msgspec.convert` does it; raises `msgspec.ValidationError`.
         encode: Any such value to bytes.
+        new: The data comes from outside, so the classes' own code has its say.
     """
-    return _Makers(convert, encode).of(info)
 
-
-class _Makers:
-    def __init__(self, convert: Callable[[Any, Any], Any], encode: Callable[[Any], bytes]) -> None:
+    def __init__(
+        self, convert: Callable[[Any, Any], Any], encode: Callable[[Any], bytes], *, new: bool = False
+    ) -> None:
         self._convert = convert
         self._encode = encode
+        self._is_new = new
+        self._by_hand = holds_choice if new else needs_maker
         self._made: dict[int, Make] = {}
 
     def of(self, info: shape.Type) -> Make:
+        """The function for a type."""
         key = id(info)
         if key not in self._made:
             # A type may contain itself.
@@ -109,7 +122,7 @@ class _Makers:
         return self._made[key]
 
     def _new(self, info: shape.Type) -> Make:
-        if not runs_inside(info):
+        if not self._by_hand(info):
             declared = declared_type(info)
             return lambda plain: (
                 plain if type(plain) is declared and declared in SCALARS else self._convert(plain, declared)
@@ -117,10 +130,14 @@ class _Makers:
         match info:
             case shape.Metadata():
                 return self.of(info.type)
+            case Choice():
+                from participant.state.encoding.choices import reader_of
+
+                return reader_of(info, self.of)
             case shape.UnionType():
                 # msgspec tells an int from a float by itself, if it sees both.
-                others = tuple(declared_type(option) for option in info.types if not runs_inside(option))
-                makers = [self.of(option) for option in info.types if runs_inside(option)]
+                others = tuple(declared_type(option) for option in info.types if not self._by_hand(option))
+                makers = [self.of(option) for option in info.types if self._by_hand(option)]
                 return self._union([lambda plain: self._convert(plain, Union[others]), *makers] if others else makers)  # noqa: UP007 - of any number
             case shape.ListType() | shape.SetType() | shape.FrozenSetType() | shape.VarTupleType():
                 cls = {shape.ListType: list, shape.SetType: set, shape.FrozenSetType: frozenset}.get(type(info), tuple)
@@ -136,9 +153,8 @@ class _Makers:
                 return lambda plain: {keys(key): values(item) for key, item in _checked(plain, (dict,)).items()}
             case shape.TypedDictType():
                 made = {field.name: self.of(field.type) for field in info.fields}
-                return lambda plain: {
-                    key: made[key](item) for key, item in _checked(plain, (dict,)).items() if key in made
-                }
+                required = [field for field in info.fields if field.required and holds_choice(info)]
+                return lambda plain: {key: made[key](item) for key, item in _with(required, plain) if key in made}
             case shape.StructType() | shape.DataclassType() | shape.NamedTupleType():
                 return self._record(info)
             case _:
@@ -180,6 +196,11 @@ class _Makers:
             for field in info.fields:
                 if field.name not in given:
                     values[field.name] = _default(field)
+            if self._is_new:
+                record = _instance(cls, values)
+                if isinstance(info, shape.DataclassType) and hasattr(cls, "__post_init__"):
+                    record.__post_init__()
+                return record
             record = _instance(cls, values)
             if runs_code(cls):
                 self._put_back(
@@ -225,6 +246,13 @@ def _default(field: shape.Field) -> Any:  # noqa: ANN401 - any value
     if field.required:
         raise msgspec.ValidationError(f"Object missing required field `{field.encode_name}`")
     return field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
+
+
+def _with(required: list[shape.Field], plain: Any) -> Any:  # noqa: ANN401 - plain data, and its items
+    for field in required:
+        if field.name not in _checked(plain, (dict,)):
+            raise msgspec.ValidationError(f"Object missing required field `{field.name}`")
+    return _checked(plain, (dict,)).items()
 
 
 def _checked(plain: Any, kinds: tuple[type, ...]) -> Any:  # noqa: ANN401 - plain data

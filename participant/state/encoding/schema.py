@@ -4,7 +4,7 @@ Whatever is kept or sent goes through here: states, messages, steps' results, an
 
 Rules:
     * A value is savable when its encoding, decoded by the *declared* type, is that value, in type and content. So a lock, a
-      lambda, a subclass, a Counter or a tuple where a dict or a list is declared is refused at the moment it is set or sent,
+      lambda, a dataclass's subclass, a Counter or a tuple where a dict or a list is declared is refused at the moment it is set or sent,
       with agent, key path and type; nothing is found out at a restore. Some values become the declared type: an int where a
       float or a Decimal is declared, a StrEnum where text is, and an IntEnum where a number is.
     * For most values their types alone prove it (`exact.sure_of`). The others are decoded and compared (`exact.difference`).
@@ -27,21 +27,26 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 import msgspec.inspect
 
+from participant.state.encoding.choices import Namers, meant_by, unchanged
+from participant.state.encoding.describing import described, native
 from participant.state.encoding.exact import (
     LEAVES,
     NOT_SET,
+    Choice,
     Difference,
+    class_of_option,
     difference,
     may_become,
     record_class,
     step_into,
     sure_of,
 )
-from participant.state.encoding.from_json import json_decoder, validated
+from participant.state.encoding.from_json import converted, json_decoder, parsed, validated
+from participant.state.encoding.message_id import PrintedId
 from participant.state.encoding.models import is_pydantic, model_in, model_out
 from participant.state.encoding.protobuf import is_protobuf, protobuf_in, protobuf_out, protobuf_to_json
-from participant.state.encoding.records import maker_of, parts_of, runs_inside
-from participant.state.encoding.unknown_fields import UnknownField, listed, unknown_fields
+from participant.state.encoding.records import Makers, holds_choice, needs_maker, parts_of
+from participant.state.encoding.unknown_fields import UnknownField, listed, name_of, unknown_fields
 from participant.state.warn_once import warn_once
 from protocol.epochs.contents import decode_value
 from protocol.errors import Unsavable, describe
@@ -83,6 +88,10 @@ def _hook_out(value: Any) -> Any:  # noqa: ANN401 - msgspec's hook takes and giv
         return model_out(value)
     if arrays.library_of(type(value)):
         return arrays.written(value)
+    if type(value) is PrintedId:
+        return bytes(value)
+    if may_become(value, str):
+        return str.__str__(value)
     if is_protobuf(type(value)):
         return protobuf_out(value)
     raise NotImplementedError(f"objects of type {type_name(value)} have no schema")
@@ -111,6 +120,10 @@ def copy_of_plain(plain: Any) -> Any:  # noqa: ANN401 - what the encoder takes
 def _convert(plain: Any, declared: Any) -> Any:  # noqa: ANN401 - plain data, a type form
     # Text is none of ours where bytes are declared: released versions dumped pydantic's bytes as text.
     return msgspec.convert(plain, declared, builtin_types=(bytes,), dec_hook=_hook_in)
+
+
+def _validated(plain: Any, declared: Any) -> Any:  # noqa: ANN401 - plain data, a type form
+    return msgspec.convert(plain, declared, builtin_types=(bytes,), dec_hook=validated)
 
 
 def encode(value: Any, hook: Callable[[Any], Any] = _hook_out) -> bytes:  # noqa: ANN401 - any value
@@ -170,6 +183,7 @@ class Schema:
     __slots__ = (
         "_depth_known",
         "_encode",
+        "_has_choices",
         "_has_models",
         "_has_records",
         "_loose",
@@ -181,14 +195,23 @@ class Schema:
         "info",
         "kind",
         "plain",
+        "to_compare",
+        "to_plain",
         "write",
     )
 
-    def __init__(self, declared: Any) -> None:  # noqa: ANN401 - a type form: no narrower annotation exists in 3.11
+    def __init__(self, declared: Any, *, choices: bool = True) -> None:  # noqa: ANN401 - a type form: no narrower annotation exists in 3.11
         self.declared = Any if declared is object else declared
         try:
-            self.info = msgspec.inspect.type_info(self.declared)
-            self._native = msgspec.msgpack.Decoder(self.declared, dec_hook=_hook_in, ext_hook=arrays.read).decode
+            self.info = (described if choices else native)(self.declared)
+            self._has_choices = holds_choice(self.info)
+            if not self._has_choices:
+                self._native = msgspec.msgpack.Decoder(self.declared, dec_hook=_hook_in, ext_hook=arrays.read).decode
+            maker = Makers(_convert, encode if self._has_choices else ENCODER.encode).of
+            self.to_plain = to_plain = Namers(maker, copy_of_plain).of(self.info)
+            """What the encoder takes for a value: the same with the names of classes, where the type does not tell them."""
+            self.to_compare = Namers(maker, copy_of_plain, trusting=True).of(self.info)
+            """The same with fewer checks, to see whether a value has changed."""
         except (TypeError, NameError) as error:
             raise TypeError(f"{declared!r} cannot be declared as state or message: {error}") from None
         survey = _Survey()
@@ -203,15 +226,21 @@ class Schema:
         self._has_records = survey.records
         self._encode = arrays.encoded if arrays.library_of(self.declared) else ENCODER.encode
         self._sure = sure_of(self.info)
-        self._make = maker_of(self.info, _convert, ENCODER.encode) if runs_inside(self.info) else None
+        self._make = maker(self.info) if needs_maker(self.info) else None
         self.write: Callable[[Any], bytes] = encode if survey.moments or survey.loose else ENCODER.encode
         """The encoding of a value that was checked."""
-        self.decode: Callable[[Any], Any] = self._native
+        if to_plain is not unchanged:
+            write = self.write
+            self._encode = lambda value: ENCODER.encode(to_plain(value))
+            self.write = lambda value: write(to_plain(value))
+        self.decode: Callable[[Any], Any]
         """bytes -> a new value; raises msgspec.MsgspecError, ValueError, UnicodeDecodeError or RecursionError."""
         if self._make is not None:
             self.decode = lambda data: self.from_plain(_decode_plain(data))
         elif survey.moments:
             self.decode = self._decode_moments
+        else:
+            self.decode = self._native
 
     def _decode_moments(self, data: Any) -> Any:  # noqa: ANN401 - bytes-like; any value
         """The native decoder knows no times in other zones than UTC where one is declared."""
@@ -250,15 +279,11 @@ class Schema:
     def _unread(self, data: bytes, value: Any) -> Sequence[UnknownField]:  # noqa: ANN401 - of the declared type
         try:
             # Mostly the same code wrote it, and would write it so again.
-            if not self._has_records or ENCODER.encode(value) == data:
+            if not self._has_records or ENCODER.encode(self.to_compare(value)) == data:
                 return ()
         except Exception:  # noqa: BLE001, S110 - only `encode` takes all times; the walk needs no encoding
             pass
         return unknown_fields(decode_value(data, self.shown), self.info)
-
-    def to_plain(self, value: Any) -> Any:  # noqa: ANN401 - of the declared type
-        """What the encoder takes for a value."""
-        return value
 
     def from_plain(self, plain: Any) -> Any:  # noqa: ANN401 - plain data, a value of the declared type
         """A value out of what its encoding holds as plain data; raises as `decode` does."""
@@ -268,7 +293,7 @@ class Schema:
 
     def plain_encoding(self, value: Any, data: bytes) -> bytes:  # noqa: ANN401 - of the declared type
         """The encoding of the plain data that a value becomes for who does not know its class; `data` is its own."""
-        return encode(value, _released_hook) if self._has_models else data
+        return encode(value, _released_hook) if self._has_models or self._has_choices else data
 
     def construct(self, data: bytes) -> Any:  # noqa: ANN401 - a value of the declared type
         """A new value out of plain data that somebody outside gives: its class's own code has a say, as it has when one is made.
@@ -278,7 +303,11 @@ class Schema:
         """
         plain = _decode_plain(data)
         self._pass_over(plain, None)
-        return msgspec.convert(plain, self.declared, builtin_types=(bytes,), dec_hook=validated)
+        return (
+            Makers(_validated, encode, new=True).of(self.info)(plain)
+            if self._has_choices
+            else _validated(plain, self.declared)
+        )
 
     def is_encoding_of(self, data: bytes, value: Any) -> bool:  # noqa: ANN401 - of the declared type
         """Whether bytes are read as this value, though `encode` may give others."""
@@ -298,6 +327,8 @@ class Schema:
             ValueError: It is not JSON, does not fit the type, or has a misspelt field.
         """
         self._pass_over(msgspec.json.decode(text), ignored)
+        if self._has_choices:
+            return Makers(converted, encode, new=True).of(self.info)(parsed(text))
         return json_decoder(self.declared, has_models=self._has_models)(text)
 
     def _pass_over(self, plain: Any, ignored: list[str] | None) -> None:  # noqa: ANN401 - plain data
@@ -335,8 +366,10 @@ class Schema:
             return value
         if self.plain is float and given is int and INT_MIN <= value <= INT_MAX and float(value) == value:
             return float(value)
+        if given is PrintedId and self.plain is bytes:
+            return bytes(value)
         if may_become(value, self.plain):
-            return self.check_plain(value.value, agent, path)
+            return self.check_plain(value.value if isinstance(value, enum.Enum) else str.__str__(value), agent, path)
         raise Unsavable(agent, path, type_name(value), f"the declared type is {self.shown}{_advice(value)}")
 
     def encode(self, value: Any, agent: str, path: str) -> bytes:  # noqa: ANN401 - of the declared type
@@ -375,7 +408,7 @@ class Schema:
     def _encode_and_compare(self, value: Any, agent: str, path: str) -> bytes:  # noqa: ANN401 - of the declared type
         converted: list[Difference] = []
         try:
-            data = encode(value)
+            data = encode(self.to_plain(value))
             found = difference(value, self.decode(data), path, converted)
         except Exception as error:  # noqa: BLE001 - as above
             problem = _Walk(agent).look(value, self.info, path, 0)
@@ -431,10 +464,6 @@ class _Survey:
             if is_protobuf(info.cls):
                 self.models = True
                 return False
-            if not is_pydantic(info.cls):
-                raise TypeError(
-                    f"{info.cls.__qualname__} has no schema: make it a dataclass, a msgspec Struct or a pydantic model"
-                )
             self.models = self.records = True
             self.loose = True
             return False
@@ -554,7 +583,16 @@ class _Walk:
         path: str,
         depth: int,
     ) -> Unsavable | None:
-        problems = [self.look(value, option, path, depth) for option in info.types]
+        options = info.types
+        if isinstance(info, Choice):
+            with contextlib.suppress(Exception):
+                Namers(Makers(_convert, encode).of, copy_of_plain).of(info)(value)
+                if not any(class_of_option(option) is type(value) for option in options):
+                    return None
+            options = tuple(meant_by(value, info))
+            if not options:
+                return self._bad(value, path, f"it is none of {listed(list(map(name_of, info.types)))}{_advice(value)}")
+        problems = [self.look(value, option, path, depth) for option in options]
         found = [problem for problem in problems if problem is not None]
         if len(found) < len(problems):
             return None
@@ -640,7 +678,7 @@ class _Walk:
             return self._bad(value, path, "it does not fit into 64 bits")
         try:
             schema = Schema(declared)
-            found = difference(value, schema.decode(encode(value)), path, [])
+            found = difference(value, schema.decode(encode(schema.to_plain(value))), path, [])
         except Exception as error:  # noqa: BLE001 - see Schema.encode
             reason = describe(error)
             if declared is not Any and type(value) is not declared:

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, Union, get_
 
 import msgspec.inspect as shape
 
-from participant.state.encoding.exact import LEAVES, step_into
-from participant.state.encoding.model_fields import TYPE
-from participant.state.encoding.models import MARKS, aliases_of, computed_names, is_pydantic, rewrites_input
+from participant.state.encoding.exact import LEAVES, Choice, record_class, step_into
+from participant.state.encoding.model_fields import TYPE, VALUE
+from participant.state.encoding.models import MARKS, aliases_of, class_in, computed_names, is_pydantic, rewrites_input
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -85,6 +85,10 @@ def unknown_fields(plain: Any, info: shape.Type, path: str = "") -> list[Unknown
     match info:
         case shape.Metadata():
             return unknown_fields(plain, info.type, path)
+        case Choice() if isinstance(plain, dict) and TYPE in plain:
+            named = (option for option in info.types if name_of(option) == plain[TYPE])
+            rest = {key: item for key, item in plain.items() if key != TYPE}
+            return unknown_fields(rest.get(VALUE, rest), next(named, shape.AnyType()), path)
         case shape.UnionType():
             options = [unknown_fields(plain, option, path) for option in info.types if _may_be(plain, option)]
             return min(options, key=len, default=[])
@@ -100,20 +104,43 @@ def unknown_fields(plain: Any, info: shape.Type, path: str = "") -> list[Unknown
         case shape.StructType() | shape.DataclassType() | shape.TypedDictType() if isinstance(plain, dict):
             fields = {field.encode_name: field.type for field in info.fields}
             left_out = [name for name in fields if name not in plain]
-            unread = (key for key in plain if key not in fields and key != getattr(info, "tag_field", None))
+            # A union may have shrunk to this one of its members.
+            marks = (getattr(info, "tag_field", None), TYPE if plain.get(TYPE) == name_of(info) else None)
+            unread = (key for key in plain if key not in fields and key not in marks)
             here = [UnknownField(path, str(key), fields, left_out) for key in unread]
             inside = ((item, fields[key], step_into(path, key)) for key, item in plain.items() if key in fields)
         case shape.CustomType() if is_pydantic(info.cls) and isinstance(plain, dict):
-            return _unknown_to_model(plain, info.cls, path)
+            return _unknown_to_model(plain, class_in(info.cls, plain), path)
         case _:
             return []
     return here + [found for item, kind, where in inside for found in unknown_fields(item, kind, where)]
+
+
+def name_of(info: shape.Type) -> str:
+    """The name under which a member of a union is written: ``Said``, ``date``, ``list[Said]``."""
+    if hasattr(info, "cls"):
+        return str(record_class(info).__name__)
+    name = type(info).__name__.removesuffix("Type").removeprefix("Var").lower()
+    inside = [getattr(info, each) for each in ("key_type", "item_type", "value_type") if hasattr(info, each)]
+    inside += getattr(info, "item_types", ())
+    # A union inside is not spelt out, since it may get more members.
+    names = ["..." if isinstance(each, shape.UnionType) else name_of(each) for each in inside]
+    return f"{name}[{', '.join(names)}]" if names else name
 
 
 def _may_be(plain: Any, option: shape.Type) -> bool:  # noqa: ANN401 - plain data
     """Whether a choice may be meant: a tag decides, if it has one."""
     if isinstance(option, _LEAVES):
         return not isinstance(plain, dict | list)
+    if isinstance(plain, dict):
+        if hasattr(option, "item_type") or hasattr(option, "item_types"):
+            return False
+        for field in getattr(option, "fields", ()):
+            if field.encode_name not in plain:
+                if field.required:
+                    return False
+            elif isinstance(field.type, shape.LiteralType) and plain[field.encode_name] not in field.type.values:
+                return False
     tag = getattr(option, "tag", None)
     return tag is None or not isinstance(plain, dict) or plain.get(getattr(option, "tag_field", None)) == tag
 

@@ -147,7 +147,7 @@ def test_a_model_that_makes_its_private_attributes_itself():
     assert (copy.name, copy._connection()) == ("b", "b")
 
 
-def test_a_subclass_in_a_model_is_refused_by_name():
+def test_a_subclass_in_a_model_keeps_its_class():
     class Tool(pydantic.BaseModel):
         name: str
 
@@ -157,8 +157,8 @@ def test_a_subclass_in_a_model_is_refused_by_name():
     class Plan(pydantic.BaseModel):
         tools: list[Tool]
 
-    with pytest.raises(Unsavable, match=r"x\.tools\[1\] of type .*Search .*come back as .*Tool"):
-        Schema(Plan).encode(Plan(tools=[Tool(name="a"), Search(name="b", site="c")]), "a/b", "x")
+    plan = Plan(tools=[Tool(name="a"), Search(name="b", site="c")])
+    assert again(plan) == plan
 
 
 # --- times ------------------------------------------------------------------------------------------------------------

@@ -1,0 +1,129 @@
+"""Results of steps whose functions do not say what they return, such as a lambda around a model's client. Pure.
+
+Plain data needs no type. A result that holds dataclasses, Structs or pydantic models is recorded with the type that it has.
+Its classes are looked up in modules that are loaded already: nothing is imported by a path.
+"""
+
+# ruff: noqa: ANN401 - any results, and type forms
+
+from __future__ import annotations
+
+import collections.abc
+import inspect
+import sys
+from functools import reduce
+from typing import TYPE_CHECKING, Any, Final, Union
+
+import msgspec
+
+from participant.agents.calls.answer_types import returned_by, schema_of
+from participant.agents.message_types import is_message_type
+from participant.state.encoding.exact import LEAVES, is_plain
+from participant.state.encoding.lenient import encode_equal
+from participant.state.encoding.schema import ENCODER, PLAIN_TYPES, Schema
+from protocol.errors import Unsavable
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+_MARK: Final = b"\x82" + ENCODER.encode("__result_type__")
+"""How a result with its type begins: a map of two entries."""
+_VALUE: Final = ENCODER.encode("__value__")
+_STANDARD: Final[dict[str, Any]] = {"Any": Any, "Union": Union, "list": list, "dict": dict, "tuple": tuple} | {
+    cls.__name__: cls for cls in LEAVES.values()
+}
+_split: Final = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
+
+
+def encode_unannotated(value: Any, agent: str, what: str) -> bytes:
+    """Encode a result for which no type is declared.
+
+    Raises:
+        Unsavable: It would not come back as it is.
+    """
+    try:
+        data = encode_equal(schema_of(Any), value, agent, what)
+        if not data.startswith(_MARK):
+            return data
+        tree = ENCODER.encode(["Any"])  # plain data never chooses a class, whatever its keys are
+    except Unsavable as refusal:
+        try:
+            tree = ENCODER.encode(_tree(value))
+            schema = _schema_named(tree)
+        except (TypeError, ValueError, RecursionError):
+            raise refusal from None
+        if b":" not in tree:
+            raise
+        data = encode_equal(schema, value, agent, what)
+    return _MARK + tree + _VALUE + data
+
+
+def read_result(schema: Schema, data: bytes) -> Any:
+    """A recorded result. If its function has got an annotation since, that counts. Raises as `Schema.read` does."""
+    if not data.startswith(_MARK):
+        return schema.read(data)
+    tree, value = map(bytes, _split(data).values())
+    return (_schema_named(tree) if schema.declared is Any else schema).read(value)
+
+
+def _tree(value: Any) -> list[Any]:
+    """A value's type: ``["list", ["Union", ["shop:Order"]]]``."""
+    cls = type(value)
+    if is_message_type(cls):
+        return [f"{cls.__module__}:{cls.__qualname__}"]
+    if cls is tuple and value:
+        return ["tuple", *map(_tree, value)]
+    if cls in {list, dict} and is_plain(value):
+        return [cls.__name__]
+    if cls is list:
+        return ["list", _union(value)]
+    if cls is dict:
+        return ["dict", _union(value), _union(value.values())]
+    return [cls.__name__ if cls in LEAVES.values() else "Any"]
+
+
+def _union(values: Iterable[Any]) -> list[Any]:
+    return ["Union", *{str(tree): tree for tree in map(_tree, values)}.values()]
+
+
+def _schema_named(tree: bytes) -> Schema:
+    return schema_of(_type(msgspec.msgpack.decode(tree)))
+
+
+def _type(tree: list[Any]) -> Any:
+    name, *arguments = tree
+    if name in _STANDARD:
+        return _STANDARD[name][tuple(map(_type, arguments))] if arguments else _STANDARD[name]
+    module, _, path = name.partition(":")
+    found: Any = reduce(
+        lambda holder, part: getattr(holder, "__dict__", {}).get(part), path.split("."), sys.modules.get(module)
+    )
+    if not is_message_type(found):
+        raise ValueError(
+            f"it holds a {path}, which is not known here: import {module}, or annotate the step's function"
+        )
+    return found
+
+
+def unsavable_class(function: Callable[..., Any]) -> Any:
+    """The class that a function says it returns, if no instance of it can be saved; else `Any`.
+
+    For functions whose other annotations name what is not there at run time.
+    """
+    try:
+        cls = returned_by(function)
+    except Exception:  # noqa: BLE001 - an annotation is the user's code
+        return Any
+    if (
+        not inspect.isclass(cls)
+        or cls is object
+        or any(issubclass(cls, each) for each in (*PLAIN_TYPES, list, dict, tuple, set))
+    ):
+        return Any
+    if inspect.isabstract(cls) or getattr(cls, "_is_protocol", False) or cls.__module__ == collections.abc.__name__:
+        return Any
+    try:
+        Schema(cls)
+    except TypeError:
+        return cls
+    return Any
