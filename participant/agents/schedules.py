@@ -21,6 +21,8 @@ DELAY_SECONDS_MAX: Final = 100 * 366 * 24 * 3600
 
 _1970: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _PERIOD_NS_MIN: Final = 1_000_000
+_CORRECTION_NS: Final = 3 * 3600 * NS_PER_SECOND
+"""A clock that was set back by more than this had been wrong, so a cron expression does not wait for it."""
 _CRON_FIELDS: Final = 5
 _NICKNAMES: Final = {
     "@hourly": "0 * * * *",
@@ -81,6 +83,12 @@ def read_schedule(schedule: float | str | timedelta, zone: str | tzinfo) -> Sche
             "hour, day, month, day of the week), such as '0 9 * * 1-5'"
         )
     return period, ""
+
+
+def this_time(schedule: Schedule, planned: int, now: int) -> int:
+    """When the message of a tick comes. A tick is early if the clock was set back, or the agent has moved."""
+    waits = isinstance(schedule[0], str) and planned - now <= _CORRECTION_NS
+    return planned if waits else min(planned, now)
 
 
 def next_time(schedule: Schedule, last: int, now: int) -> int:

@@ -16,7 +16,7 @@ from bisect import bisect_left, insort
 from typing import TYPE_CHECKING, Final, TypeAlias, cast
 
 from participant.agents.failures.retries import Fired
-from participant.agents.schedules import next_time
+from participant.agents.schedules import next_time, this_time
 from protocol.envelope import Envelope, Timer
 
 if TYPE_CHECKING:
@@ -141,9 +141,11 @@ def tick(_agent: object, context: Context, _message: None) -> None:
     timer = due.timer
     assert timer is not None, "only a timer has a schedule"
     assert timer.schedule is not None, "the host has looked"
-    following = next_time(timer.schedule, timer.at, context.wall())
+    now = context.wall()
+    at = this_time(timer.schedule, timer.at, now)
+    following = next_time(timer.schedule, at, now)
     content = due.type, due.version, due.body
-    context.set_timer(0, content, Timer(timer.key, timer.at, of_tick=True))
+    context.set_timer(0, content, Timer(timer.key, at, of_tick=True))
     context.set_timer(0, content, Timer(timer.key, following, timer.schedule, of_tick=True))
 
 

@@ -71,9 +71,8 @@ def _turn(number: int, record: TurnRecord) -> dict[str, Any]:
             for delay, message in timers
             if message.type != CANCEL_TIMER_TYPE
         ],
-        "cancelled_timers": [
-            key_of(message) for _, message in timers if message.type == CANCEL_TIMER_TYPE
-        ],  # their keys
+        # keys that it gave to ctx.cancel_timer
+        "cancelled_timers": [key_of(message) for _, message in timers if message.type == CANCEL_TIMER_TYPE],
         "outputs": [  # that it gave to sinks
             {"id": identity.hex(), "sink": sink, "payload": _shown(payload)}
             for identity, sink, payload in record.outputs

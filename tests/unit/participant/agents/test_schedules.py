@@ -5,7 +5,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from participant.agents.schedules import duration_ns, moment_ns, next_time, read_schedule
+from participant.agents.schedules import duration_ns, moment_ns, next_time, read_schedule, this_time
 
 BERLIN = ZoneInfo("Europe/Berlin")
 
@@ -38,6 +38,13 @@ def test_a_daily_time_comes_once_a_day_and_an_hourly_one_each_hour_when_the_cloc
 def test_a_tick_that_comes_early_does_not_name_its_own_time_again():
     nine = moment_ns(datetime(2027, 1, 1, 9, tzinfo=UTC), 0)
     assert next_time(("0 9 * * *", "UTC"), nine, nine - 10**9) == nine + 86_400 * 10**9
+
+
+@pytest.mark.parametrize(("schedule", "hours", "waits"), [("@daily", 1, True), ("@daily", 9, False), ("1s", 1, False)])
+def test_only_a_cron_expression_waits_for_a_clock_that_was_set_back_and_not_for_long(schedule, hours, waits):
+    planned = 10**18
+    now = planned - hours * 3600 * 10**9
+    assert this_time(read_schedule(schedule, "UTC"), planned, now) == (planned if waits else now)
 
 
 @pytest.mark.parametrize("duration", [1800, 1800.0, "30m", timedelta(minutes=30)])
