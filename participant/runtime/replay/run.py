@@ -128,6 +128,8 @@ class Run:
         self.follows = False
         """The handler has come here through a commit, and not from its top."""
         self.has_threads = False
+        self.last_call = b""
+        """The id of the newest request to another agent, also of one that was sent inside a step."""
         self.commits = False
         """The turn is ending with `Context.commit`."""
         self.inner: dict[Context, Callable[[], None]] = {}

@@ -225,6 +225,19 @@ class StepCaller:
             return finished_of(entry)
         return await self._attempts(agent, context, call, token, entry.claim_id, _LONG_AGO)
 
+    async def call_again(self, context: Context, call: StepCall, token: str) -> None:
+        """Run the function of a step that has its result, for the calls that it makes. The recorded result stands."""
+        try:
+            with InnerSteps(context, call, token, self.inner) as inner, StepSource():
+                await self._limited(call, call.function, call.arguments, self._keywords(call, token), None, inner)
+        except Parking:
+            raise
+        except Exception as error:  # noqa: BLE001 - the user's code
+            log.warning(
+                "agent %s: step %s has run again for the calls that a rollback has undone, and some may be missing: %s",
+                context.self_id, call.name, describe(error),
+            )  # fmt: skip
+
     async def _is_new(self, token: str) -> bool:
         return await self._ledger.ask(lambda: self._ledger.backend.entry(token)) is None
 
@@ -268,7 +281,7 @@ class StepCaller:
             except Exception as error:  # noqa: BLE001 - the user's code, or what it calls
                 failure = error
             else:
-                return await self._record(agent, call, token, claim_id, value)
+                return await self._record(agent, call, token, claim_id, value, "" if inner is None else inner.note)
             finally:
                 self.calling.discard(token)
             if attempt >= call.retry.attempts or token in self.elsewhere:
@@ -322,14 +335,16 @@ class StepCaller:
         again = await self._ledger.ask(lambda: self._ledger.backend.claim(entry, self._ledger.fence()))
         return entry.claim_id if isinstance(again, Claimed) else None
 
-    async def _record(self, agent: str, call: StepCall, token: str, claim_id: bytes, value: object) -> FinishedStep:
+    async def _record(
+        self, agent: str, call: StepCall, token: str, claim_id: bytes, value: object, note: str = ""
+    ) -> FinishedStep:
         try:
             data = encode_result(call.result, value, agent, call.name, call.codec)
         except Unsavable as error:
             # The step has happened, so it must not be done again. This error is its end.
             return await self._end(token, claim_id, State.FAILED, reason=f"{DONE_BUT}{error}")
         self.counts["steps_done"] += 1
-        return await self._end(token, claim_id, State.DONE, result=data)
+        return await self._end(token, claim_id, State.DONE, result=data, reason=note)
 
     async def _reconcile(
         self, agent: str, context: Context, call: StepCall, token: str, before: bytes, what: str

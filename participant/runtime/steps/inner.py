@@ -1,17 +1,26 @@
-"""Begins and ends the context of a step's function. `participant.agents.inner` has the rules."""
+"""Begins and ends the context of a step's function. `participant.agents.inner` has the rules.
+
+A rollback undoes what a called agent has done, but not the end of the step that has called it. So that end names the
+step's last call. If the turn's journal lacks this call, the function runs once more, and makes its calls again.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Self, cast
+from typing import TYPE_CHECKING, Final, Self, cast
 
 from participant.agents.inner import InnerContext
+from participant.effects.entries import State
 from participant.runtime.replay.run import is_busy, run_of
+from protocol.calls import CALL
 
 if TYPE_CHECKING:
     from participant.agents.context import Context
     from participant.agents.host import AgentHost
     from participant.agents.steps.rules import StepCall
+    from protocol.epochs.journal import FinishedStep
+
+_LAST_CALL: Final = "its last call was "
 
 
 class InnerSteps:
@@ -55,6 +64,12 @@ class InnerSteps:
         finally:
             self._end()
 
+    @property
+    def note(self) -> str:
+        """For the ``reason`` of the step's result."""
+        last = run_of(self.context).last_call if self.used else b""
+        return f"{_LAST_CALL}{last.hex()}" if last else ""
+
     def cut_off(self) -> None:
         """The turn, or the step around this one, is over."""
         self._cut_off = True
@@ -85,6 +100,17 @@ class InnerSteps:
         cast("AgentHost", context.host).end_calls(context, done=False)
         if context.calls is not None and outer.calls is not None:
             outer.calls.tokens.update(context.calls.tokens)
+
+
+def misses_calls(context: Context, finished: FinishedStep, *, taken_over: bool) -> bool:
+    """Whether a rollback has undone calls of a step that has its result. `taken_over`: an undone turn has made the step."""
+    if finished.state != State.DONE or not finished.reason.startswith(_LAST_CALL):
+        return False
+    last = run_of(context).last_call = bytes.fromhex(finished.reason.removeprefix(_LAST_CALL))
+    journal = cast("AgentHost", context.host).journals.get(context.turn_id, {})
+    if finished.position in journal or not (taken_over or finished.message_id == context.turn_id):
+        return False
+    return not any(kind == CALL and key == last for kind, _, _, key in reversed(journal))
 
 
 def only_waits(context: Context) -> bool:

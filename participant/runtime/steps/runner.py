@@ -37,7 +37,7 @@ from participant.effects.undone import History
 from participant.runtime.base.part import Part
 from participant.runtime.replay.run import Begun, Run, is_busy, run_of
 from participant.runtime.steps.attempts import NameTaken, StepCaller, name_of
-from participant.runtime.steps.inner import only_waits
+from participant.runtime.steps.inner import misses_calls, only_waits
 from participant.runtime.steps.ledger_client import LedgerClient, LedgerListener
 from participant.runtime.steps.left_over import LEFT_OVER, LeftOver
 from participant.runtime.steps.places import Places
@@ -492,6 +492,9 @@ class StepRunner(Part):
                     finished = None
             if finished.intent != call.intent:
                 await self._accept_divergence(context, calls, call, token, finished.shown, begun)
+            if finished.reason and misses_calls(context, finished, taken_over=token != call.place):
+                call.inside = self._inside(host, context, call, token)
+                await asyncio.get_running_loop().create_task(self._caller.call_again(context, call, token))
             calls.result_bytes += len(finished.result)
             if calls.result_bytes > TURN_RESULTS_BYTES_MAX:
                 raise LimitExceeded(

@@ -331,6 +331,7 @@ class CallRunner:
             # The request is sent all the same: the other agent may have begun on it before a rollback, and may tidy up.
             self._cancel_calls(caller.host, [caller.entry(name, identity)])
             await run.hold(begun)
+        run.last_call = identity
         run.raise_recorded(begun)
         note = decode_note(caller.entry(name, identity).result)
         if not note.error and note.answer is None:

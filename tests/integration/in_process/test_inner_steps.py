@@ -59,9 +59,9 @@ async def test_sub_agents_side_by_side_go_on_where_they_were(tmp_path, how):
         both = ["paid same", "noted same"]
         assert cluster[W].results == [str(([[*both, ""], [*both, "yes"]], *both))]
         assert (len(World.done), World.done.count("same"), len(set(World.tokens))) == (5, 3, 5)
-        assert sorted(World.seen) == ["quick", "slow", "slow"]
-        # A rollback undoes a call, and a finished step does not make it again.
-        assert len(cluster["desk/d"].got) == (2 if how == "to the start" else 3)
+        # A finished step runs again only for calls that a rollback has undone.
+        assert (World.seen.count("quick"), World.seen.count("slow")) == (2 if how == "to the start" else 1, 2)
+        assert cluster["desk/d"].got == ["same"] * 3
         assert await still_open(cluster) == []
 
 
@@ -102,6 +102,28 @@ async def test_a_step_that_runs_again_sees_its_races_and_errors_as_before(tmp_pa
         assert (World.done, cluster[W].results) == (["refused", "['caught', 'late']"], ["yes"])
         assert World.seen[0] == World.seen[1]
         assert await still_open(cluster) == []
+
+
+async def test_a_call_deep_inside_finished_steps_is_made_again_after_a_rollback_and_their_results_stand(tmp_path):
+    async def tool():
+        await current().call("desk/d", Note(await current().step(pay, "once")))
+
+    async def middle():
+        await current().step(tool, idempotent=True)
+        World.seen.append("runs")
+        return len(World.seen)
+
+    async def body(_agent, ctx):
+        first = await ctx.step(middle, idempotent=True, key="k")
+        await ctx.commit()
+        return first, await ctx.step(middle, idempotent=True, key="k")
+
+    async with cluster_of(body, tmp_path) as cluster:
+        start = await cluster.epoch()
+        await cluster.send(W, Go())
+        await cluster.idle()
+        await interrupt(cluster, "to the start", start)
+        assert (cluster["desk/d"].got, World.done, cluster[W].results) == (["paid once"], ["once"], ["(1, 1)"])
 
 
 @pytest.mark.parametrize("by", ["step", "turn", "person"])
