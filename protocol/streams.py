@@ -9,6 +9,9 @@ ITEM: Final = "item"
 RESTARTED: Final = "restarted"
 MISSED: Final = "missed"
 
+PAGES_PER_SECOND: Final = 250
+_BURST_SECONDS: Final = 0.1
+
 NOWHERE: Final = "0-0"
 """The place of a listener that has no item."""
 EVENT_ID: Final = re.compile(r"([0-9a-z.]{1,80})-([0-9]{1,18})")
@@ -29,3 +32,19 @@ def place_of(last_id: str) -> tuple[str, int]:
     if found is None:
         raise ValueError(f"{last_id[:60]!a} is no id of an event in a stream")
     return found[1], int(found[2])
+
+
+class Pace:
+    """Spreads the requests with which one process asks for pages of streams.
+
+    A few listeners ask at once. With hundreds, each waits its turn and then gets several items in one page. Otherwise
+    their requests, and above all their retries during an election, could keep a leader from its own work.
+    """
+
+    def __init__(self) -> None:
+        self._free_at = 0.0
+
+    def wait(self, now: float) -> float:
+        """Seconds until one more request may leave."""
+        self._free_at = max(self._free_at, now - _BURST_SECONDS) + 1 / PAGES_PER_SECOND
+        return max(0.0, self._free_at - now)

@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import msgspec
 
 from participant.agents.calls.answer_types import encode_answer
+from protocol.errors import Unsavable
 from protocol.limits import STREAM_BYTES_MAX, STREAM_ITEM_BYTES_MAX
 from protocol.plain import Plain
 from protocol.streams import ITEM, MISSED, NOWHERE, RESTARTED, event_id, place_of
@@ -144,7 +145,12 @@ def encode_item(item: object, agent: str) -> tuple[str, bytes]:
     Raises:
         Unsavable: It would not come back as it is.
     """
-    name, value = encode_answer(item, Any, agent)
+    try:
+        name, value = encode_answer(item, Any, agent)
+    except Unsavable as error:
+        raise Unsavable(
+            agent, error.path.replace("answer", "streamed item", 1), error.type_name, error.problem
+        ) from None
     if name.count("[") == 1 and name != '["Any"]' and (name in STREAMED_TYPES or len(STREAMED_TYPES) < _TYPES_MAX):
         STREAMED_TYPES[name] = type(item)
     return name, value if len(value) <= STREAM_ITEM_BYTES_MAX else b""

@@ -21,13 +21,14 @@ from coordinator.runtime.http.errors import ApiError, error_answer, json_answer,
 from coordinator.runtime.http.event_stream import KEEPALIVE_SECONDS, events_response, write_events
 from coordinator.runtime.participants.stream_readers import StreamReader
 from protocol.control.operator_requests import Listener
-from protocol.streams import EVENT_ID
+from protocol.streams import EVENT_ID, Pace
 
 if TYPE_CHECKING:
     from coordinator.runtime.api.replies import ReplyRequests
     from coordinator.runtime.api.running import RunningCoordinator
     from coordinator.runtime.participants.stream_readers import Events
 
+PAGES_WAITING_MAX: Final = 4_096
 _END: Final = "end"
 """Id of the last event. A browser comes back with it, and is told that there is no more."""
 _LOOK_SECONDS: Final = 1.0
@@ -47,6 +48,8 @@ class StreamRequests:
     def __init__(self, service: RunningCoordinator, replies: ReplyRequests) -> None:
         self._service = service
         self._replies = replies
+        self._pages = 0
+        self._pace = Pace()
         self._readers: dict[int, StreamReader] = {}
 
     async def by_token(self, request: web.Request) -> web.StreamResponse:
@@ -88,9 +91,16 @@ class StreamRequests:
         call, after = _Call(agent, message, query_flag(request, "raw")), last_id(request)
         if after == _END:
             return web.Response(status=204)
-        with self._replies.room():
-            if wait is not None:
+        if wait is not None:
+            if self._pages >= PAGES_WAITING_MAX:
+                text = f"{PAGES_WAITING_MAX} clients wait for pages of streams"
+                raise ApiError(429, "overloaded", text, "try again", headers={"Retry-After": "1"})
+            self._pages += 1
+            try:
                 return await self._page(request, call, after, wait)
+            finally:
+                self._pages -= 1
+        with self._replies.room():
             first = await self._page_or_error(request, call, after, 0)
             if first.status == 404:
                 return first
@@ -156,6 +166,8 @@ class StreamRequests:
     async def _page(self, request: web.Request, call: _Call, after: str, seconds: float) -> web.Response:
         """The next events, once there are some or the time is up. The reply is not among them."""
         if not self._service.leads:
+            if pause := self._pace.wait(asyncio.get_running_loop().time()):
+                await asyncio.sleep(pause)
             path = f"/v1/agents/{quote(call.agent, safe='')}/streams/{call.message}"
             query = f"wait={round(seconds * 1000)}ms&after={after}&raw={call.raw:d}"
             return await self._of_leader(request, f"{path}?{query}", seconds)

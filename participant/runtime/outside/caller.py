@@ -27,6 +27,7 @@ from participant.state.fields import TURN_CONTEXT
 from protocol.calls import ANSWERED, CANCELLED, ELSEWHERE, FAILED, NO_REPLY, PENDING, decode_answer
 from protocol.errors import LocalProtocolError, Overloaded, Refused, describe
 from protocol.ids import MessageId, agent_id
+from protocol.streams import Pace
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -70,9 +71,11 @@ class OutsideCaller(Part):
         self._gate = gate
         self._replies = replies
         self._streams = streams
+        self._pace = Pace()
         self._control = control
         self._token = token
-        self._session: aiohttp.ClientSession | None = None
+        self._sessions: dict[bool, aiohttp.ClientSession] = {}
+        """Streams have connections of their own. Otherwise the waits for their replies could take them all."""
         self._coordinator = 0
 
     async def take(self, agent: str, message: object, token: str, when_busy: WhenBusy, *, call: bool = False) -> Taken:
@@ -198,7 +201,11 @@ class OutsideCaller(Part):
             return await self._streams.read(agent, request, after, seconds)
         import aiohttp
 
-        chosen, (session, url) = self._coordinator, self._way(agent)
+        if pause := self._pace.wait(asyncio.get_running_loop().time()):
+            await asyncio.sleep(pause)
+        if self._core.lifetime.ended.is_set():
+            return None
+        chosen, (session, url) = self._coordinator, self._way(agent, streams=True)
         query = {"wait": f"{round(seconds * 1000)}ms", "raw": "1", "after": after}
         with suppress(TimeoutError, aiohttp.ClientError, ValueError):
             async with session.get(f"{url}/streams/{request.hex()}", params=query, allow_redirects=False) as response:
@@ -249,22 +256,22 @@ class OutsideCaller(Part):
             self._coordinator += 1
             await asyncio.sleep(_PAUSE_SECONDS)
 
-    def _way(self, agent: str) -> tuple[aiohttp.ClientSession, str]:
+    def _way(self, agent: str, *, streams: bool = False) -> tuple[aiohttp.ClientSession, str]:
         """The session, and the agent's URL at the coordinator that is to be asked."""
         import aiohttp
 
         self._demand_way(agent)
         control = self._control
         assert isinstance(control, ControlClient), "checked just now"
-        if self._session is None:
-            self._session = aiohttp.ClientSession(
-                connector=aiohttp.TCPConnector(limit=_CONNECTIONS_MAX, ssl=control.tls or True),
+        if streams not in self._sessions:
+            self._sessions[streams] = aiohttp.ClientSession(
+                connector=aiohttp.TCPConnector(limit=0 if streams else _CONNECTIONS_MAX, ssl=control.tls or True),
                 headers={"Authorization": f"Bearer {self._token}"},
                 timeout=aiohttp.ClientTimeout(sock_connect=2, sock_read=_WAIT_SECONDS + 5),
             )
         address = urlsplit(control.urls[self._coordinator % len(control.urls)])
         scheme = "https" if address.scheme in {"https", "wss"} else "http"
-        return self._session, f"{scheme}://{address.netloc}/v1/agents/{quote(agent, safe='')}"
+        return self._sessions[streams], f"{scheme}://{address.netloc}/v1/agents/{quote(agent, safe='')}"
 
     async def _fetch(self, agent: str, request: bytes, token: str, seconds: int = _WAIT_SECONDS) -> Outcome:
         """Ask one coordinator. If that does not help, the outcome is pending, with the reason."""
@@ -297,5 +304,5 @@ class OutsideCaller(Part):
 
     async def close(self) -> None:
         """See `Part`."""
-        if self._session is not None:
-            await self._session.close()
+        for session in list(self._sessions.values()):
+            await session.close()

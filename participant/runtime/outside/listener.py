@@ -51,6 +51,7 @@ class Stream:
         self._call, self._read = call, read
         self._reply: Any = _NONE_YET
         self._last_id = after
+        self._begun = False
 
     @property
     def last_id(self) -> str:
@@ -71,6 +72,12 @@ class Stream:
         return self
 
     async def __aiter__(self) -> AsyncGenerator[Any, None]:
+        if self._begun:
+            raise LocalProtocolError(
+                f"the stream of {self._agent} was read before, and a second loop would send its message again: to go "
+                "on, make a new stream with the same token and after=stream.last_id"
+            )
+        self._begun = True
         taken: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         call = asyncio.ensure_future(self._call(taken.set_result))
         call.add_done_callback(lambda _: call.cancelled() or call.exception())  # the listener may have gone

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 import pytest
 
+from cleancut import simulate
 from participant import (
     Agent,
     Backoff,
@@ -92,7 +93,7 @@ class Teller(Agent, kind="teller"):
         await ctx.step(plain_words)
         await ctx.step(plain_words, idempotent=True)
         ctx.stream({"last": [1, b"\xff"]})
-        with pytest.raises(Unsavable):
+        with pytest.raises(Unsavable, match="streamed item"):
             ctx.stream(object())
 
     async def model(self, ctx):
@@ -136,6 +137,11 @@ class Teller(Agent, kind="teller"):
             ctx.stream([number, "x" * 4_000])
         ctx.stream("x" * STREAM_ITEM_BYTES_MAX)
 
+    async def at_once(self, ctx):
+        ctx.stream("now")
+        await ctx.step(plain_words, repeatable=True)
+        RUNS["at once"] += 1
+
     async def asks(self, ctx):
         ctx.stream(ctx.input_token)
         return await ctx.ask("well?", answer=str)
@@ -178,6 +184,8 @@ async def test_a_listener_leaves_comes_late_and_goes_on(tmp_path):
         first = cluster.stream("teller/a", Tell("model"), token="m1")
         async for _ in first:
             break
+        with pytest.raises(LocalProtocolError, match="would send its message again"):
+            await gathered(first)
         late = cluster.stream("teller/a", Tell("model"), token="m1")
         assert await gathered(late, "model1") == ["model1", "model2"]
         rest = cluster.stream("teller/a", Tell("model"), token="m1", after=first.last_id)
@@ -257,3 +265,18 @@ async def test_a_question_has_the_token_of_the_input_that_began_the_chain(tmp_pa
         await cluster.idle()
         assert [(each.agent, each.input_token) for each in cluster.questions()] == [("teller/b", "m1")]
         assert cluster.statistics()["stream_bytes"] == 0
+
+
+async def test_an_agent_on_demand_streams_when_it_begins_and_when_it_wakes():
+    async with Cluster(hosts=[Teller], idle_after=1) as cluster:
+        for _ in range(2):
+            assert await gathered(cluster.stream("teller/new", Tell("model"))) == ["model1", "model2"]
+            for _ in range(3):
+                await cluster.advance(5)
+                await cluster.epoch()
+            assert cluster.statistics()["agents_asleep"] == 1
+
+
+def test_agents_that_stream_run_in_the_simulator():
+    simulate(lambda: [Teller("a"), Teller("b")], start=[("teller/a", Tell("at_once", ("teller/b",)))], seeds=range(2))
+    assert RUNS["at once"] >= 2
