@@ -374,7 +374,8 @@ class Replay:
         self._put_first(agent, _turn_id(agent.host, record.message))
         if agent.mailbox and agent.mailbox[0][0].id == record.message:
             mark = mark_of(agent.host, agent.mailbox[0][0])
-            put_mark(agent.host, count_commit(agent.host)[0].turn_id, mark)
+            count_commit(agent.host)
+            put_mark(agent.host, agent.mailbox[0][0].turn_id, mark)
         else:
             self._take_message(agent, record)  # it raises, unless the message is that of `on_restored`
 
