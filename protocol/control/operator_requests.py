@@ -119,12 +119,14 @@ AGENTS_LISTED: Final = 100
 
 
 class ListAgents(msgspec.Struct, frozen=True, kw_only=True, tag="list-agents"):
-    """Agents on demand, in the order of their ids. Only for participants with shards."""
+    """Agents on demand, in the order of their ids."""
 
     kind: str = ""
     asleep: bool | None = None
     after: str = ""
     limit: int = AGENTS_LISTED
+    declared: bool = False
+    """In their place: the declared agents that are in a turn."""
 
     def wants(self, agent: str, *, asleep: bool) -> bool:
         """Whether an agent belongs into this page or a later one."""

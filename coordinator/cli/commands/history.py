@@ -45,7 +45,7 @@ def list_agents(
     after: AgentId | None,
     local: Path | None,
 ) -> None:
-    """Agents, where they are, who is asleep, and who waits for a decision. With --local: agents with turns in a log."""
+    """Agents, where they are, who is asleep, and who waits for what. With --local: agents with turns in a log."""
     from protocol.control.operator_requests import AGENTS_LISTED, ListAgents
 
     what = ListAgents(kind=kind or "", asleep=asleep, after=after or "", limit=limit or AGENTS_LISTED)
@@ -119,10 +119,19 @@ def _print_agents(known: list[Any]) -> None:
     )
 
 
+def _wait(wait: object) -> str:
+    """``call: pricer/main (Quote), and 2 more``."""
+    what, count, which = field(wait, "what"), field(wait, "count"), items(wait, "which")
+    if not which:
+        return plural(count, "step") if what == "step" else str(what)
+    return f"{what}: {which[0]}" + (f", and {count - 1} more" if count > 1 else "")
+
+
 def _needs(agent: object) -> str:
     letters = field(agent, "dead_letters")
     needs = (
         waits_for(field(agent, "waiting")),
+        *map(_wait, items(agent, "waits_for")),
         "resume: it has stopped" if field(agent, "stopped") else "",
         f"retry or drop: {plural(letters, 'dead letter')}" if letters else "",
     )

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
 
 from coordinator.ledger.records import LOST
 from coordinator.runtime.api.operator_requests import Asked, checked_agent, document_of, pages_of
@@ -27,6 +30,7 @@ if TYPE_CHECKING:
     from protocol.shards import Shards
 
 _AT_ONCE: Final = 32
+_WAITS_SECONDS: Final = 2.0
 
 
 class AgentRequests:
@@ -38,7 +42,7 @@ class AgentRequests:
         self._asking = asking
 
     async def listed(self, request: web.Request) -> web.Response:
-        """Agents in the order of their ids: who hosts them, who is asleep, and who waits for a decision.
+        """Agents in the order of their ids: who hosts them, who is asleep, and who waits for what.
 
         Query:
             kind: Only agents of this kind.
@@ -72,7 +76,28 @@ class AgentRequests:
         declared = [row for row in self.agents() if what.wants(row["agent"], asleep=False)]
         limit = what.limit if asked or "limit" in query else len(declared)
         silent = [{"participant": each.participant, "why": each.why} for each in asked if each.document is None]
-        return json_answer({**agents_page([Page(declared, more=False), *pages], limit), "unanswered": silent})
+        page = agents_page([Page(declared, more=False), *pages], limit)
+        await self._add_waits([row for row in page["agents"] if row.get("waits_for") is None], what)
+        return json_answer({**page, "unanswered": silent})
+
+    async def _add_waits(self, declared: list[dict[str, Any]], what: ListAgents) -> None:
+        """Ask what declared agents wait for. The list is wanted most when a participant hangs, so none is waited for long."""
+        hosts = {row["participant"] for row in declared} if self._service.leads else set()
+        request, gate = replace(what, declared=True, limit=CONSULT_ROWS_MAX), asyncio.Semaphore(_AT_ONCE)
+
+        async def ask(record: ParticipantRecord) -> None:
+            async with gate:
+                asked = await self._asking.try_asking(record, request)
+            (page,) = pages_of([asked], "agents")
+            waits = {row.get("agent"): row.get("waits_for") for row in page.rows}
+            for row in declared:
+                if row["participant"] == record.id and asked.document is not None:
+                    row["waits_for"] = waits.get(row["agent"], None if page.more else [])
+
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_WAITS_SECONDS):
+                records = self._service.ledger.participants.all()
+                await asyncio.gather(*(ask(each) for each in records if each.live and each.id in hosts))
 
     def agents(self) -> Iterator[dict[str, Any]]:
         """An agent, declared or on demand."""
@@ -97,6 +122,8 @@ class AgentRequests:
                     "asleep": False,  # whether its state is only in the store
                     # null if it waits for no decision
                     "waiting": None if turn is None else {"step": turn.step, "token": turn.token, "cause": turn.cause},
+                    # what its turn waits for: each with what (question, call, step or sleep), count, and which; null if its host does not say
+                    "waits_for": None,
                     "stopped": (STOPPED, agent) in counts,  # whether a listed alert says that it has stopped
                     "dead_letters": counts.get((DEAD_LETTERS, agent), 0),  # how many, if an alert lists them
                 }  # fmt: skip

@@ -1,10 +1,12 @@
-"""Lists the agents on demand of a participant, in the form of the API. None of them wakes for that."""
+"""Lists the agents of a participant with what they wait for, in the form of the API. None of them wakes for that."""
 
 from __future__ import annotations
 
 from heapq import nsmallest
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
 
 from protocol.control.operator_requests import page_of
 from protocol.errors import Refused
@@ -13,8 +15,12 @@ if TYPE_CHECKING:
     from participant.agents.host import AgentHost
     from participant.runtime.core import Core
     from participant.runtime.hosting.sleepers import Sleepers
+    from participant.runtime.turns.calls import CallRunner
     from participant.runtime.turns.scheduler import TurnScheduler
     from protocol.control.operator_requests import ListAgents
+
+WAITS_LISTED_MAX: Final = 8
+"""Of each kind, for one agent: a turn may call a thousand others."""
 
 
 def list_agents(core: Core, scheduler: TurnScheduler, sleepers: Sleepers, what: ListAgents) -> dict[str, Any]:
@@ -25,7 +31,11 @@ def list_agents(core: Core, scheduler: TurnScheduler, sleepers: Sleepers, what: 
     """
     if not scheduler.running:
         raise Refused("not-running", f"the agents of {core.id} do not run at the moment")
-    hosts = (host for host in core.roster.hosts if host.on_demand and not host.forgotten)
+    if what.declared:
+        hosts = (host for host in core.roster.declared if host.turn is not None or host.questions)
+        what = replace(what, asleep=False)
+    else:
+        hosts = (host for host in core.roster.hosts if host.on_demand and not host.forgotten)
     start = max(what.after, f"{what.kind}/" if what.kind else "")
     asleep = () if what.asleep is False else sleepers.order.after(start, sleepers.asleep)
     wanted = chain(
@@ -33,7 +43,7 @@ def list_agents(core: Core, scheduler: TurnScheduler, sleepers: Sleepers, what: 
         (agent for agent in islice(asleep, what.limit + 1) if what.wants(agent, asleep=True)),
     )
     page = page_of(
-        (_row(agent, core.roster.get(agent), sleepers) for agent in nsmallest(what.limit + 1, wanted)), what.limit
+        (_row(agent, core.roster.get(agent), sleepers, scheduler.calls) for agent in nsmallest(what.limit + 1, wanted)), what.limit
     )
     return {"agents": page.rows, "more": page.more}
 
@@ -45,18 +55,32 @@ def quiet_row(agent: str, state_version: int) -> dict[str, Any]:
         "state_version": state_version,
         "asleep": True,
         "waiting": None,
+        "waits_for": [],
         "stopped": False,
         "dead_letters": 0,
     }
 
 
-def _row(agent: str, host: AgentHost | None, sleepers: Sleepers) -> dict[str, Any]:
+def _row(agent: str, host: AgentHost | None, sleepers: Sleepers, calls: CallRunner) -> dict[str, Any]:
     if host is None:
         return quiet_row(agent, sleepers.record(agent).state_version)
     turn = host.parked
     return quiet_row(agent, (host.stored or host.agent).state_version) | {
         "asleep": host.stored is not None,
         "waiting": None if turn is None else {"step": turn.step, "token": turn.token, "cause": turn.cause},
+        "waits_for": _waits_for(host, calls),
         "stopped": host.dead,
         "dead_letters": len(host.letters),
     }
+
+
+def _waits_for(host: AgentHost, calls: CallRunner) -> list[dict[str, Any]]:
+    steps = None if host.turn is None else host.turn.context.calls
+    running = 0 if steps is None else steps.running - len(host.questions)
+    found = {
+        "question": list(host.questions),
+        "call": [f"{wait.target} ({wait.name})" for wait in calls.waits_of(host.id)],
+    }
+    rows = [{"what": what, "count": len(all_), "which": all_[:WAITS_LISTED_MAX]} for what, all_ in found.items() if all_]
+    counts = {"step": running, "sleep": int(calls.sleeps(host.id))}
+    return rows + [{"what": what, "count": count, "which": []} for what, count in counts.items() if count > 0]

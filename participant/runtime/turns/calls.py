@@ -443,10 +443,17 @@ class CallRunner:
         waiting += (context for context, sleeps in self._sleeps.items() if sleeps and not context.within)
         return {each.self_id for each in waiting if each.calls and not each.calls.running and not is_busy(each)}
 
+    def waits_of(self, agent: str) -> list[Wait]:
+        """The calls for whose answers an agent's turn waits."""
+        return [wait for wait, _ in self._callers[agent].waits.values()] if agent in self._callers else []
+
+    def sleeps(self, agent: str) -> bool:
+        """Whether an agent's turn is in ``ctx.sleep``."""
+        return any(each and context.self_id == agent for context, each in self._sleeps.items())
+
     def will_time_out(self, agent: str) -> bool:
         """Whether an agent's turn sleeps, or waits for a call with a timeout."""
-        sleeps = any(each and context.self_id == agent for context, each in self._sleeps.items())
-        return sleeps or (agent in self._callers and self._callers[agent].timed > 0)
+        return self.sleeps(agent) or (agent in self._callers and self._callers[agent].timed > 0)
 
     # --- from other agents --------------------------------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from cleancut import Agent, handler
 from tests.integration.coordinators import Scripted
 from tests.operator_world import Ask, Buyer, Order, log_turns, shop
 from tests.redis_server import RedisServer
@@ -59,6 +60,41 @@ async def test_what_nobody_can_do_is_refused_with_a_reason(tmp_path) -> None:
         assert (status, code) == (413, "too-large")
         assert [each["token"] for each in await world.in_doubt()] == [row["token"]], "nothing was settled by any of it"
         assert (buyer.calls, buyer.receipts) == (["o1"], [])
+
+
+async def test_the_list_of_agents_says_who_waits_for_what(tmp_path) -> None:
+    class Boss(Agent, kind="boss"):
+        @handler
+        async def on_order(self, ctx, order: Order) -> None:
+            await asyncio.gather(ctx.call("clerk/a", order), ctx.sleep(600))
+
+    class Clerk(Agent, kind="clerk"):
+        @handler
+        async def on_order(self, ctx, order: Order) -> None:
+            await asyncio.gather(ctx.ask("Ship it?", answer=bool), ctx.step(work, repeatable=True))
+
+    async def work() -> None:
+        await done.wait()
+
+    done = asyncio.Event()
+    async with shop(tmp_path) as world:
+        one = await world.join("p1", Boss("a"), Boss("idle"), Clerk("a"))
+        await one.ingest("boss/a", Order("o1"))
+        waits = {}
+
+        async def all_wait() -> bool:
+            for row in (await world.call("GET", "/v1/agents"))[1]["agents"]:
+                waits[row["agent"]] = [(each["what"], each["count"], each["which"]) for each in row["waits_for"] or ()]
+            return [len(each) for each in waits.values()] == [2, 0, 2]
+
+        await until(all_wait, "both turns wait")
+        (question,) = (await world.call("GET", "/v1/questions"))[1]["questions"]
+        done.set()
+        assert waits == {
+            "boss/a": [("call", 1, ["clerk/a (Order)"]), ("sleep", 1, [])],
+            "boss/idle": [],
+            "clerk/a": [("question", 1, [question["token"]]), ("step", 1, [])],
+        }
 
 
 async def test_viewers_look_operators_decide_and_nobody_else_does_either(tmp_path) -> None:

@@ -205,6 +205,9 @@ def test_agents_and_what_they_wait_for_are_listed(ask: Cli, api: FakeApi) -> Non
     assert "buyer/a" in ended.out
     assert f"diverged: charge ({TOKEN})" in ended.out
     assert ask("agent", "list", "--json").document["agents"] == [row, waits]
+    calls = {"what": "call", "count": 3, "which": ["pricer/main (Quote)"]}
+    api.on("GET", "/v1/agents", {"agents": [{**row, "waits_for": [calls, {"what": "step", "count": 2, "which": []}]}]})
+    assert "call: pricer/main (Quote), and 2 more; 2 steps" in ask("agent", "list").out
     api.on("GET", "/v1/agents", {"agents": []})
     assert "no agents" in ask("agent", "list").out
 
