@@ -15,7 +15,8 @@ if TYPE_CHECKING:
 
 LAST_EVENTS: Final = 50
 _BLOCK: Final = 512
-_encode: Final = msgspec.msgpack.encode
+_encode: Final = msgspec.msgpack.Encoder(enc_hook=bytes).encode
+"""A mark may be a ``ctx.message_id``, which is of a subclass of bytes."""
 
 
 class Trace:
