@@ -43,7 +43,8 @@ def list_agents(core: Core, scheduler: TurnScheduler, sleepers: Sleepers, what: 
         (agent for agent in islice(asleep, what.limit + 1) if what.wants(agent, asleep=True)),
     )
     page = page_of(
-        (_row(agent, core.roster.get(agent), sleepers, scheduler.calls) for agent in nsmallest(what.limit + 1, wanted)), what.limit
+        (_row(agent, core.roster.get(agent), sleepers, scheduler.calls) for agent in nsmallest(what.limit + 1, wanted)),
+        what.limit,
     )
     return {"agents": page.rows, "more": page.more}
 
@@ -81,6 +82,8 @@ def _waits_for(host: AgentHost, calls: CallRunner) -> list[dict[str, Any]]:
         "question": list(host.questions),
         "call": [f"{wait.target} ({wait.name})" for wait in calls.waits_of(host.id)],
     }
-    rows = [{"what": what, "count": len(all_), "which": all_[:WAITS_LISTED_MAX]} for what, all_ in found.items() if all_]
+    rows = [
+        {"what": what, "count": len(all_), "which": all_[:WAITS_LISTED_MAX]} for what, all_ in found.items() if all_
+    ]
     counts = {"step": running, "sleep": int(calls.sleeps(host.id))}
     return rows + [{"what": what, "count": count, "which": []} for what, count in counts.items() if count > 0]
