@@ -56,7 +56,7 @@ class StreamRequests:
         """What is streamed for the call with this token, and then its reply.
 
         Returns:
-            [Server-sent events](docs/reference/streams.md#over-http). With ``wait``: `StreamRequests._page`.
+            [Server-sent events](docs/reference/streams.md#over-http). With ``wait``: `StreamRequests.stream_page`.
         """
         token, _ = request.match_info["token"], last_id(request)
         if not token.isprintable():
@@ -75,7 +75,7 @@ class StreamRequests:
         """What is streamed for the call with this message id, and then its reply. Only the agent's host is asked.
 
         Returns:
-            [Server-sent events](docs/reference/streams.md#over-http). With ``wait``: `StreamRequests._page`.
+            [Server-sent events](docs/reference/streams.md#over-http). With ``wait``: `StreamRequests.stream_page`.
         """
         agent, message = checked_agent(request.match_info["agent"]), request.match_info["message"]
         if not re.fullmatch("[0-9a-f]{32}", message):
@@ -97,7 +97,7 @@ class StreamRequests:
                 raise ApiError(429, "overloaded", text, "try again", headers={"Retry-After": "1"})
             self._pages += 1
             try:
-                return await self._page(request, call, after, wait)
+                return await self.stream_page(request, call, after, wait)
             finally:
                 self._pages -= 1
         with self._replies.room():
@@ -159,11 +159,11 @@ class StreamRequests:
 
     async def _page_or_error(self, request: web.Request, call: _Call, after: str, seconds: float) -> web.Response:
         try:
-            return await self._page(request, call, after, seconds)
+            return await self.stream_page(request, call, after, seconds)
         except ApiError as error:
             return error_answer(error)
 
-    async def _page(self, request: web.Request, call: _Call, after: str, seconds: float) -> web.Response:
+    async def stream_page(self, request: web.Request, call: _Call, after: str, seconds: float) -> web.Response:
         """The next events, once there are some or the time is up. The reply is not among them."""
         if not self._service.leads:
             if pause := self._pace.wait(asyncio.get_running_loop().time()):

@@ -24,6 +24,8 @@ _PAUSE_SECONDS: Final = 0.001
 """At least so long lies between two questions to one participant."""
 _PAUSE_SECONDS_EACH: Final = 0.000_05
 """Each listener adds this, since it makes the question longer."""
+_LATENESS_EACH: Final = 0.05
+_PAUSE_SECONDS_MAX: Final = 1.0
 
 Events = list[dict[str, Any]]
 
@@ -52,12 +54,17 @@ class StreamReader:
     def _ask_soon(self) -> None:
         # A participant that hangs gets no more than two questions.
         if self._timer is None and (self._due or not self._asking) and len(self._asking) < 2:
-            self._timer = asyncio.get_running_loop().call_at(self._free_at, self._ask_now)
+            loop = asyncio.get_running_loop()
+            at = max(self._free_at, loop.time())
+            self._timer = loop.call_at(at, self._ask_now, at)
 
-    def _ask_now(self) -> None:
+    def _ask_now(self, due: float) -> None:
         self._timer, self._due = None, False
         if asked := {future: each for future, each in self.waiting.items() if not future.done()}:
-            self._free_at = asyncio.get_running_loop().time() + _PAUSE_SECONDS + len(asked) * _PAUSE_SECONDS_EACH
+            now = asyncio.get_running_loop().time()
+            # A late timer shows that the leader has much to do. Then many listeners get fewer and longer pages.
+            each = _PAUSE_SECONDS_EACH + max(0.0, now - due) * _LATENESS_EACH
+            self._free_at = now + min(_PAUSE_SECONDS + len(asked) * each, _PAUSE_SECONDS_MAX)
             self._asking.append(asyncio.create_task(self._ask(asked), name="streams of a participant"))
             self._asking[-1].add_done_callback(self._answered)
 
