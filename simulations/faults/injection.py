@@ -735,7 +735,7 @@ def _gone(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
     if not fault.who:
         here = [name for name in cluster.participants if name not in cluster.absent]
         names = shuffled(stream(fault.at_ns, "gone"), here)[2:]
-    away = [name for name in names if cluster.goes_away(name, for_good=True)]
+    away = [name for name in names if cluster.workload.may_go(name) and cluster.goes_away(name, for_good=True)]
     return bool(away)
 
 

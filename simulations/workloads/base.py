@@ -121,6 +121,10 @@ class Workload(ABC):
             Violation: I23, a sink is not fenced.
         """
 
+    def may_go(self, participant: str) -> bool:
+        """Whether a participant may go for good now."""
+        return True
+
     def begin(self, life: ParticipantLife) -> None:  # noqa: B027 - most have nothing to do here
         """A life has become a member. The start messages are in its agents' mailboxes."""
 

@@ -29,7 +29,7 @@ from participant.agents.message_types import nearest, subclasses_of
 from participant.agents.migration_turn import load_at_once
 from participant.runtime.base.part import Part
 from participant.runtime.base.threads import in_thread
-from participant.runtime.outside.replies import document_of
+from participant.runtime.outside.reply_json import document_of
 from participant.runtime.program import make_agent
 from participant.snapshots.loading import read_agent
 from participant.state.encoding.serializers import allow_own_pickle

@@ -8,7 +8,6 @@ has are noted (`protocol.control.answered`).
 from __future__ import annotations
 
 import asyncio
-import base64
 import logging
 from collections import OrderedDict
 from contextlib import suppress
@@ -16,22 +15,18 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from participant.agents.calls.answer_types import returned_by, schema_of, type_named
 from participant.agents.calls.answers import FORGOTTEN, failure_sentence
-from participant.agents.steps.errors import decode_error
 from participant.logs.inputs import came_with_token, token_hash, token_message_id
 from participant.machine.events import EpochWanted
 from participant.runtime.base.part import Part
+from participant.runtime.outside.reply_json import document_of
 from participant.runtime.outside.stored_replies import StoredReplies
-from participant.state.encoding.protobuf import is_protobuf, protobuf_to_json
-from protocol.calls import ANSWERED, CANCELLED, ELSEWHERE, FAILED, NO_REPLY, NO_REPLY_REASON, PENDING, REJECTED, encode
+from protocol.calls import ANSWERED, CANCELLED, ELSEWHERE, FAILED, NO_REPLY, NO_REPLY_REASON, PENDING, REJECTED
 from protocol.control.answered import AnsweredCall, AnsweredCalls, undone_lines
 from protocol.control.messages import Consulted
 from protocol.envelope import OUTSIDE
-from protocol.epochs.contents import decode_value
 from protocol.errors import SnapshotError
 from protocol.limits import ANSWERED_CALLS_MAX, FORGOTTEN_REPLY_NS, REPLIES_BYTES_MAX, REPLIES_MAX
-from protocol.offline.reader import shown
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -395,39 +390,3 @@ def _outcome(agent: str, answer: Answer) -> Outcome:
 
 def _waits_at(host: AgentHost, request: bytes) -> bool:
     return any(message.id == request and message.is_call for message, _ in host.unhandled())
-
-
-def document_of(cls: type[Agent], answer: Answer, *, raw: bool) -> dict[str, Any]:
-    """What a coordinator is told of a value or a rejection."""
-    if raw:
-        return {"state": ANSWERED, "reply": base64.b64encode(encode(answer)).decode()}
-    if not answer.error:
-        return {"state": ANSWERED, "reply": _json(cls, answer)}
-    error = decode_error(answer.error)
-    data = {name: _datum(value) for name, value in vars(error).items() if not name.startswith("_")}
-    return {"state": REJECTED, "type": answer.type, "reason": str(error), "data": data}
-
-
-def _datum(value: object) -> object:
-    try:
-        return msgspec.Raw(msgspec.json.encode(value, enc_hook=model_json, order="deterministic"))
-    except Exception:  # noqa: BLE001 - JSON has no form for it
-        return None
-
-
-def _json(cls: type[Agent], answer: Answer) -> object:
-    """A reply in the form in which the API takes messages."""
-    handlers = [entry.function for entry in cls.__cleancut_handlers__.values()]
-    try:
-        declared = type_named(answer.type, map(returned_by, handlers), {each.__module__: 0 for each in handlers})
-        value = schema_of(declared).decode(answer.value)
-        return msgspec.Raw(msgspec.json.encode(value, enc_hook=model_json, order="deterministic"))
-    except Exception:  # noqa: BLE001 - the class has changed since, or JSON has no form for the value
-        return shown(decode_value(answer.value, "reply"))
-
-
-def model_json(model: Any) -> object:  # noqa: ANN401 - a pydantic model or a protobuf message
-    """What stands for a value in JSON, if msgspec has no form for it."""
-    if is_protobuf(type(model)):
-        return protobuf_to_json(model)
-    return model.model_dump(mode="json", by_alias=True)

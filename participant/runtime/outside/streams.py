@@ -30,7 +30,7 @@ from participant.agents.streaming import (
     without_buffer,
 )
 from participant.runtime.base.part import Part
-from participant.runtime.outside.replies import model_json
+from participant.runtime.outside.reply_json import model_json
 from participant.state.warn_once import warn_once
 from protocol.calls import CALL, encode
 from protocol.control.messages import Consulted

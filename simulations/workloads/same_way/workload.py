@@ -149,6 +149,7 @@ class SameWay(WorkloadWithoutTotal):
         """Jobs whose code changes, by the id of their message."""
         self.put_back: set[str] = set()
         """Those among them that have their old code again."""
+        self._joined: set[str] = set()
         self._ledger = EffectLedger()
         """The shared effect ledger of worlds in which agents move."""
 
@@ -189,9 +190,14 @@ class SameWay(WorkloadWithoutTotal):
 
     def begin(self, life: ParticipantLife) -> None:
         """See `Workload`."""
+        self._joined.add(life.name)
         if not life.visited:
             life.visited = True
             life.later(1, self.people.look, life)
+
+    def may_go(self, participant: str) -> bool:
+        """See `Workload`. Nobody takes over a clerk that has never begun, so its callers would rightly wait for ever."""
+        return participant in self._joined
 
     def parked(self, life: ParticipantLife, turn: Parked) -> None:
         """Only new code may park a turn. Then the old code is put back.

@@ -1,0 +1,55 @@
+"""Replies and rejections in the form in which the HTTP API gives them out."""
+
+from __future__ import annotations
+
+import base64
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from participant.agents.calls.answer_types import returned_by, schema_of, type_named
+from participant.agents.steps.errors import decode_error
+from participant.state.encoding.protobuf import is_protobuf, protobuf_to_json
+from protocol.calls import ANSWERED, REJECTED, encode
+from protocol.epochs.contents import decode_value
+from protocol.offline.reader import shown
+
+if TYPE_CHECKING:
+    from participant.agents.agent import Agent
+    from protocol.calls import Answer
+
+
+def document_of(cls: type[Agent], answer: Answer, *, raw: bool) -> dict[str, Any]:
+    """What a coordinator is told of a value or a rejection."""
+    if raw:
+        return {"state": ANSWERED, "reply": base64.b64encode(encode(answer)).decode()}
+    if not answer.error:
+        return {"state": ANSWERED, "reply": _json(cls, answer)}
+    error = decode_error(answer.error)
+    data = {name: _datum(value) for name, value in vars(error).items() if not name.startswith("_")}
+    return {"state": REJECTED, "type": answer.type, "reason": str(error), "data": data}
+
+
+def _datum(value: object) -> object:
+    try:
+        return msgspec.Raw(msgspec.json.encode(value, enc_hook=model_json, order="deterministic"))
+    except Exception:  # noqa: BLE001 - JSON has no form for it
+        return None
+
+
+def _json(cls: type[Agent], answer: Answer) -> object:
+    """A reply in the form in which the API takes messages."""
+    handlers = [entry.function for entry in cls.__cleancut_handlers__.values()]
+    try:
+        declared = type_named(answer.type, map(returned_by, handlers), {each.__module__: 0 for each in handlers})
+        value = schema_of(declared).decode(answer.value)
+        return msgspec.Raw(msgspec.json.encode(value, enc_hook=model_json, order="deterministic"))
+    except Exception:  # noqa: BLE001 - the class has changed since, or JSON has no form for the value
+        return shown(decode_value(answer.value, "reply"))
+
+
+def model_json(model: Any) -> object:  # noqa: ANN401 - a pydantic model or a protobuf message
+    """What stands for a value in JSON, if msgspec has no form for it."""
+    if is_protobuf(type(model)):
+        return protobuf_to_json(model)
+    return model.model_dump(mode="json", by_alias=True)
