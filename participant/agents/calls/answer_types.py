@@ -7,6 +7,7 @@ Nothing is imported by a path.
 from __future__ import annotations
 
 import collections.abc
+import contextlib
 import datetime
 import decimal
 import inspect
@@ -62,13 +63,16 @@ def encode_answer(value: object, declared: Any, agent: str) -> tuple[str, bytes]
             declared = with_arguments(value)  # a subclass, or one of a union
     elif declared is Any or not _has_schema(declared):
         declared = type(value) if _has_schema(type(value)) else Any
-    try:
-        return _name_of(declared), schema_of(declared).encode(value, agent, "answer")
-    except Unsavable:
-        # Released versions passed over such an annotation, so their programs may return what it does not describe.
-        if is_message_type(type(value)) or not holds_choice(schema_of(declared).info):
-            raise
-        return encode_answer(value, Any, agent)
+    elif _has_choice(declared):
+        # A caller need not know the members of a union to read an answer that holds none of their classes.
+        with contextlib.suppress(Unsavable):
+            return encode_answer(value, Any, agent)
+    return _name_of(declared), schema_of(declared).encode(value, agent, "answer")
+
+
+@lru_cache(1024)
+def _has_choice(declared: Any) -> bool:  # noqa: ANN401 - a type form
+    return holds_choice(schema_of(declared).info)
 
 
 @lru_cache(1024)

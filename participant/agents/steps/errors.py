@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 import msgspec
 
+from participant.state.encoding.message_id import PrintedId
 from participant.state.encoding.schema import Schema
 
 if TYPE_CHECKING:
@@ -156,6 +157,8 @@ def _packed(value: Any, room: _Room, depth: int) -> Any:  # noqa: ANN401 - as ab
     cls = type(value)
     if cls in _PLAIN:
         return value
+    if cls is PrintedId:
+        return bytes(value)
     if next(room) > _PARTS_MAX or depth <= 0:
         raise OverflowError
     if cls is _Numbers:

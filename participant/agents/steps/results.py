@@ -20,6 +20,8 @@ from participant.agents.calls.answer_types import returned_by, schema_of
 from participant.agents.message_types import is_message_type
 from participant.state.encoding.exact import LEAVES, is_plain
 from participant.state.encoding.lenient import encode_equal
+from participant.state.encoding.model_fields import codecs_of
+from participant.state.encoding.models import is_pydantic
 from participant.state.encoding.schema import ENCODER, PLAIN_TYPES, Schema
 from protocol.errors import Unsavable
 
@@ -105,6 +107,35 @@ def _type(tree: list[Any]) -> Any:
     return found
 
 
+def schema_of_result(declared: Any) -> Schema:
+    """The schema of what a step's function says it returns.
+
+    Raises:
+        TypeError: No such result can be saved. That includes a pydantic model that must hold a connection, say.
+    """
+    schema = Schema(declared)
+    if is_pydantic(declared):
+        own = declared.__pydantic_decorators__
+        if not (own.field_validators or own.model_validators or own.validators or own.root_validators):
+            for name, field in declared.model_fields.items():
+                if (
+                    field.is_required()
+                    and not field.metadata
+                    and codecs_of(declared)[name] is None
+                    and _is_concrete(field.annotation)
+                ):
+                    raise TypeError(f"{declared.__name__}.{name} is a {field.annotation.__name__}, which has no schema")
+    return schema
+
+
+def _is_concrete(cls: Any) -> bool:
+    """Whether it is a class of which no plain data is an instance."""
+    if not inspect.isclass(cls) or cls is object or issubclass(cls, (*PLAIN_TYPES, list, dict, tuple, set)):
+        return False
+    is_interface = getattr(cls, "_is_protocol", False) or cls.__module__ == collections.abc.__name__
+    return not (is_interface or inspect.isabstract(cls))
+
+
 def unsavable_class(function: Callable[..., Any]) -> Any:
     """The class that a function says it returns, if no instance of it can be saved; else `Any`.
 
@@ -114,16 +145,10 @@ def unsavable_class(function: Callable[..., Any]) -> Any:
         cls = returned_by(function)
     except Exception:  # noqa: BLE001 - an annotation is the user's code
         return Any
-    if (
-        not inspect.isclass(cls)
-        or cls is object
-        or any(issubclass(cls, each) for each in (*PLAIN_TYPES, list, dict, tuple, set))
-    ):
-        return Any
-    if inspect.isabstract(cls) or getattr(cls, "_is_protocol", False) or cls.__module__ == collections.abc.__name__:
+    if not _is_concrete(cls):
         return Any
     try:
-        Schema(cls)
+        schema_of_result(cls)
     except TypeError:
         return cls
     return Any

@@ -48,7 +48,7 @@ from participant.agents.steps.codec import Codec
 from participant.agents.steps.errors import decode_error
 from participant.agents.steps.options import OPTIONS, Taken, goes_to_function, taken_by
 from participant.agents.steps.owners import owner_of
-from participant.agents.steps.results import encode_unannotated, read_result, unsavable_class
+from participant.agents.steps.results import encode_unannotated, read_result, schema_of_result, unsavable_class
 from participant.agents.trail import Traits
 from participant.effects.entries import Kind, State, intent_digest, shown_arguments
 from participant.state.encoding.lenient import encode_equal, encode_plain
@@ -735,7 +735,7 @@ def _signature_cached(function: Callable[..., Any]) -> _Signature:
     except Exception:  # noqa: BLE001 - annotations are the user's code, and may name what is not there at run time
         declared = unsavable_class(inner)
     try:
-        result: Schema | str = Schema(declared)
+        result: Schema | str = schema_of_result(declared)
     except TypeError as error:
         result = str(error)
     takes = taken_by(parameters, bound)

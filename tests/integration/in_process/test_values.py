@@ -10,6 +10,7 @@ import pydantic
 import pytest
 
 from cleancut import Agent, CallFailed, DeadLetter, Participant, handler, keyed, value
+from participant.agents.calls.answer_types import encode_answer
 from participant.agents.steps.results import encode_unannotated, read_result
 from participant.state.encoding.schema import Schema
 from protocol.errors import Unsavable
@@ -70,6 +71,10 @@ def test_a_result_without_annotation_keeps_its_classes(result):
     assert read_result(Schema(Any), encode_unannotated(result, "chat/ann", "result")) == result
 
 
+def test_a_plain_answer_names_no_member_of_its_union():
+    assert encode_answer([{"text": "a"}], list[Said | Thought | dict[str, str]], "chat/ann")[0] == '["list"]'
+
+
 def test_a_recorded_result_fits_an_annotation_that_came_later():
     assert read_result(Schema(Said), encode_unannotated(Said("a"), "chat/ann", "result")) == Said("a")
 
@@ -83,10 +88,15 @@ def test_a_result_whose_class_a_restart_would_not_find_is_refused():
         encode_unannotated(Local("a"), "chat/ann", "result")
 
 
-async def test_a_result_that_cannot_be_saved_is_found_before_the_call(tmp_path):
+class Session(pydantic.BaseModel, arbitrary_types_allowed=True):
+    connection: socket
+
+
+@pytest.mark.parametrize(("given", "result"), [("OnlyForTypeCheckers", socket), (int, Session), (int, Said | socket)])
+async def test_a_result_that_cannot_be_saved_is_found_before_the_call(tmp_path, given, result):
     paid = []
 
-    def connect(options: "OnlyForTypeCheckers") -> socket:  # noqa: F821
+    def connect(options: given) -> result:
         paid.append(options)
 
     class Caller(Agent, kind="caller"):
