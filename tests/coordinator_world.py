@@ -90,6 +90,7 @@ from protocol.control.messages import (
     decode_to_participant,
     encode_control,
 )
+from protocol.control.written import Written
 from protocol.epochs.digests import digest, fence_key, manifest_key, snapshot_key
 from protocol.epochs.documents import encode_local_snapshot
 from protocol.epochs.manifest import AgentSnapshot, IncomingCut, LocalSnapshot, OutgoingCut
@@ -264,6 +265,8 @@ class FakeParticipant:
                 kinds=self.kinds,
                 durability=self.durability,
                 resumes=self.resumes,
+                # A process that goes on from its log has the whole disk of that session.
+                written=Written() if self.resumes is None else Written(session=self.resumes.session, epoch=1 << 30),
                 dry_run=self.dry_run if self.dry_run is not None else self.world.fork is not None,
             )
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
 import pytest
@@ -100,7 +101,7 @@ class World:
     def end_turn(self) -> None:
         calls = TurnSteps()
         calls.tokens[TOKEN] = None
-        self.steps.turn_over(Context(cast("Any", None), b"m" * 16, "a/b", 1), calls, done=True)
+        self.steps.turn_over(Context(cast("Any", SimpleNamespace(journals={})), b"m" * 16, "a/b", 1), calls, done=True)
 
     async def told(self) -> None:
         await until(lambda: not self.steps.busy)
