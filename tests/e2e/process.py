@@ -46,8 +46,6 @@ class OddSpec(Spec, frozen=True, kw_only=True):
     advertise: str = ""
     local: str = ""
     """Folder for what it remembers over restarts."""
-    takes: bool = False
-    """It takes the bank's agents, and notebooks, of participants that stay away."""
     calm: bool = False
     """Its accounts send a fifth as often."""
 

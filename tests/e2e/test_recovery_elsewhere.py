@@ -137,7 +137,7 @@ async def test_charges_of_one_that_never_comes_back_are_found_out_by_who_takes_i
     try:
         await cluster.start_coordinators()
         specs = [
-            OddSpec(**msgspec.structs.asdict(spec), takes=True)
+            OddSpec(**msgspec.structs.asdict(spec) | {"takes": True})
             for spec in bank.make_specs(cluster, outside.url, participants=3, transport="websocket")
         ]
         await asyncio.gather(*(cluster.start_participant(spec, module="tests.e2e.process") for spec in specs))
