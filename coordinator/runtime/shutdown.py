@@ -11,6 +11,8 @@ import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from coordinator.runtime.http.signed_requests import signer
+
 if TYPE_CHECKING:
     import ssl
 
@@ -54,12 +56,12 @@ async def _ask_leader(service: RunningCoordinator, tls: ssl.SSLContext | None) -
 
     if service.leader_url is None:
         return []
-    headers = {"Authorization": f"Bearer {service.keys.token('viewer')}"}
+    signed = (signer(service.keys.token("viewer")),)
     try:
         async with (
             aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=_ASK_SECONDS_MAX)) as session,
             session.get(
-                f"{service.leader_url}/v1/status", headers=headers, ssl=tls or True, allow_redirects=False
+                f"{service.leader_url}/v1/status", middlewares=signed, ssl=tls or True, allow_redirects=False
             ) as answer,
         ):
             return list((await answer.json()).get("ending") or ())
