@@ -111,7 +111,9 @@ class GroupCommit:
             await asyncio.wait({self._task})
 
     async def close(self) -> None:
-        """Write waiting records, unless the log has failed, then end."""
+        """Write waiting records, unless the log has failed, then end. A second call does nothing."""
+        if self._closed:
+            return
         await self.wait_idle()
         self._closed = True
         self._settle(StoreError("put", self.log.where, "the log is closed"))

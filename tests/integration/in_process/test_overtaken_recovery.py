@@ -1,0 +1,31 @@
+"""A process that replays the log of turns while a newer one takes the folder over."""
+
+import contextlib
+
+import pytest
+
+from cleancut import Agent
+from cleancut.testing import Cluster
+from participant.logs.segment import CorruptLog
+from participant.runtime.disk.folder import Life, LocalFolder
+from participant.runtime.turn_log.log import TurnLog
+from protocol.errors import FencedError
+
+
+class Clerk(Agent, kind="clerk"):
+    pass
+
+
+async def test_it_ends_as_fenced_and_does_not_put_the_newer_log_aside(tmp_path, monkeypatch):
+    async def begun_anew(*_):
+        with contextlib.closing(LocalFolder(tmp_path, "p1")) as newer:
+            newer.take_over(Life(9, 9))
+        raise CorruptLog("turns", 0, "begins with record 44; 24 is needed")
+
+    async with Cluster(Clerk("main"), local=str(tmp_path), durability="turn") as cluster:
+        await cluster.epoch()
+        await cluster.crash("p1")
+        monkeypatch.setattr(TurnLog, "_replay", begun_anew)
+        with pytest.raises(FencedError):
+            await cluster.resume()
+    assert [each.name for each in (tmp_path / "p1").glob("turns*") if each.is_dir()] == ["turns"]
