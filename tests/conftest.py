@@ -15,6 +15,17 @@ settings.register_profile(
 )
 settings.load_profile("ci" if os.environ.get("CI") else "desk")
 
+# The frameworks that the adapters' tests run would report to their makers. Processes that tests start inherit this.
+os.environ.update(
+    LANGSMITH_TRACING="false",
+    LANGCHAIN_TRACING_V2="false",
+    OPENAI_AGENTS_DISABLE_TRACING="true",
+    FASTMCP_CHECK_FOR_UPDATES="off",
+    PYDANTIC_AI_NO_BANNER="1",
+    # LangSmith's plugin would cost a second in each pytest that a test starts.
+    PYTEST_ADDOPTS=os.environ.get("PYTEST_ADDOPTS", "") + " -p no:langsmith_plugin",
+)
+
 # A script's background jobs ignore Ctrl-C, and so would every process that a test starts and interrupts.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -34,8 +45,11 @@ def pytest_xdist_make_scheduler(config, log):
     return ByKindOfWork(config, log)
 
 
+_OUTSIDE_SETTINGS = ("CLEANCUT_", "AWS_", "GOOGLE_", "AZURE_", "OPENAI_API_", "OPENAI_BASE_", "ANTHROPIC_")
+
+
 @pytest.fixture(autouse=True)
 def _no_settings_from_outside(monkeypatch: pytest.MonkeyPatch) -> None:
     """CLEANCUT_* variables of the person who runs the tests would change what commands do, and cloud credentials where they go."""
-    for name in [name for name in os.environ if name.startswith(("CLEANCUT_", "AWS_", "GOOGLE_", "AZURE_"))]:
+    for name in [name for name in os.environ if name.startswith(_OUTSIDE_SETTINGS)]:
         monkeypatch.delenv(name)
