@@ -50,6 +50,7 @@ from participant.machine.events import (
 )
 from participant.machine.machine import ParticipantMachine
 from participant.runtime.alerts import AlertCollector, disk_alerts
+from participant.runtime.base.clock import LoopClock
 from participant.runtime.base.gil import GilSharing
 from participant.runtime.base.tasks import TaskSet
 from participant.runtime.control.activity import ActivityReporter
@@ -207,6 +208,7 @@ class Driver:
             token=resources.keys.participant_token(self.id),
             ca_file=config.ca_file,
             wake=self.wake,
+            rests=isinstance(resources.clock, LoopClock),
         )
         # A part gets the parts that were made before it. Of a later one it gets a single function, in a lambda.
         self._make_effects(resources)

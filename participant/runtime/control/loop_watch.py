@@ -49,6 +49,8 @@ class LoopWatch:
         token: Bearer token of role ``participant``.
         ca_file: The authority of HTTPS coordinators; None: those that this machine trusts.
         wake: Called when turns may begin again.
+        rests: Whether turns rest after the loop was held. On a test's clock they do not: a pause of the process would
+            decide what the test sees.
     """
 
     def __init__(
@@ -60,10 +62,12 @@ class LoopWatch:
         token: str,
         ca_file: str | None,
         wake: Callable[[], None],
+        rests: bool,
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()
         self._wake = wake
+        self._rests = rests
         self._free = Report(
             coordinators=list(coordinators),
             token=token,
@@ -101,7 +105,7 @@ class LoopWatch:
         now = monotonic()
         if now <= self._late_at:
             self._punctual_at = now
-        elif self._rest is None:
+        elif self._rests and self._rest is None:
             seconds = min(max((now - self._ran_at) * REST_SHARE, REST_SECONDS_MIN), REST_SECONDS_MAX)
             self._rest = self._loop.call_later(seconds, self._rested)
         if self._timer is not None:

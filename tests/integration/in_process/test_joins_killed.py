@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from typing import TYPE_CHECKING, ClassVar
 
 import msgspec
 import pytest
 
 from participant import Agent, Context, DidNotHappen, handler, keyed, value
+from participant.runtime.control.loop_watch import LATE_SECONDS, PULSE_SECONDS
 from participant.sinks import MemorySink
 from participant.testing import Cluster
 
@@ -110,6 +112,14 @@ async def test_idle_names_the_agent_for_which_it_waits_long(monkeypatch, caplog)
         await idle
 
 
+async def test_a_pause_of_the_process_changes_nothing_on_a_tests_clock() -> None:
+    async with Cluster(Maker("a"), Join("j")) as cluster:
+        time.sleep(PULSE_SECONDS + 2 * LATE_SECONDS)  # noqa: ASYNC251 - this is the pause
+        await cluster.send("maker/a", Go("o1"))
+        await turns_of_the_loop()
+        assert "o1" in cluster["join/j"].parts
+
+
 async def turns_of_the_loop(count: int = 50) -> None:
     for _ in range(count):
         await asyncio.sleep(0)
@@ -131,8 +141,8 @@ async def half_filled(cluster: Cluster, where: str, held: Held) -> EpochView:
         while not cluster.effects.ledger.entries:
             await turns_of_the_loop(1)
         await cluster.send("maker/a", Go("o1"))
-        await turns_of_the_loop()
-        epoch = await cluster.epoch()
+        while a not in (epoch := await cluster.epoch()).mailbox("join/j"):
+            await turns_of_the_loop(1)
         assert a in epoch.mailbox("join/j")[1:]
         assert "o1" not in epoch.state("join/j")["parts"]
         Join.gate.set()
@@ -285,7 +295,6 @@ async def killed_around_the_end(offset_ms: int, turns: int) -> tuple[int, bool]:
         await cluster.restore(epoch)
         clock.move_to(clock.now() + 61_000 * MS)
         join = cluster["join/j"]
-        # No count of rounds is enough: after a pause of this process, turns rest for some real time.
         while not join.fired:
             await turns_of_the_loop(3)
             clock.move_to(clock.now() + 10 * MS)
