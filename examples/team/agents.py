@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 from typing import Any
+from urllib.parse import quote
 
 import services
 import settings
@@ -51,10 +52,13 @@ class Writer(Agent, kind="writer"):
     async def on_order(self, ctx: Context, order: Order) -> None:
         # The answer is recorded. Only a call that was cut off is made again.
         text = await ctx.step(self.model.write_card, order.occasion, repeatable=True)
-        ctx.send("reviewer/main" if order.cents >= settings.REVIEW_FROM_CENTS else "cashier/main", Card(order, text))
+        reviewer = f"reviewer/{quote(order.id, safe='')}"  # its first message begins it; a name cannot hold a slash
+        ctx.send(reviewer if order.cents >= settings.REVIEW_FROM_CENTS else "cashier/main", Card(order, text))
 
 
 class Reviewer(Agent, kind="reviewer"):
+    """An agent handles one message at a time. So each order has a reviewer of its own, and holds up no other."""
+
     @handler
     async def on_card(self, ctx: Context, card: Card) -> None:
         # This may wait for days, through restarts. The other agents go on.
@@ -62,6 +66,7 @@ class Reviewer(Agent, kind="reviewer"):
             ctx.send("cashier/main", card)
         else:
             ctx.send("desk/main", Closed(card.order.id, "declined"))
+        ctx.forget()  # its work is done
 
 
 class Cashier(Agent, kind="cashier"):

@@ -22,7 +22,7 @@ CLEANCUT = (sys.executable, "-m", "cleancut")
 
 
 class Team:
-    """A coordinator, and a process for each agent. They end when `cleanup` does."""
+    """A coordinator, and a process for each kind of agent. They end when `cleanup` does."""
 
     def __init__(self, cleanup: ExitStack) -> None:
         self.cleanup = cleanup
@@ -93,7 +93,7 @@ def main(team: Team) -> None:
     team.restart("cashier", signal.SIGKILL)
 
     team.order("o2", "wedding", settings.REVIEW_FROM_CENTS)
-    (question,) = team.until("the reviewer asks a person", lambda: team.api("questions").get("questions"))
+    (question,) = team.until("the order's reviewer asks a person", lambda: team.api("questions").get("questions"))
     team.restart("reviewer", signal.SIGTERM)
     team.until("the person says yes", lambda: team.api(f"questions/{question['token']}/answer", {"answer": True}))
 

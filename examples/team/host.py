@@ -1,11 +1,11 @@
-"""Runs one agent of the team in this process: python host.py writer."""
+"""Runs one kind of agent in this process: python host.py writer."""
 
 import argparse
 import asyncio
 import os
 
 import settings
-from agents import TEAM
+from agents import TEAM, Reviewer
 
 from cleancut import Participant
 from cleancut.sinks import FileSink
@@ -13,7 +13,9 @@ from cleancut.sinks import FileSink
 
 async def main(kind: str) -> None:
     sinks = [FileSink("cards", settings.FOLDER / "cards.jsonl")] if kind == "mailer" else []
-    async with Participant(TEAM[kind]("main"), id=kind, folder=settings.FOLDER, sinks=sinks) as participant:
+    # Reviewers are made on demand, one for each order. Of the other kinds there is one agent.
+    agents, hosts = ([], [Reviewer]) if kind == "reviewer" else ([TEAM[kind]("main")], [])
+    async with Participant(*agents, hosts=hosts, id=kind, folder=settings.FOLDER, sinks=sinks) as participant:
         await participant.wait_member()
         print(f"{kind} works in process {os.getpid()}", flush=True)
         await participant.run()  # until SIGTERM or Ctrl-C; then it leaves in order

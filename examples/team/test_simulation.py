@@ -49,7 +49,8 @@ def test_each_order_is_charged_and_sent_once() -> None:
         assert sorted(card["order"] for card in cut.delivered("cards")) == SOLD
 
     simulate(
-        lambda: [Desk("main"), Writer("main", outside), Reviewer("main"), Cashier("main", outside), Mailer("main")],
+        lambda: [Desk("main"), Writer("main", outside), Cashier("main", outside), Mailer("main")],
+        hosts=[Reviewer],
         start=[("desk/main", order) for order in ORDERS],
         answer=review,
         sinks=["cards"],

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 import settings
-from agents import TEAM, Order
+from agents import Cashier, Desk, Mailer, Order, Reviewer, Writer
 from services import rows
 
 from cleancut.sinks import MemorySink
@@ -22,7 +22,8 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cards: Memory
     monkeypatch.setattr(settings, "FOLDER", tmp_path)
     monkeypatch.setattr(settings, "MODEL_URL", "")
     monkeypatch.setattr(settings, "BANK_SECONDS", 0)
-    async with Cluster(*(agent("main") for agent in TEAM.values()), sinks=[cards], local=str(tmp_path)) as cluster:
+    agents = (Desk("main"), Writer("main"), Cashier("main"), Mailer("main"))
+    async with Cluster(*agents, hosts=[Reviewer], sinks=[cards], local=str(tmp_path)) as cluster:
         yield cluster
 
 
@@ -51,3 +52,14 @@ async def test_a_person_decides_on_an_expensive_order(cluster: Cluster, outcome:
     await cluster.answer(question.token, value=outcome == "sent")
     await cluster.idle()
     assert cluster["desk/main"].orders["o1"] == outcome
+
+
+async def test_an_order_that_waits_for_a_person_holds_up_no_other(cluster: Cluster) -> None:
+    for name in ("o1", "2027/2"):
+        await cluster.send("desk/main", Order(name, "wedding", settings.REVIEW_FROM_CENTS))
+    await cluster.idle()
+
+    questions = {each.question.split()[1]: each.token for each in cluster.questions()}
+    await cluster.answer(questions["2027/2"], value=True)
+    await cluster.idle()
+    assert dict(cluster["desk/main"].orders) == {"o1": "open", "2027/2": "sent"}

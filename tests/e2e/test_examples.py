@@ -68,7 +68,7 @@ def test_the_demo_of_a_new_project_asks_its_model_again_only_after_a_refusal(pro
 
 
 def test_the_tests_of_a_new_project_pass_and_its_simulation_finds_a_lost_order(project):
-    assert "4 passed" in said("make", "test", cwd=project)
+    assert "5 passed" in said("make", "test", cwd=project)
     agents = project / "agents.py"
     agents.write_text(agents.read_text().replace('ctx.send("mailer/main", card)', ""))
     assert "no_order_is_lost_or_doubled is broken" in said(
