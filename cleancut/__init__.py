@@ -5,9 +5,10 @@
     from cleancut import Agent, Context, Participant, handler, value
 
 Here are agents and participants, errors, stores and readers of epochs, and `simulate`. `cleancut.sinks` has the sinks,
-`cleancut.testing` a cluster in memory, and `cleancut.stores` what a store of your own needs.
+`cleancut.testing` a cluster in memory, `cleancut.stores` what a store of your own needs, and `cleancut.adapters` what an
+adapter for a framework needs.
 
-This package defines nothing. It has all public names of `participant` and `protocol`, each imported when first used.
+This package has all public names of `participant` and `protocol`, each imported when first used.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ from protocol.version import __version__ as __version__
 
 if TYPE_CHECKING:
     # isort: off
-    from cleancut import sinks as sinks, stores as stores, testing as testing
+    from cleancut import adapters as adapters, sinks as sinks, stores as stores, testing as testing
+    from cleancut.adapters import History as History, Line as Line, Say as Say, as_tool as as_tool, once as once
     from cleancut.simulation import Cut as Cut, Simulated as Simulated, simulate as simulate
     from participant import *  # noqa: F403
     from participant.state import KeyedState as KeyedState
@@ -31,10 +33,11 @@ else:
     __getattr__, __dir__, __all__ = lazy_exports(
         __name__,
         {
+            "cleancut.adapters": ("History", "Line", "Say", "as_tool", "once"),
             "cleancut.simulation": ("Cut", "Simulated", "simulate"),
             "participant": _participant.__all__,
             "participant.state": ("KeyedState",),
             "protocol": _protocol.__all__,
         },
-        modules=("sinks", "stores", "testing"),
+        modules=("adapters", "sinks", "stores", "testing"),
     )

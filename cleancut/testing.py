@@ -1,4 +1,4 @@
-"""A whole cluster in memory, for tests of your own agents."""
+"""A whole cluster in memory and a stand-in model, for tests of your own agents."""
 
 from __future__ import annotations
 
@@ -8,6 +8,10 @@ import participant.testing as _testing
 from protocol.lazy import lazy_exports
 
 if TYPE_CHECKING:
+    # isort: off
     from participant.testing import *  # noqa: F403
+    from participant.testing.model import ModelCall as ModelCall, StandInModel as StandInModel
 else:
-    __getattr__, __dir__, __all__ = lazy_exports(__name__, {"participant.testing": _testing.__all__})
+    __getattr__, __dir__, __all__ = lazy_exports(
+        __name__, {"participant.testing": _testing.__all__, "participant.testing.model": ("ModelCall", "StandInModel")}
+    )

@@ -35,12 +35,13 @@ SECTIONS: Final = {
     "Events": ("participant.events",),
     "Errors": ("protocol.errors", "participant.agents.calls.errors"),
     "Stores and stored epochs": ("protocol.offline", "protocol.storage", "protocol.ports.ObjectStore"),
+    "Frameworks": ("cleancut.adapters",),
     "Simulation": ("simulations",),
 }
 """Title -> where its names are defined. The longest prefix that fits a name decides."""
 PUBLIC: Final[list[str]] = vars(cleancut)["__all__"]
-PACKAGES: Final = ("participant", "protocol", "simulations")
-MODULES: Final = (cleancut.sinks, cleancut.testing, cleancut.stores)
+PACKAGES: Final = ("cleancut", "participant", "protocol", "simulations")
+MODULES: Final = (cleancut.sinks, cleancut.testing, cleancut.stores, cleancut.adapters)
 OTHERS: Final = "Other names"
 """The section for all else: ids, formats and the interfaces of drivers. Each has one line."""
 FOR_THE_PARTICIPANT: Final = {
@@ -87,7 +88,14 @@ def page() -> str:
     parts = {title: [name for name in PUBLIC if _section(name) == title] for title in (*SECTIONS, OTHERS)}
     others = parts.pop(OTHERS)
     whole = [(title, cleancut, names) for title, names in parts.items()]
-    whole += [(f"`{module.__name__}`", module, module.__all__) for module in MODULES]
+    whole += [
+        (
+            f"`{module.__name__}`",
+            module,
+            [name for name in module.__all__ if module is not cleancut.adapters or name not in PUBLIC],
+        )
+        for module in MODULES
+    ]
     contents = [
         (f"[{title}](#{anchor(title)})", ", ".join(f"`{name}`" for name in names))
         for title, _, names in (*whole, (OTHERS, cleancut, others))

@@ -19,6 +19,11 @@ PACKAGES = (
     "coordinator",
     "simulations",
 )
+ONLY_IN_FRONT = {
+    "cleancut": ("History", "Line", "Say", "as_tool", "once"),
+    "cleancut.testing": ("ModelCall", "StandInModel"),
+}
+"""Names for frameworks, which no package behind has."""
 ROOT = Path(__file__).parents[2]
 LIST = Path(__file__).with_name("public_names.txt")
 HEAVY = (
@@ -129,7 +134,7 @@ def test_importing_a_package_imports_nothing_heavy(package: str) -> None:
 )
 def test_cleancut_has_the_very_objects_of_the_packages_behind_it(front: str, homes: tuple[str, ...]) -> None:
     module = importlib.import_module(front)
-    assert module.__all__ == sorted(name for home in homes for name in listed(home))
+    assert module.__all__ == sorted([*ONLY_IN_FRONT.get(front, ()), *(name for home in homes for name in listed(home))])
     for home in homes:
         for name in listed(home):
             assert getattr(module, name) is getattr(importlib.import_module(home), name), name

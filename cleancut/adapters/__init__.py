@@ -1,0 +1,52 @@
+"""What all adapters of agent frameworks share. With it you can write one for another framework.
+
+The framework runs inside a turn. A model request is a `model_step`, a tool call a `tool_step`, and an approval a question
+(`approved`). Each kind that an adapter makes takes `Say` and `History`, so whoever talks to it need not know its framework.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from protocol.lazy import lazy_exports
+
+if TYPE_CHECKING:
+    # isort: off
+    from cleancut.adapters.messages import History as History, Line as Line, Say as Say
+    from cleancut.adapters.models import (
+        model_step as model_step,
+        model_step_blocking as model_step_blocking,
+        refusal as refusal,
+    )
+    from cleancut.adapters.tools import (
+        UNKNOWN as UNKNOWN,
+        CutOff as CutOff,
+        ToolRules as ToolRules,
+        approved as approved,
+        as_tool as as_tool,
+        once as once,
+        tool_step as tool_step,
+        tool_step_blocking as tool_step_blocking,
+    )
+    from cleancut.adapters.turns import in_turn as in_turn
+    from cleancut.adapters.versions import tried_with as tried_with
+else:
+    __getattr__, __dir__, __all__ = lazy_exports(
+        __name__,
+        {
+            "cleancut.adapters.messages": ("History", "Line", "Say"),
+            "cleancut.adapters.models": ("model_step", "model_step_blocking", "refusal"),
+            "cleancut.adapters.tools": (
+                "UNKNOWN",
+                "CutOff",
+                "ToolRules",
+                "approved",
+                "as_tool",
+                "once",
+                "tool_step",
+                "tool_step_blocking",
+            ),
+            "cleancut.adapters.turns": ("in_turn",),
+            "cleancut.adapters.versions": ("tried_with",),
+        },
+    )

@@ -1,0 +1,49 @@
+"""Finds the turn for code that may also run without one, in a thread, or below a blocking handler."""
+
+# ruff: noqa: ANN401 - the results of any tool and any model
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, cast
+
+from participant import BlockingContext, Context, current
+from participant.state.fields import TURN_CONTEXT
+
+
+def in_turn() -> Context | None:
+    """`current` if steps can be taken here. None outside of turns, and inside a step that must not be repeated.
+
+    Raises:
+        LocalProtocolError: The turn that has started this code is over. What the code did now would not be recorded.
+    """
+    if not isinstance(TURN_CONTEXT.get(), Context):
+        return None
+    found: object = current()
+    return cast("Context", found) if isinstance(found, Context | BlockingContext) else None
+
+
+async def awaited(method: Callable[..., Any], /, *arguments: Any, **settings: Any) -> Any:
+    """Await ``ctx.step``, ``ctx.call`` or ``ctx.ask``, also on an event loop that a blocking handler has started."""
+    if isinstance(getattr(method, "__self__", None), BlockingContext):
+        return await asyncio.to_thread(method, *arguments, **settings)
+    return await method(*arguments, **settings)
+
+
+class Work:
+    """A step's function that is known by the step's arguments alone.
+
+    Of a closure, all values would count. A framework's hold the whole conversation, and ids that differ in each run.
+    """
+
+    def __init__(self, run: Callable[[], Any]) -> None:
+        self._run = run
+
+    def blocking(self, *_: object) -> Any:
+        """For a plain function."""
+        return self._run()
+
+    async def awaiting(self, *_: object) -> Any:
+        """For one that returns an awaitable."""
+        return await self._run()

@@ -1,0 +1,12 @@
+import pytest
+
+from tests.frameworks.rig import Rig
+
+
+@pytest.fixture
+def rig(tmp_path, monkeypatch):
+    """A `Rig`. Clients and `act` in the test's own process reach its model and its world, too."""
+    with Rig(tmp_path) as made:
+        for name, value in made.environment.items():
+            monkeypatch.setenv(name, value)
+        yield made

@@ -1,0 +1,313 @@
+"""Real processes that are killed in the middle of each call of a model or a tool, and the books of these calls.
+
+A *program* is a function at the top of a module, async or not. It gets the rig's folder and the test's arguments, and
+returns JSON. The test names it as ``"module:function"``, and so need not import the framework. One process imports the
+module, calls its ``warm_up()`` if it has one (for late imports; it must start no thread), and forks for each start::
+
+    async def chat(folder, text):                       # in tests/frameworks/desk_programs.py
+        async with Participant(hosts=[Desk], folder=folder) as host, saying_yes(host):
+            return await host.call("desk/ann", Say(text), token="1", timeout=None)
+
+    def test_...(rig):                                  # the fixture is in conftest.py
+        reply = rig.under_fire("tests.frameworks.desk_programs:chat", "DO buy(tea) buy(milk) | pay()")
+        assert rig.model_calls() == {"DO buy(tea) buy(milk) | pay() #0": 1, ...}
+        assert rig.tool_calls() == {"buy tea": 1, "buy milk": 1, "pay": 1}
+
+Model clients find the stand-in through the environment. A tool does its work with ``await act("buy tea")``.
+For a deploy: ``rig.kill_at("buy tea", program, ...)``, and then ``rig.run(program, ...)`` with other arguments.
+"""
+
+import asyncio
+import atexit
+import contextlib
+import functools
+import gc
+import http.client
+import importlib
+import inspect
+import json
+import os
+import re
+import secrets
+import signal
+import subprocess
+import sys
+import traceback
+from collections import Counter
+from pathlib import Path
+
+from cleancut.testing import StandInModel
+from tests.waiting import block_until
+
+ROOT = Path(__file__).parents[2]
+LOOKS_AT_REST = 12
+
+
+def follow_plan(call):
+    """The default script. For ``DO a(x) b(y) | c()`` it calls a and b side by side, then c, and then tells their results.
+
+    ``x`` goes to the tool's first parameter, unless it is a JSON object. ``FAIL 400`` gets that status. Other texts are
+    repeated. Each text ends with a random word, so an answer that was paid twice differs.
+    """
+    if failure := re.match(r"FAIL (\d+)", call.said):
+        return int(failure[1])
+    plan = re.search(r"DO ([^\n;]*)", call.said)
+    rounds = [re.findall(r"(\w+)\(([^)]*)\)", part) for part in plan[1].split("|")] if plan else []
+    if call.round < len(rounds) and rounds[call.round]:
+        return [(name, _arguments(call.tools.get(name, {}), given)) for name, given in rounds[call.round]]
+    return f"{', '.join(call.results) or 'You said: ' + call.said} [{secrets.token_hex(4)}]"
+
+
+def _arguments(schema, given):
+    if given.startswith("{"):
+        return json.loads(given)
+    return {next(iter(schema.get("properties") or ["what"])): given} if given else {}
+
+
+def act_blocking(what):
+    """A tool's effect on the world outside. It returns ``did WHAT``."""
+    connection = http.client.HTTPConnection(os.environ["RIG_WORLD"])
+    with contextlib.closing(connection):
+        connection.request("POST", "/v1/responses", json.dumps({"input": what}))
+        return json.load(connection.getresponse())["output"][0]["content"][0]["text"]
+
+
+async def act(what):
+    return await asyncio.to_thread(act_blocking, what)
+
+
+@contextlib.asynccontextmanager
+async def saying_yes(participant, answer=True):
+    """A person who answers each question."""
+
+    async def person():
+        while True:
+            for question in participant.questions():
+                await participant.answer(question.token, answer)
+            await asyncio.sleep(0.05)
+
+    task = asyncio.create_task(person())
+    try:
+        yield
+    finally:
+        task.cancel()
+
+
+class Rig:
+    """`model` is the stand-in model: set its `script`. `world` is another one, which stands for what tools act on."""
+
+    def __init__(self, folder, python=sys.executable):
+        self.folder, self.python, self.kills = Path(folder), python, 0
+        self.model = StandInModel(follow_plan)
+        self.world = StandInModel(lambda call: f"did {call.said}")
+        self._processes = []
+
+    def __enter__(self):
+        self.model.__enter__()
+        self.world.__enter__()
+        self.environment = {
+            **self.model.environment,
+            "RIG_WORLD": self.world.url.removeprefix("http://"),
+            **dict.fromkeys(("NO_PROXY", "no_proxy"), "127.0.0.1"),
+        }
+        return self
+
+    def __exit__(self, *_):
+        for process in self._processes:
+            process.kill()
+        self.model.__exit__()
+        self.world.__exit__()
+
+    def label(self, call):
+        """A tool call is known by what it does, and a model call by the user's last text and its round: ``hello #0``."""
+        return call.said if call in self.world.calls else f"{call.said} #{call.round}"
+
+    def model_calls(self, state="answered"):
+        """How often each label was answered, or ``cut``, or has ``failed``."""
+        return Counter(self.label(call) for call in self.model.calls if call.state == state)
+
+    def tool_calls(self, state="answered"):
+        return Counter(self.label(call) for call in self.world.calls if call.state == state)
+
+    def hold(self, wanted):
+        """From now on hold the calls whose label is this text, or passes this test. None: no calls."""
+        test = wanted if callable(wanted) else lambda label: label == wanted
+        self.model.hold = self.world.hold = lambda call: test(self.label(call))
+
+    @property
+    def held(self):
+        return [*self.model.held, *self.world.held]
+
+    def start(self, program, *arguments):
+        """Start ``program(folder, *arguments)`` in a process, which ends with the rig at the latest."""
+        if not isinstance(program, str):
+            program = f"{program.__module__}:{program.__name__}"
+        module, _, function = program.partition(":")
+        stem = self.folder / f"process-{len(self._processes)}"
+        order = [function, [str(self.folder / "data"), *arguments], {**os.environ, **self.environment}, str(stem)]
+        self._processes.append(Process(_parent(self.python, module), order, stem))
+        return self._processes[-1]
+
+    def run(self, program, *arguments):
+        """Run a program to its end, and return its result."""
+        return self.start(program, *arguments).result()
+
+    def kill_at(self, label, program, *arguments):
+        """Run a program until it is in the middle of a call (see `hold`), and kill it there."""
+        self.hold(label)
+        process = self.start(program, *arguments)
+        block_until(lambda: self.held or process.ended(), f"the call {label}")
+        assert self.held, f"the program has ended before the call {label}, with {process.result()!r}"
+        self.kill(process)
+        self.hold(None)
+
+    def under_fire(self, program, *arguments, beside=()):
+        """Start a program again and again until it ends, and return its result. Each call is cut off once by a kill.
+
+        `beside`: more programs, each as a tuple with its arguments, that are started and killed with it.
+        """
+        self.hold(lambda label: label not in self.model_calls("cut") + self.tool_calls("cut"))
+        for _ in range(100):
+            main, *others = [self.start(*each) for each in ((program, *arguments), *beside)]
+            block_until(lambda: self.held or main.ended() or any(each.failed() for each in others), "a call")  # noqa: B023
+            for each in filter(Process.failed, others):
+                each.result()
+            if main.ended():
+                self.hold(None)
+                for each in others:
+                    each.kill()
+                return main.result()
+            self.kill(main, *others)
+        raise AssertionError(f"new calls after 100 kills: {self.model_calls('cut')}")
+
+    def kill(self, *processes):
+        """Kill -9, once the processes only wait: an answer that is on its way to the disk would rightly be paid twice."""
+        looks, before = 0, None
+
+        def at_rest():
+            nonlocal looks, before
+            states = [call.state for call in (*self.model.calls, *self.world.calls)]
+            if states != before or "running" in states:
+                looks, before = 0, states
+            looks += all(process.sleeps() for process in processes)
+            return looks >= LOOKS_AT_REST
+
+        block_until(at_rest, "the processes come to rest")
+        for process in processes:
+            process.kill()
+        self.kills += 1
+        block_until(lambda: not self.held, "the held calls are cut")
+
+
+class Process:
+    def __init__(self, parent, order, stem):
+        self._parent, self._stem, self._status = parent, stem, None
+        self.pid = _ask(parent, "start", *order)
+
+    @property
+    def output(self):
+        """What it has printed and logged."""
+        return self._stem.with_suffix(".log").read_text(errors="replace")
+
+    def ended(self):
+        if self._status is None:
+            self._status = _ask(self._parent, "status", self.pid)
+        return self._status is not None
+
+    def failed(self):
+        return self.ended() and self._status != 0
+
+    def result(self):
+        try:
+            block_until(self.ended, "the program ends")
+        except AssertionError as error:
+            raise AssertionError(f"{error}\n{self.output}") from None
+        assert self._status == 0, f"the program has ended with {self._status}:\n{self.output}"
+        return json.loads(self._stem.with_suffix(".json").read_text())
+
+    def kill(self):
+        if not self.ended():
+            os.kill(self.pid, signal.SIGKILL)
+            block_until(self.ended, "the killed program ends")
+            print(self.output, end="")  # pytest shows it if the test fails
+
+    def sleeps(self):
+        """Whether no thread runs, waits for a core or waits for the disk. So a busy machine makes no process look idle."""
+        try:
+            stats = [each.read_text() for each in Path(f"/proc/{self.pid}/task").glob("*/stat")]
+        except OSError:  # a thread has just ended
+            return False
+        return all(stat.rpartition(")")[2].split()[0] not in "RD" for stat in stats)
+
+
+# --- the process that imports a module once, and forks -------------------------------------------------------------------
+
+
+@functools.cache
+def _parent(python, module):
+    command = [python, "-m", "tests.frameworks.rig", module]
+    parent = subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    atexit.register(parent.communicate)
+    return parent
+
+
+def _ask(parent, *order):
+    print(json.dumps(order), file=parent.stdin, flush=True)
+    answer = parent.stdout.readline()
+    assert answer, f"{parent.args[-1]} cannot be imported: see the captured stderr"
+    return json.loads(answer)
+
+
+def _child(module, function, arguments, environment, stem, log):
+    status = 1
+    try:
+        os.dup2(log, 1)
+        os.dup2(log, 2)
+        os.environ.update(environment)
+        result = getattr(module, function)(*arguments)
+        if inspect.iscoroutine(result):
+            result = asyncio.run(result)
+        Path(f"{stem}.json").write_text(json.dumps(result, default=vars))
+        status = 0
+    except BaseException:  # noqa: BLE001 - the child must not go on as the parent
+        traceback.print_exc()
+    finally:
+        sys.stdout.flush()
+        sys.stderr.flush()
+        os._exit(status)
+
+
+def _serve(name):
+    orders, answers = os.fdopen(os.dup(0)), os.fdopen(os.dup(1), "w")
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    os.dup2(2, 1)
+    # A client that is made at the import must never fall back on a real service.
+    os.environ.update(StandInModel().environment)
+    gc.disable()
+    for each in ("participant.runtime.participant", "coordinator.runtime.embedded.service"):
+        importlib.import_module(each)
+    module, running = importlib.import_module(name), set()
+    getattr(module, "warm_up", lambda: None)()
+    gc.freeze()
+    gc.enable()
+    for line in orders:
+        what, *order = json.loads(line)
+        if what == "start":
+            log = os.open(f"{order[-1]}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+            if not (answer := os.fork()):
+                answers.close()
+                _child(module, *order, log)
+            os.close(log)
+            running.add(answer)
+        else:
+            ended, status = os.waitpid(order[0], os.WNOHANG)
+            running.discard(ended)
+            answer = os.waitstatus_to_exitcode(status) if ended else None
+        print(json.dumps(answer), file=answers, flush=True)
+    for pid in running:
+        os.kill(pid, signal.SIGKILL)
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    _serve(sys.argv[1])
