@@ -71,6 +71,8 @@ if TYPE_CHECKING:
         TurnDiverged as TurnDiverged,
     )
     from participant.hooks import Hook as Hook, StepInfo as StepInfo, TurnInfo as TurnInfo
+    from participant.runtime.blocking_client import BlockingClient as BlockingClient, BlockingStream as BlockingStream
+    from participant.runtime.client import Client as Client
     from participant.runtime.participant import Participant as Participant
     from participant.runtime.steps.settlement import (
         AnswerResult as AnswerResult,
@@ -141,6 +143,8 @@ else:
                 "TurnDiverged",
             ),
             "participant.hooks": ("Hook", "StepInfo", "TurnInfo"),
+            "participant.runtime.blocking_client": ("BlockingClient", "BlockingStream"),
+            "participant.runtime.client": ("Client",),
             "participant.runtime.outside.listener": ("Stream",),
             "participant.runtime.participant": ("Participant",),
             "participant.runtime.steps.settlement": ("AnswerResult", "Happened", "Question", "TakeRecorded"),

@@ -32,6 +32,7 @@ SECTIONS: Final = {
     "Steps and questions": ("participant.agents.steps", "participant.runtime.steps", "participant.effects"),
     "Failure policies": ("participant.agents.failures",),
     "Participants": ("participant",),
+    "Clients": ("participant.runtime.client", "participant.runtime.blocking_client"),
     "Events": ("participant.events",),
     "Errors": ("protocol.errors", "participant.agents.calls.errors"),
     "Stores and stored epochs": ("protocol.offline", "protocol.storage", "protocol.ports.ObjectStore"),
@@ -73,7 +74,16 @@ ONLY: Final[dict[str, set[str]]] = {
     "MemorySink": {"values"},
 }
 """Classes of which only these members are shown. The settings have their own page, and an interface describes the rest."""
-GIVEN_TO_USERS: Final = {"BlockingContext", "Context", "Cut", "EpochReader", "EpochView", "KeyedState", "Stream"}
+GIVEN_TO_USERS: Final = {
+    "BlockingContext",
+    "BlockingStream",
+    "Context",
+    "Cut",
+    "EpochReader",
+    "EpochView",
+    "KeyedState",
+    "Stream",
+}
 """Classes whose objects users get and never make, so the constructor is not shown."""
 LINE_CHARS_MAX: Final = 110
 _CODE: Final = re.compile(r":?:\n\n((?:    .*\n|\n)+)")

@@ -538,8 +538,16 @@ class Participant:
         """
         caller = self._running().caller
         call = partial(caller.call, agent, message, token=token, seconds=timeout, wanted=answer, when_busy=when_busy)
-        read = partial(caller.read_stream, agent)
-        return Stream(agent, message, call=lambda told: call(told=told), read=read, item=item, after=after)
+        feed = caller.feed(agent, token)
+        return Stream(
+            agent,
+            message,
+            call=lambda told: call(told=told, feed=feed),
+            read=partial(caller.read_stream, agent, feed),
+            close=feed.close,
+            item=item,
+            after=after,
+        )
 
     async def cancel(self, agent: str, token: str | None = None) -> bool:
         """Cancel the current turn of an agent anywhere in the cluster, or the input with this token.

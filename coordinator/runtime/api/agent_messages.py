@@ -163,7 +163,7 @@ class AgentMessages:
             no-input-log: The participant cannot keep tokens.
             bad-message: No message has this type and version, or the body does not fit it.
             too-large: The message is too large.
-            no-agent: The participant does not host the agent any more.
+            no-agent: Nobody hosts the agent. The error has ``starting`` if no participant is there, or one is away.
         """
         document, size = _read_input(await self._receive(request))
         if listens:
@@ -206,7 +206,9 @@ class AgentMessages:
             member = await self._host(agent, but=leaving, end=end)
             if member is None:
                 hint = "`cleancut participants` says who is here" if not was_passed_on(request) else ""
-                raise ApiError(404, "no-agent", f"no participant hosts {agent}", hint)
+                there = self._service.ledger.state.topology.members and self._replies.all_are_there()
+                details = {} if there else {"starting": True}
+                raise ApiError(404, "no-agent", f"no participant hosts {agent}", hint, details=details)
             answer = await self._give(member.session, agent, document, size)
             if answer.code != "leaving":
                 break

@@ -40,6 +40,8 @@ class _Call(NamedTuple):
     agent: str
     message: str
     raw: bool
+    called: str
+    once: bool
 
 
 class StreamRequests:
@@ -87,8 +89,11 @@ class StreamRequests:
 
         Query:
             raw: 1: items and the reply as participants read them, in base64.
+            called: The call's token. An alert names it if a rollback undoes the call.
+            once: 1: the call had no token, so its agent need not keep the reply any longer.
         """
-        call, after = _Call(agent, message, query_flag(request, "raw")), last_id(request)
+        raw, called, once = query_flag(request, "raw"), request.query.get("called", ""), query_flag(request, "once")
+        call, after = _Call(agent, message, raw, called, once), last_id(request)
         if after == _END:
             return web.Response(status=204)
         if wait is not None:
@@ -141,11 +146,14 @@ class StreamRequests:
     async def _end(self, request: web.Request, call: _Call) -> dict[str, Any]:
         """The last event."""
         path = f"/v1/agents/{quote(call.agent, safe='')}/replies/{call.message}?wait={ASK_SECONDS:g}s&raw={call.raw:d}"
+        path += f"&once={call.once:d}&called={quote(call.called, safe='')}"
         while True:
             try:
                 if self._service.leads:
                     end = asyncio.get_running_loop().time() + ASK_SECONDS
-                    answer = await self._replies.reply(call.agent, call.message, end, raw=call.raw)
+                    answer = await self._replies.reply(
+                        call.agent, call.message, end, raw=call.raw, called=call.called, once=call.once
+                    )
                 else:
                     answer = await self._of_leader(request, path, ASK_SECONDS)
             except ApiError as error:

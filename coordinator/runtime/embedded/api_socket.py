@@ -1,4 +1,4 @@
-"""The Unix socket in a program's folder, through which ``cleancut --dir`` reaches its API. No port is opened."""
+"""The Unix socket in a program's folder, through which ``cleancut --dir`` and clients reach its API."""
 
 from __future__ import annotations
 
@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
+ACCEPT_QUEUE: Final = 1_024
+"""Hundreds of a client's calls may connect at once."""
 _NAME: Final = "api.sock"
 _PATH_BYTES_MAX: Final = 100
 """Systems take about so much as the address of a Unix socket."""
@@ -27,7 +29,7 @@ def bind(folder: Path) -> socket.socket:
     """The listening end. The caller has the folder's lock. Raises `OSError`."""
     remove(folder)
     listening = _open(folder, socket.socket.bind)
-    listening.listen()
+    listening.listen(ACCEPT_QUEUE)
     return listening
 
 

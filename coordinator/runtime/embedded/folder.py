@@ -113,7 +113,8 @@ class FolderCoordinator:
             await wanted.wait()
         finally:
             loop.remove_reader(listening)
-        with closing(await loop.create_unix_server(await self._service.api(), sock=listening)):
+        api = await self._service.api()
+        with closing(await loop.create_unix_server(api, sock=listening, backlog=api_socket.ACCEPT_QUEUE)):
             await loop.create_future()
 
     async def _stop(self) -> None:

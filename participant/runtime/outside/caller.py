@@ -7,10 +7,8 @@ Only an agent's host knows its current turn, so orders to cancel and input with 
 from __future__ import annotations
 
 import asyncio
-import base64
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
-from urllib.parse import quote, urlsplit
+from urllib.parse import urlsplit
 
 from participant.agents.calls.answer_types import schema_of
 from participant.agents.calls.answers import failure_sentence, value_of
@@ -20,19 +18,17 @@ from participant.agents.steps.rules import nanoseconds
 from participant.logs.inputs import check_token
 from participant.runtime.base.part import Part
 from participant.runtime.control.connection import ControlClient
+from participant.runtime.outside.api_link import WAIT_SECONDS, ApiLink, Entrance
 from participant.runtime.outside.input_log import Taken
-from participant.runtime.outside.listener import events_of
+from participant.runtime.outside.remote import Feed, Remote
 from participant.runtime.outside.replies import Outcome
 from participant.state.fields import TURN_CONTEXT
-from protocol.calls import ANSWERED, CANCELLED, ELSEWHERE, FAILED, NO_REPLY, PENDING, decode_answer
-from protocol.errors import LocalProtocolError, Overloaded, Refused, describe
-from protocol.ids import MessageId, agent_id
-from protocol.streams import Pace
+from protocol.calls import ANSWERED, CANCELLED, ELSEWHERE, FAILED, PENDING
+from protocol.errors import LocalProtocolError, Overloaded, Refused
+from protocol.ids import agent_id
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    import aiohttp
+    from collections.abc import Callable
 
     from participant.agents.streaming import Event
     from participant.runtime.control.connection import Control
@@ -42,14 +38,9 @@ if TYPE_CHECKING:
     from participant.runtime.outside.streams import Streams
 
 
-_WAIT_SECONDS: Final = 10
-"""One wait. After it a coordinator that has gone silent is given up, and the next one is asked."""
 _PAUSE_SECONDS: Final = 0.2
-_WHY_SECONDS: Final = 1
-"""After a timeout, another participant is asked so long for the cause."""
 _POST_SECONDS: Final = 30
 """So long an agent's host is looked for. That covers an election, and the restart of a participant."""
-_CONNECTIONS_MAX: Final = 256
 
 
 class OutsideCaller(Part):
@@ -71,23 +62,21 @@ class OutsideCaller(Part):
         self._gate = gate
         self._replies = replies
         self._streams = streams
-        self._pace = Pace()
         self._control = control
         self._token = token
-        self._sessions: dict[bool, aiohttp.ClientSession] = {}
-        """Streams have connections of their own. Otherwise the waits for their replies could take them all."""
-        self._coordinator = 0
+        self._link = ApiLink(self._entrance)
 
     async def take(self, agent: str, message: object, token: str, when_busy: WhenBusy, *, call: bool = False) -> Taken:
         """See `Participant.ingest`."""
         if when_busy != "wait":
             check_when_busy(when_busy)
             if await self._is_elsewhere(agent):
-                name, version, body = self._gate.encoded(message)
-                document = {"type": name, "version": version, "encoded": base64.b64encode(body).decode(), "call": call}
-                document |= {"token": token, "when_busy": when_busy}
-                found = await self._post(agent, "messages", document, repeatable=bool(token))
-                return Taken(MessageId(bytes.fromhex(found["message"])), found["position"], found["duplicate"])
+                taken = await self._remote(agent).post(
+                    self._gate.encoded(message), seconds=_POST_SECONDS, call=call, token=token, when_busy=when_busy
+                )
+                if not isinstance(taken, Taken):
+                    raise Refused("a-read", f"{agent} has taken the message as a read: call it without when_busy")
+                return taken
         return await self._gate.take(agent, message, token, call=call, when_busy=when_busy)
 
     async def cancel(self, agent: str, token: str | None) -> bool:
@@ -97,8 +86,7 @@ class OutsideCaller(Part):
         elsewhere = await self._is_elsewhere(agent)
         # An input for an agent without a host waits here, and the order follows it.
         if elsewhere and (token is None or self._core.machine.router.reaches(agent)):
-            body = {} if token is None else {"token": token}
-            return bool((await self._post(agent, "cancel", body, repeatable=token is not None))["cancelled"])
+            return await self._remote(agent).cancel(token, _POST_SECONDS)
         return bool(await self._gate.cancel(agent, token or ""))
 
     async def call(
@@ -111,8 +99,9 @@ class OutsideCaller(Part):
         wanted: object,
         when_busy: WhenBusy,
         told: Callable[[bytes], None] | None = None,
+        feed: Feed | None = None,
     ) -> Any:  # noqa: ANN401 - any type
-        """See `Participant.call`. `told` gets the id of the message when that is taken."""
+        """See `Participant.call`. `told` gets the id of the message when that is taken. `feed` brings the reply from elsewhere."""
         core = self._core
         turn = TURN_CONTEXT.get(None)
         if turn is not None and not turn.closed and getattr(turn, "host", None) in core.roster.hosts:
@@ -136,10 +125,11 @@ class OutsideCaller(Part):
                         taken = await self.take(agent, message, token, when_busy, call=True)
                         if told is not None:
                             told(taken.id)
-                    found = await self._replies.wait(
-                        agent, taken.id, _WAIT_SECONDS, new=not taken.duplicate, token=token
+                    outcome = await self._replies.wait(
+                        agent, taken.id, WAIT_SECONDS, new=not taken.duplicate, token=token
                     )
-                    outcome = await self._fetch(agent, taken.id, token) if found.state == ELSEWHERE else found
+                    if outcome.state == ELSEWHERE:
+                        outcome = await self._fetch(agent, taken.id, token, feed)
         except TimeoutError:
             failed = "" if taken is None else await self._last_error(agent, taken.id, token)
             why = failed or outcome.reason or "`cleancut status` says what holds it up"
@@ -168,52 +158,38 @@ class OutsideCaller(Part):
                 failed = Outcome(FAILED, reason=failure_sentence(agent, b"", answer.reason, read=True))
                 return Outcome(ANSWERED, answer) if answer.value or answer.error else failed
         else:
-            document = {"type": name, "version": version, "encoded": base64.b64encode(body).decode(), "read": True}
             try:
-                found = await self._post(agent, "messages", document, repeatable=True, seconds=0)
+                found = await self._remote(agent).post((name, version, body), seconds=0, read=True)
             except (Overloaded, Refused) as error:
                 code, reason = getattr(error, "code", ""), str(error)
-                if code == "read-failed":
-                    return Outcome(FAILED, reason=reason)
                 if code == "not-a-read":
                     reads.told(agent, name, is_read=False)
                 if code == "not-a-read" or is_read is None:
                     return None
-                self._coordinator += 1
             else:
                 reads.told(agent, name, is_read=True)
-                return Outcome(ANSWERED, decode_answer(base64.b64decode(found["reply"])))
+                assert isinstance(found, Outcome), "any other message is refused"
+                return found
         await asyncio.sleep(_PAUSE_SECONDS)
         return Outcome(PENDING, reason=reason)
 
     async def _last_error(self, agent: str, request: bytes, token: str) -> str:
         if self._is_here(agent):
             return self._replies.last_error(agent, request)
-        with suppress(TimeoutError, Refused):
-            async with asyncio.timeout(_WHY_SECONDS):
-                outcome = await self._fetch(agent, request, token, seconds=0)
-                return outcome.reason
-        return ""
+        return await Remote(self._link, agent).last_error(request, token)
 
-    async def read_stream(self, agent: str, request: bytes, after: str, seconds: float) -> list[Event] | None:
+    def feed(self, agent: str, token: str) -> Feed:
+        """Brings the stream of a call while its agent is elsewhere."""
+        return Feed(Remote(self._link, agent), token)
+
+    async def read_stream(
+        self, agent: str, feed: Feed, request: bytes, after: str, seconds: float
+    ) -> list[Event] | None:
         """The next events of a call's stream, wherever it is. None: the agent's host was not reached."""
         if self._is_here(agent) or not isinstance(self._control, ControlClient) or self._core.lifetime.ended.is_set():
+            feed.close()
             return await self._streams.read(agent, request, after, seconds)
-        import aiohttp
-
-        if pause := self._pace.wait(asyncio.get_running_loop().time()):
-            await asyncio.sleep(pause)
-        if self._core.lifetime.ended.is_set():
-            return None
-        chosen, (session, url) = self._coordinator, self._way(agent, streams=True)
-        query = {"wait": f"{round(seconds * 1000)}ms", "raw": "1", "after": after}
-        with suppress(TimeoutError, aiohttp.ClientError, ValueError):
-            async with session.get(f"{url}/streams/{request.hex()}", params=query, allow_redirects=False) as response:
-                if response.status == 200:
-                    return events_of((await response.json())["events"])
-        self._coordinator = chosen + 1
-        await asyncio.sleep(_PAUSE_SECONDS)
-        return None
+        return await feed.read(request, after, seconds)
 
     async def _is_elsewhere(self, agent: str) -> bool:
         agent_id(agent)
@@ -227,82 +203,27 @@ class OutsideCaller(Part):
         if not isinstance(self._control, ControlClient) and not self._is_here(agent):
             raise Refused("no-agent", f"{self._core.id} does not host {agent!r:.200}, and can call only its own agents")
 
-    async def _post(
-        self, agent: str, path: str, body: Mapping[str, object], *, repeatable: bool, seconds: float = _POST_SECONDS
-    ) -> dict[str, Any]:
-        """Give something to an agent's host. Unless it is `repeatable`, it is sent again only if it cannot have arrived."""
-        import aiohttp
-
-        loop = asyncio.get_running_loop()
-        end = loop.time() + seconds
-        while True:
-            self._core.lifetime.check()
-            session, url = self._way(agent)
-            try:
-                async with session.post(f"{url}/{path}", json=body, allow_redirects=False) as response:
-                    status, document = response.status, await response.json()
-            except (TimeoutError, aiohttp.ClientError, ValueError) as error:
-                reason = f"coordinator {urlsplit(url).netloc}: {describe(error)}"
-                not_sent = isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError)
-            else:
-                if "error" not in document:
-                    return dict(document)
-                code, reason = document["error"]["code"], document["error"]["message"]
-                not_sent = status == 503 and code != "leader-unreachable"
-                if status < 500:
-                    raise Overloaded(reason) if code == "overloaded" else Refused(code, reason)
-            if not (not_sent or repeatable) or loop.time() >= end:
-                raise Refused("not-reached" if not_sent else "unknown-outcome", f"no answer for {agent}: {reason}")
-            self._coordinator += 1
-            await asyncio.sleep(_PAUSE_SECONDS)
-
-    def _way(self, agent: str, *, streams: bool = False) -> tuple[aiohttp.ClientSession, str]:
-        """The session, and the agent's URL at the coordinator that is to be asked."""
-        import aiohttp
-
+    def _remote(self, agent: str) -> Remote:
+        self._core.lifetime.check()
         self._demand_way(agent)
+        return Remote(self._link, agent)
+
+    def _entrance(self) -> Entrance:
         control = self._control
-        assert isinstance(control, ControlClient), "checked just now"
-        if streams not in self._sessions:
-            self._sessions[streams] = aiohttp.ClientSession(
-                connector=aiohttp.TCPConnector(limit=0 if streams else _CONNECTIONS_MAX, ssl=control.tls or True),
-                headers={"Authorization": f"Bearer {self._token}"},
-                timeout=aiohttp.ClientTimeout(sock_connect=2, sock_read=_WAIT_SECONDS + 5),
-            )
-        address = urlsplit(control.urls[self._coordinator % len(control.urls)])
-        scheme = "https" if address.scheme in {"https", "wss"} else "http"
-        return self._sessions[streams], f"{scheme}://{address.netloc}/v1/agents/{quote(agent, safe='')}"
+        if not isinstance(control, ControlClient) or self._core.lifetime.ended.is_set():
+            raise Refused("ended", f"{self._core.id} has no connection to coordinators")
+        addresses = map(urlsplit, control.urls)
+        urls = (f"{'https' if each.scheme in {'https', 'wss'} else 'http'}://{each.netloc}" for each in addresses)
+        return Entrance(tuple(urls), self._token, control.tls)
 
-    async def _fetch(self, agent: str, request: bytes, token: str, seconds: int = _WAIT_SECONDS) -> Outcome:
-        """Ask one coordinator. If that does not help, the outcome is pending, with the reason."""
-        import aiohttp
-
+    async def _fetch(self, agent: str, request: bytes, token: str, feed: Feed | None) -> Outcome:
         self._demand_way(agent)
         if self._core.lifetime.ended.is_set():
             return Outcome(PENDING)
-        chosen, (session, url) = self._coordinator, self._way(agent)
-        try:
-            query = {"wait": f"{seconds}s", "raw": "1", "called": token, "once": "0" if token else "1"}
-            async with session.get(f"{url}/replies/{request.hex()}", params=query, allow_redirects=False) as response:
-                document = await response.json()
-        except (TimeoutError, aiohttp.ClientError, ValueError) as error:
-            reason = f"coordinator {urlsplit(url).netloc}: {describe(error)}"
-        else:
-            if document.get("state") == ANSWERED:
-                return Outcome(ANSWERED, decode_answer(base64.b64decode(document["reply"])))
-            if document.get("state") == PENDING:
-                return Outcome(PENDING, reason=document.get("last_error") or "")
-            refusal = document.get("error", {})
-            reason = refusal.get("message", f"status {response.status}")
-            if refusal.get("code") == "call-cancelled":
-                return Outcome(CANCELLED, reason=reason)
-            if refusal.get("code") in {"call-failed", NO_REPLY}:
-                return Outcome(FAILED, reason=reason)
-        self._coordinator = chosen + 1
-        await asyncio.sleep(_PAUSE_SECONDS)
-        return Outcome(PENDING, reason=reason)
+        if feed is None:
+            return await Remote(self._link, agent).reply(request, token)
+        return await feed.reply()
 
     async def close(self) -> None:
         """See `Part`."""
-        for session in list(self._sessions.values()):
-            await session.close()
+        await self._link.close()

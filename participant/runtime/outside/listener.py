@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import base64
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Any, Final
 
 from participant.agents.calls.answer_types import schema_of
@@ -39,6 +38,7 @@ class Stream:
         *,
         call: Callable[[Callable[[bytes], None]], Awaitable[Any]],
         read: Callable[[bytes, str, float], Awaitable[list[Event] | None]],
+        close: Callable[[], None],
         item: object = None,
         after: str = "",
     ) -> None:
@@ -48,7 +48,7 @@ class Stream:
         if item is not None:
             schema_of(item)
         self._agent, self._request, self._item = agent, type(message), item
-        self._call, self._read = call, read
+        self._call, self._read, self._close = call, read, close
         self._reply: Any = _NONE_YET
         self._last_id = after
         self._begun = False
@@ -108,6 +108,7 @@ class Stream:
             call.cancel()
             if reading is not None:
                 reading.cancel()
+            self._close()
 
     def _value(self, event: Event) -> Any:  # noqa: ANN401 - whatever was streamed
         if event.name != ITEM:
@@ -121,15 +122,3 @@ class Stream:
                 raise UndecodableMessage(f"an item in the stream of {self._agent}: {error}") from None
         warn_once(f"streamed items of the type {name} come as plain data. To get their class, name it with item=...")
         return schema_of(Any).read(value)
-
-
-def events_of(documents: Iterable[dict[str, Any]]) -> list[Event]:
-    """Events as the API gives them with ``raw=1``."""
-    return [
-        Event(
-            each["id"],
-            each["event"],
-            (each["data"]["type"], base64.b64decode(each["data"]["value"])) if each["event"] == ITEM else each["data"],
-        )
-        for each in documents
-    ]

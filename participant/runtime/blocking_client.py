@@ -1,0 +1,229 @@
+"""`BlockingClient`: a `Client` for threads. Its event loop runs in a thread of its own, one for each process."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import os
+import selectors
+import threading
+import weakref
+from collections.abc import Callable, Coroutine, Generator, Sequence
+from contextlib import suppress
+from typing import Any, Final, Self, TypeVar, overload
+
+from participant.agents.cancelling import WhenBusy
+from participant.runtime.client import Client
+from participant.runtime.outside.input_log import Taken
+from participant.runtime.outside.listener import Stream
+from participant.runtime.steps.settlement import AnswerResult, Question
+from protocol.errors import Refused
+
+T = TypeVar("T")
+
+_END: Final = object()
+_END_SECONDS: Final = 5.0
+
+
+class _LoopThread:
+    """Runs coroutines for other threads, until it is closed."""
+
+    def __init__(self) -> None:
+        # A forked child shares an epoll with its parent. Its collector could take the parent's sockets out of that.
+        self._loop = asyncio.SelectorEventLoop(selectors.PollSelector())
+        self._stop = self._loop.create_future()
+        self._lock = threading.Lock()
+        self._process = os.getpid()
+        self.closed = False
+        self._thread = threading.Thread(target=self._serve, name="cleancut client", daemon=True)
+        self._thread.start()
+
+    def _serve(self) -> None:
+        with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
+            runner.get_loop().run_until_complete(self._stop)
+
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        ended = Refused("ended", "the client was closed meanwhile, or this process was forked")
+        if self._process != os.getpid():
+            work.close()
+            raise ended
+        with self._lock:
+            if self.closed:
+                work.close()
+                raise ended
+            future = asyncio.run_coroutine_threadsafe(work, self._loop)
+        try:
+            return future.result()
+        except concurrent.futures.CancelledError:
+            raise ended from None
+        finally:
+            future.cancel()  # after a KeyboardInterrupt
+
+    @property
+    def is_current(self) -> bool:
+        return threading.current_thread() is self._thread
+
+    def close(self) -> None:
+        if self._process != os.getpid():
+            return
+        if self.is_current:  # the garbage collector runs in any thread
+            self.closed = True
+            self._loop.call_soon(self._stop.set_result, None)
+            return
+        with self._lock:
+            self.closed = True
+            self._loop.call_soon_threadsafe(self._stop.set_result, None)
+        self._thread.join(_END_SECONDS)
+
+
+class BlockingStream:
+    """What `BlockingClient.stream` returns: a `Stream` that is read with ``for``."""
+
+    def __init__(self, stream: Stream, thread: Callable[[], Any]) -> None:
+        self._stream = stream
+        self._thread = thread
+
+    @property
+    def last_id(self) -> str:
+        """See `Stream.last_id`."""
+        return self._stream.last_id
+
+    @property
+    def reply(self) -> Any:  # noqa: ANN401 - the handler's own type
+        """See `Stream.reply`."""
+        return self._stream.reply
+
+    def __iter__(self) -> Generator[Any, None, None]:
+        thread, items = self._thread(), self._stream.__aiter__()
+
+        async def one() -> object:
+            return await anext(items, _END)
+
+        # If the loop is left early, the event loop closes `items` once nobody has it.
+        while (item := thread.run(one())) is not _END:
+            yield item
+
+
+class BlockingClient:
+    """A `Client` without ``await``, for Flask, Django, scripts and task queues. It takes the same arguments.
+
+    ::
+
+        team = BlockingClient(folder="./chat")
+        reply = team.call("chat/ann", Say("hello"))
+
+    One is enough for a program. All its threads may use it at once, and so may processes that are forked from it.
+    """
+
+    def __init__(
+        self,
+        *,
+        folder: str | os.PathLike[str] | None = None,
+        coordinators: str | Sequence[str] = (),
+        token: str = "",
+        ca_file: str | os.PathLike[str] | None = None,
+    ) -> None:
+        self._client = Client(folder=folder, coordinators=coordinators, token=token, ca_file=ca_file)
+        self._threads: dict[int, _LoopThread] = {}
+        """By process."""
+        weakref.finalize(self, _close, self._threads)
+
+    def _thread(self) -> _LoopThread:
+        # No lock here, since a fork could copy it while it is held.
+        if (found := self._threads.get(os.getpid())) is None:
+            made = _LoopThread()
+            if (found := self._threads.setdefault(os.getpid(), made)) is not made:
+                made.close()
+        return found
+
+    def __enter__(self) -> Self:
+        """Nothing is opened yet."""
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        """See `close`."""
+        self.close()
+
+    def close(self) -> None:
+        """Close the connections. Calls that wait raise `Refused`, and their turns go on. A later use opens new ones."""
+        _close(self._threads)
+
+    def ingest(
+        self, agent: str, message: object, *, token: str = "", when_busy: WhenBusy = "wait", timeout: float | None = 30
+    ) -> Taken:
+        """See `Client.ingest`."""
+        return self._thread().run(
+            self._client.ingest(agent, message, token=token, when_busy=when_busy, timeout=timeout)
+        )
+
+    @overload
+    def call(
+        self,
+        agent: str,
+        message: object,
+        *,
+        answer: type[T],
+        token: str = "",
+        timeout: float | None = 60,
+        when_busy: WhenBusy = "wait",
+    ) -> T: ...
+    @overload
+    def call(
+        self,
+        agent: str,
+        message: object,
+        *,
+        answer: object = None,
+        token: str = "",
+        timeout: float | None = 60,
+        when_busy: WhenBusy = "wait",
+    ) -> Any: ...  # noqa: ANN401 - the handler's own type
+    def call(
+        self,
+        agent: str,
+        message: object,
+        *,
+        answer: object = None,
+        token: str = "",
+        timeout: float | None = 60,
+        when_busy: WhenBusy = "wait",
+    ) -> Any:
+        """See `Client.call`."""
+        return self._thread().run(
+            self._client.call(agent, message, answer=answer, token=token, timeout=timeout, when_busy=when_busy)
+        )
+
+    def stream(
+        self,
+        agent: str,
+        message: object,
+        *,
+        answer: object = None,
+        item: object = None,
+        token: str = "",
+        after: str = "",
+        timeout: float | None = None,
+        when_busy: WhenBusy = "wait",
+    ) -> BlockingStream:
+        """See `Client.stream`."""
+        stream = self._client.stream(
+            agent, message, answer=answer, item=item, token=token, after=after, timeout=timeout, when_busy=when_busy
+        )
+        return BlockingStream(stream, self._thread)
+
+    def cancel(self, agent: str, token: str | None = None, *, timeout: float | None = 30) -> bool:
+        """See `Client.cancel`."""
+        return self._thread().run(self._client.cancel(agent, token, timeout=timeout))
+
+    def questions(self, agent: str = "", *, partial: bool = False, timeout: float | None = 30) -> tuple[Question, ...]:
+        """See `Client.questions`."""
+        return self._thread().run(self._client.questions(agent, partial=partial, timeout=timeout))
+
+    def answer(self, token: str, value: object, *, timeout: float | None = 30) -> AnswerResult:
+        """See `Client.answer`."""
+        return self._thread().run(self._client.answer(token, value, timeout=timeout))
+
+
+def _close(threads: dict[int, _LoopThread]) -> None:
+    with suppress(KeyError):
+        threads.pop(os.getpid()).close()

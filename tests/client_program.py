@@ -1,0 +1,86 @@
+"""The agents that the tests of clients talk to. As a program it hosts them: ``python -m tests.client_program FOLDER``."""
+
+import asyncio
+import os
+import sys
+from dataclasses import dataclass
+
+from cleancut import Agent, Context, DeadLetter, Participant, Rejected, current, handler, value
+
+
+@dataclass
+class Say:
+    text: str
+
+
+@dataclass
+class History:
+    fails: bool = False
+
+
+@dataclass
+class Line:
+    number: int
+    text: str
+
+
+@dataclass
+class Speak:
+    """Streams one word, and another one when the file is there."""
+
+    gate: str
+
+
+@dataclass
+class Refund:
+    timeout: float | None = None
+
+
+class TooLong(Rejected):
+    pass
+
+
+async def words(gate: str) -> str:
+    current().stream(Line(1, "hello"))
+    while not os.path.exists(gate):  # noqa: ASYNC110, ASYNC240 - another process makes it
+        await asyncio.sleep(0.2)
+    current().stream(Line(2, "world"))
+    return "hello world"
+
+
+class Talker(Agent, kind="talker"):
+    lines = value(list[Line], default=[])
+    failure = DeadLetter()
+
+    @handler
+    def on_say(self, ctx: Context, say: Say) -> Line:
+        if len(say.text) > 40:
+            raise TooLong("the text is too long", limit=40)
+        if say.text == "fail":
+            raise OSError("no model")
+        self.lines.append(Line(len(self.lines) + 1, say.text))
+        return self.lines[-1]
+
+    @handler(read_only=True)
+    def on_history(self, ctx: Context, history: History) -> list[Line]:
+        assert not history.fails
+        return self.lines
+
+    @handler
+    async def on_speak(self, ctx: Context, speak: Speak) -> str:
+        return await ctx.step(words, speak.gate, repeatable=True)
+
+    @handler
+    async def on_refund(self, ctx: Context, refund: Refund) -> Line:
+        return await ctx.ask({"refund": ctx.self_id}, answer=Line, timeout=refund.timeout)
+
+
+async def serve(folder: str) -> None:
+    async with Participant(hosts=[Talker], folder=folder) as host:
+        await host.wait_member()
+        print("ready", flush=True)
+        await host.run()
+
+
+if __name__ == "__main__":
+    asyncio.run(serve(sys.argv[1]))

@@ -1,0 +1,194 @@
+"""`Client` and `BlockingClient`, beside a program with one folder and beside a cluster."""
+
+import asyncio
+import signal
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+
+import pytest
+
+from cleancut import (
+    AnswerResult,
+    BlockingClient,
+    CallCancelled,
+    CallFailed,
+    CallTimeout,
+    Client,
+    ConfigError,
+    Participant,
+    Refused,
+    Restarted,
+    Unsavable,
+)
+from tests.cli_cluster import ROOT, CliCluster
+from tests.client_program import History, Line, Refund, Say, Speak, Talker, TooLong
+from tests.operator_world import shop
+from tests.waiting import block_until, until
+
+HELLO, WORLD = Line(1, "hello"), Line(2, "world")
+PROGRAM = [sys.executable, "-m", "tests.client_program"]
+
+
+@contextmanager
+def program(folder):
+    """It ends with a kill."""
+    with subprocess.Popen([*PROGRAM, str(folder)], cwd=ROOT, stdout=subprocess.DEVNULL) as child:
+        try:
+            yield child
+        finally:
+            child.kill()
+
+
+async def everything(team, gate):
+    assert await team.call("talker/ann", Say("hi"), token="t1") == Line(1, "hi")
+    assert await team.call("talker/ann", Say("hi"), token="t1", answer=dict) == {"number": 1, "text": "hi"}
+    taken = [await team.ingest("talker/ann", Say("ho"), token=token) for token in ("t2", "t2", "")]
+    assert [each.duplicate for each in taken] == [False, True, False]
+    with pytest.raises(TooLong, match="too long") as rejected:
+        await team.call("talker/ann", Say("x" * 41))
+    assert rejected.value.limit == 40
+    with pytest.raises(CallFailed, match="no model"):
+        await team.call("talker/ann", Say("fail"), token="t3")
+    assert "no model" in (await team.ingest("talker/ann", Say("fail"), token="t3")).dead_letter
+    with pytest.raises(CallFailed, match="cannot be read"):
+        await team.call("talker/ann", History(fails=True))
+    for agent, token, code in (("talker/ann", "t1", "token-conflict"), ("nobody/ann", "", "no-agent")):
+        with pytest.raises(Refused) as refused:
+            await team.call(agent, Say("other"), token=token)
+        assert refused.value.code == code
+
+    first = team.stream("talker/ann", Speak(str(gate)), token="s1")
+    async with asyncio.timeout(60):
+        items = aiter(first)
+        assert await anext(items) == HELLO
+        await items.aclose()
+        assert [each.text for each in await team.call("talker/ann", History())] == ["hi", "ho", "ho"]
+        with pytest.raises(Refused, match="busy"):
+            await team.call("talker/ann", Say("me too"), when_busy="refuse")
+        with pytest.raises(CallTimeout, match="same token"):
+            await team.call("talker/ann", Speak(str(gate)), token="s1", timeout=0.1)
+        gate.touch()
+        second = team.stream("talker/ann", Speak(str(gate)), token="s1", after=first.last_id)
+        assert ([each async for each in second], second.reply) == ([WORLD], "hello world")
+        read = team.stream("talker/new", History())
+        assert ([each async for each in read], read.reply) == ([], [])
+        with pytest.raises(TooLong):
+            await anext(aiter(team.stream("talker/ann", Say("x" * 41))))
+        items = aiter(team.stream("talker/ann", Speak("never")))
+        assert await anext(items) == HELLO
+        assert await team.cancel("talker/ann")
+        with pytest.raises(CallCancelled):
+            await anext(items)
+    assert not await team.cancel("talker/ann")
+
+    refunds = {name: asyncio.create_task(team.call(f"talker/{name}", Refund(), token=name)) for name in "abc"}
+
+    async def asked():
+        found = {each.input_token: each for each in await team.questions()}
+        return found.keys() == refunds.keys() and found
+
+    questions = await until(asked)
+    (only,) = await team.questions("talker/b")
+    assert (only.token, only.question, only.expires_in) == (questions["b"].token, {"refund": "talker/b"}, None)
+    with pytest.raises(Unsavable, match="Line is wanted"):
+        await team.answer(only.token, "yes")
+    results = [await team.answer(only.token, line) for line in (HELLO, HELLO, WORLD)]
+    assert results == [AnswerResult.TAKEN, AnswerResult.DUPLICATE, AnswerResult.DUPLICATE]
+    assert await refunds.pop("b") == HELLO
+    assert await team.cancel("talker/a", "a")
+    assert await team.call("talker/c", Say("instead"), when_busy="cancel") == Line(1, "instead")
+    assert [type(each) for each in await asyncio.gather(*refunds.values(), return_exceptions=True)] == [
+        CallCancelled
+    ] * 2
+    for token in ("0" * 32, "../x"):
+        with pytest.raises(Refused, match="no question"):
+            await team.answer(token, HELLO)
+
+
+async def test_a_client_does_everything_with_a_program_that_starts_after_it(tmp_path):
+    folder = tmp_path / ("long" * 30)  # too long for the address of a socket
+    async with Client(folder=folder) as team:
+        with pytest.raises(CallTimeout, match="no program has begun in"):
+            await team.call("talker/ann", Say("hi"), timeout=0.1)
+        early = asyncio.create_task(team.call("talker/early", Say("hi")))
+        async with Participant(hosts=[Talker], folder=folder):
+            assert await early == Line(1, "hi")
+            await everything(team, tmp_path / "gate")
+        with pytest.raises(Refused, match="does not run") as refused:
+            await team.ingest("talker/ann", Say("hi"), timeout=0.1)
+        assert refused.value.code in {"not-reached", "unknown-outcome"}
+
+
+async def test_a_client_does_everything_with_addresses_and_a_token(tmp_path):
+    async with shop(tmp_path, 3, durability="turn", recovery="auto") as world:
+        addresses = [each.http for each in world.made.coordinators]
+        async with Client(coordinators=addresses, token=world.made.keys.token("operator")) as team:
+            early = asyncio.create_task(team.call("talker/early", Say("hi")))
+            for name in ("p1", "p2"):
+                await world.join(name, hosts=[Talker], durability="turn")
+            assert await early == Line(1, "hi")
+            await everything(team, tmp_path / "gate")
+        for token, code in (("ct1.wrong", "wrong-token"), (world.made.keys.token("viewer"), "wrong-role")):
+            async with Client(coordinators=",".join(addresses), token=token) as team:
+                with pytest.raises(Refused) as refused:
+                    await team.call("talker/ann", Say("hi"))
+                assert refused.value.code == code
+
+
+def test_threads_share_a_blocking_client_through_a_kill_of_the_program(tmp_path):
+    folder, gate = tmp_path / "chat", tmp_path / "gate"
+    with ThreadPoolExecutor(8) as pool, BlockingClient(folder=folder) as team:
+        stream = team.stream("talker/ann", Speak(str(gate)))
+        items = iter(stream)
+        with program(folder):
+            assert next(items) == HELLO
+            refund = pool.submit(team.call, "talker/cy", Refund(), token="r1")
+            block_until(team.questions)
+            calls = [pool.submit(team.call, "talker/bob", Say(str(number))) for number in range(100)]
+            calls[10].result()
+        with program(folder):
+            assert (type(next(items)), next(items)) == (Restarted, HELLO)
+            gate.touch()
+            assert (list(items), stream.reply) == ([WORLD], "hello world")
+            lines = sorted((each.result() for each in calls), key=lambda line: line.number)
+            assert team.call("talker/bob", History()) == lines
+            (question,) = block_until(lambda: [each for each in team.questions() if each.input_token == "r1"])
+            assert team.answer(question.token, WORLD) is AnswerResult.TAKEN
+            assert refund.result() == WORLD
+
+            waiting = pool.submit(team.call, "talker/cy", Refund())
+            block_until(team.questions)
+            team.close()
+            with pytest.raises(Refused, match="closed meanwhile"):
+                waiting.result()
+            assert team.cancel("talker/cy")
+
+
+def test_a_stream_goes_on_when_the_leader_is_killed(tmp_path):
+    folder, gate = tmp_path / "cluster", tmp_path / "gate"
+    with closing(CliCluster(folder, 3)) as cluster, BlockingClient(folder=folder) as team:
+        for name in ("c1", "c2", "c3"):
+            cluster.start(name)
+        with program(folder):
+            stream = team.stream("talker/ann", Speak(str(gate)), timeout=120)
+            items = iter(stream)
+            assert next(items) == HELLO
+            cluster.end(block_until(lambda: cluster.document("status")["leader"]), signal.SIGKILL)
+            gate.touch()
+            assert (list(items)[-1], stream.reply) == (WORLD, "hello world")
+
+
+@pytest.mark.parametrize(
+    ("settings", "said"),
+    [
+        ({}, "folder: missing"),
+        ({"coordinators": ["127.0.0.1:1"]}, "keys token operator"),
+        ({"coordinators": ["127.0.0.1:1"], "token": "a\nb"}, "keys token operator"),
+        ({"coordinators": ["nowhere"], "token": "t"}, "coordinators"),
+    ],
+)
+def test_wrong_settings_are_named(settings, said):
+    with pytest.raises(ConfigError, match=said):
+        Client(**settings)
