@@ -693,6 +693,7 @@ class SimulatedCluster:
             return False  # a rollback is under way
         return all(
             life.alive
+            and (life.driver is None or life.driver.lifetime.failure is None)  # its successor may have work
             and not life.machine.leaving  # messages to it are lost with it
             and not life.scheduler.busy
             and not life.input_comes

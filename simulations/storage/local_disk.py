@@ -179,7 +179,7 @@ class SimulatedFolder:
 
     def take_over(self, life: Life) -> None:
         """See `LocalFolder`."""
-        if self._life == life:
+        if self._life is not None and life <= self._life:
             self.check()
             return
         highest = self.disk.owner

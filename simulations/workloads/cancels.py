@@ -129,6 +129,8 @@ class Cancels(WorkloadWithoutTotal):
         self._names: dict[bytes, str] = {}
         """Jobs by the ids of their messages."""
         self._endless: set[bytes] = set()
+        self._asking: set[ParticipantLife] = set()
+        """Where a user waits for an acknowledgement. Its job may still come."""
         self._checked = 0
 
     def agents(self, participant: str) -> list[Agent]:
@@ -168,10 +170,12 @@ class Cancels(WorkloadWithoutTotal):
             await asyncio.sleep(self._seconds(600))
             with suppress(SnapshotError):
                 if life.now < self.options.faults_ns:
+                    self._asking.add(life)
                     await (self._give(life, gate, agent) if random.chance(1, 2) else self._cancel(gate, agent))
                 elif not self.switch.on:
                     for message in sorted(self._endless & _waiting(life)):
                         await self._cancel(gate, agent, self._names[message])
+            self._asking.discard(life)
 
     async def _give(self, life: ParticipantLife, gate: InputGate, agent: str) -> None:
         random, judged = self._random, self.judged
@@ -220,7 +224,8 @@ class Cancels(WorkloadWithoutTotal):
         self.switch.on = False
 
         def at_work() -> list[str]:
-            return [host.id for life in cluster.lives.values() for host in life.hosts if host.unhandled()]
+            users = [f"the user of {life.name}" for life in cluster.lives.values() if life in self._asking]
+            return users + [host.id for life in cluster.lives.values() for host in life.hosts if host.unhandled()]
 
         if not cluster.world.run(cluster.world.now + _DONE_NS, until=lambda: not at_work() and cluster.idle()):
             raise LivenessViolation("I47", f"turns of {at_work()} do not end")

@@ -164,7 +164,8 @@ class LocalFolder:
             self.space.anew(self.path, partial(self._take_over, life))
 
     def _take_over(self, life: Life) -> None:
-        if self._life == life:
+        # After two rollbacks in a row, a slow log may still be at the first when another has come to the second.
+        if self._life is not None and life <= self._life:
             self._check()
             return
         highest = self.highest()

@@ -562,3 +562,15 @@ def test_a_folder_that_cannot_be_made_is_said_with_errno_and_path(tmp_path):
     (tmp_path / "file").write_bytes(b"")
     with pytest.raises(StoreError, match=r"EEXIST|ENOTDIR"):
         LocalFolder(tmp_path / "file", "p1")
+
+
+def test_a_process_is_not_fenced_by_its_own_later_incarnation(tmp_path):
+    folder, successor = LocalFolder(tmp_path, "p1"), LocalFolder(tmp_path, "p1")
+    folder.take_over(Life(4, 4))
+    folder.take_over(Life(3, 4))
+    assert folder.highest() == Life(4, 4)
+    successor.take_over(Life(4, 5))
+    with pytest.raises(FencedError):
+        folder.take_over(Life(3, 4))
+    folder.close()
+    successor.close()
