@@ -24,7 +24,14 @@ from protocol.version import __version__ as __version__
 if TYPE_CHECKING:
     # isort: off
     from cleancut import adapters as adapters, sinks as sinks, stores as stores, testing as testing
-    from cleancut.adapters import History as History, Line as Line, Say as Say, as_tool as as_tool, once as once
+    from cleancut.adapters import (
+        History as History,
+        Line as Line,
+        Say as Say,
+        as_tool as as_tool,
+        once as once,
+        record_model_calls as record_model_calls,
+    )
     from cleancut.simulation import Cut as Cut, Simulated as Simulated, simulate as simulate
     from participant import *  # noqa: F403
     from participant.state import KeyedState as KeyedState
@@ -33,7 +40,7 @@ else:
     __getattr__, __dir__, __all__ = lazy_exports(
         __name__,
         {
-            "cleancut.adapters": ("History", "Line", "Say", "as_tool", "once"),
+            "cleancut.adapters": ("History", "Line", "Say", "as_tool", "once", "record_model_calls"),
             "cleancut.simulation": ("Cut", "Simulated", "simulate"),
             "participant": _participant.__all__,
             "participant.state": ("KeyedState",),

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
         model_step_blocking as model_step_blocking,
         refusal as refusal,
     )
+    from cleancut.adapters.recording.clients import record_model_calls as record_model_calls
     from cleancut.adapters.tools import (
         UNKNOWN as UNKNOWN,
         CutOff as CutOff,
@@ -36,6 +37,7 @@ else:
         {
             "cleancut.adapters.messages": ("History", "Line", "Say"),
             "cleancut.adapters.models": ("model_step", "model_step_blocking", "refusal"),
+            "cleancut.adapters.recording.clients": ("record_model_calls",),
             "cleancut.adapters.tools": (
                 "UNKNOWN",
                 "CutOff",

@@ -1,0 +1,281 @@
+"""Puts an `Exchange` below the clients of httpx, httpx2 and aiohttp."""
+
+# ruff: noqa: ANN401, SLF001 - three libraries, of which two may be missing; aiohttp has no public way to make a response
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import functools
+import importlib
+import queue
+import re
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import aclosing, closing
+from datetime import UTC, datetime, timedelta
+from http.client import responses
+from importlib.util import find_spec
+from types import SimpleNamespace
+from typing import Any, Final
+
+from cleancut.adapters.recording.exchange import Answer, Exchange, Head, Item
+from cleancut.adapters.recording.requests import Request, model_request
+from cleancut.adapters.turns import awaited, in_turn
+from participant import Context
+from participant.agents.steps.rules import IN_STEP
+from participant.state.fields import TURN_CONTEXT
+from participant.state.warn_once import warn_once
+from protocol import LocalProtocolError
+
+_paths: Final[list[re.Pattern[str]]] = []
+_NEVER_FULL: Final = 1 << 40
+
+
+def record_model_calls(*, paths: str | None = None) -> None:
+    """From now on, each request to a model that a handler leads to is a `repeatable` step, whichever framework makes it.
+
+    It works in all clients of httpx, httpx2 and aiohttp in this process. A turn that runs again gets the recorded answer
+    if the request is the same but for times and random ids. Streams arrive as they come. Failures are not recorded, and
+    neither is any header or query of a request. Requests inside a step are left alone.
+
+    Args:
+        paths: A regular expression for further paths at which a POST asks a model. Those of OpenAI, Anthropic, Google and
+            Ollama are known.
+    """
+    if paths is not None:
+        _paths[:] = [re.compile("|".join([*(each.pattern for each in _paths), f"(?:{paths})"]))]
+    _install()
+
+
+@functools.cache
+def _install() -> None:
+    for name, patch in (("httpx", _patch_httpx), ("httpx2", _patch_httpx), ("aiohttp", _patch_aiohttp)):
+        if find_spec(name) is not None:
+            patch(importlib.import_module(name))
+
+
+def _recorded(url: object, body: bytes) -> tuple[Context, Request] | None:
+    """The turn and the request, if a POST is to be a step."""
+    now = datetime.now(UTC).astimezone()
+    if IN_STEP.get() or (request := model_request(str(url), body, next(iter(_paths), None), now)) is None:
+        return None
+    turn: Any = TURN_CONTEXT.get()
+    # A task that a turn has left behind on purpose goes on. One of a turn that was undone is stopped by `in_turn`.
+    if (ctx := None if getattr(turn, "outlived", False) else in_turn()) is None:
+        warn_once(
+            "a request to a model is made outside of a turn, so it is not recorded. If a handler has led to it, a thread "
+            "between them has not copied the context variables: start it with contextvars.copy_context().run"
+        )
+        return None
+    return ctx, request
+
+
+def _checked(item: Item) -> Any:
+    if isinstance(item, BaseException):
+        raise item
+    return item
+
+
+def _in_task(
+    ctx: Context, request: Request, fetch: Callable[[Exchange], Awaitable[None]], put: Callable[[Item], object]
+) -> asyncio.Task[None]:
+    """Take the step beside the client, which reads the stream meanwhile."""
+    exchange, loop = Exchange(ctx, request, put), asyncio.get_running_loop()
+
+    async def ask() -> None:
+        with exchange.asking():
+            await fetch(exchange)
+
+    async def run() -> None:
+        answer = None
+        while not exchange.ends_with(answer):
+            with exchange.step() as settings:
+                answer = await awaited(ctx.step, model, **settings)
+
+    async def model(digest: str) -> Answer | None:
+        # A framework may run a loop of its own in a thread. Its connections belong to that loop.
+        here = asyncio.get_running_loop() is loop
+        await (ask() if here else asyncio.wrap_future(asyncio.run_coroutine_threadsafe(ask(), loop)))
+        return exchange.result()
+
+    def ended(task: asyncio.Task[None]) -> None:
+        if error := asyncio.CancelledError() if task.cancelled() else task.exception():
+            put(error)
+
+    task = loop.create_task(run())
+    task.add_done_callback(ended)
+    return task
+
+
+async def _next(item: Awaitable[Item], step: asyncio.Task[None]) -> Any:
+    try:
+        return _checked(await item)
+    except asyncio.CancelledError:
+        step.cancel()
+        raise
+
+
+async def _close(step: asyncio.Task[None]) -> None:
+    """A client that has had enough waits for the whole answer, since half of one could serve no later run."""
+    if (reader := asyncio.current_task()) is not None and reader.cancelling():
+        step.cancel()
+    await asyncio.gather(step, return_exceptions=True)
+
+
+def _in_thread(
+    ctx: Context, request: Request, fetch: Callable[[Exchange], None], put: Callable[[Item], object]
+) -> threading.Thread:
+    """`_in_task` for a blocking client."""
+    turn: Any = TURN_CONTEXT.get()
+    if not turn.host.caller.threads.is_other():
+        why = "a blocking client asks a model on the event loop: run the framework with `await asyncio.to_thread(...)`"
+        warn_once(why)  # clients report any error as a broken connection
+        raise LocalProtocolError(f"agent {ctx.self_id}: {why}")
+    exchange = Exchange(ctx, request, put)
+
+    def model(digest: str) -> Answer | None:
+        with exchange.asking():
+            fetch(exchange)
+        return exchange.result()
+
+    def run() -> None:
+        answer = None
+        try:
+            while not exchange.ends_with(answer):
+                with exchange.step() as settings:
+                    answer = ctx.blocking.step(model, **settings)
+        except BaseException as error:  # noqa: BLE001 - the client's thread raises it
+            exchange.given_up = True
+            put(error)
+
+    thread = threading.Thread(target=contextvars.copy_context().run, args=(run,), daemon=True)
+    thread.start()
+    return thread
+
+
+def _patch_httpx(httpx: Any) -> None:
+    send, send_async = httpx.Client.send, httpx.AsyncClient.send
+
+    def recorded(request: Any) -> tuple[Context, Request] | None:
+        # JSON is there whole. An upload is not, and is not read here.
+        whole = request.method == "POST" and isinstance(request.stream, httpx.ByteStream)
+        return _recorded(request.url, request.read()) if whole else None
+
+    def response_of(request: Any, head: Head, body: object) -> Any:
+        response = httpx.Response(head.status, headers=head.headers, stream=body, request=request)
+        response.elapsed = timedelta()
+        return response
+
+    class Body(httpx.SyncByteStream, httpx.AsyncByteStream):  # type: ignore[misc]
+        def __init__(self, items: Any, step: Any) -> None:
+            self._items, self._step = items, step
+
+        def __iter__(self) -> Iterator[bytes]:
+            return map(_checked, iter(self._items.get, None))
+
+        async def __aiter__(self) -> AsyncIterator[bytes]:
+            while (chunk := await _next(self._items.get(), self._step)) is not None:
+                yield chunk
+
+        def close(self) -> None:
+            self._step.join()
+
+        async def aclose(self) -> None:
+            await _close(self._step)
+
+    @functools.wraps(send)
+    def blocking(client: Any, request: Any, *, stream: bool = False, **options: Any) -> Any:
+        if (found := recorded(request)) is None:
+            return send(client, request, stream=stream, **options)
+
+        def fetch(exchange: Exchange) -> None:
+            with closing(send(client, request, stream=True, **options)) as real:
+                exchange.begin(real.status_code, real.headers)
+                for chunk in real.iter_bytes():
+                    exchange.add(chunk)
+
+        items = queue.SimpleQueue[Item]()
+        step = _in_thread(*found, fetch, items.put)
+        response = response_of(request, _checked(items.get()), Body(items, step))
+        if not stream:
+            response.read()
+        return response
+
+    @functools.wraps(send_async)
+    async def awaiting(client: Any, request: Any, *, stream: bool = False, **options: Any) -> Any:
+        if (found := recorded(request)) is None:
+            return await send_async(client, request, stream=stream, **options)
+
+        async def fetch(exchange: Exchange) -> None:
+            async with aclosing(await send_async(client, request, stream=True, **options)) as real:
+                exchange.begin(real.status_code, real.headers)
+                async for chunk in real.aiter_bytes():
+                    exchange.add(chunk)
+
+        items = asyncio.Queue[Item]()
+        step = _in_task(*found, fetch, items.put_nowait)
+        response = response_of(request, await _next(items.get(), step), Body(items, step))
+        if not stream:
+            await response.aread()
+        return response
+
+    httpx.Client.send, httpx.AsyncClient.send = blocking, awaiting
+
+
+def _patch_aiohttp(aiohttp: Any) -> None:
+    from multidict import CIMultiDict, CIMultiDictProxy
+
+    send = aiohttp.ClientSession._request
+
+    class Response(aiohttp.ClientResponse):  # type: ignore[misc]
+        step: asyncio.Task[None]
+
+        def close(self) -> None:
+            self.step.cancel()
+            super().close()
+
+        async def wait_for_close(self) -> None:
+            await _close(self.step)
+            await super().wait_for_close()
+
+    async def middleware(request: Any, handler: Any) -> Any:
+        whole = request.method == "POST" and isinstance(request.body, aiohttp.BytesPayload)
+        if not whole or (found := _recorded(request.url, await request.body.as_bytes())) is None:
+            return await handler(request)
+
+        async def fetch(exchange: Exchange) -> None:
+            async with await handler(request) as real:
+                exchange.begin(real.status, real.headers)
+                async for chunk in real.content.iter_any():
+                    exchange.add(chunk)
+
+        def put(item: Item) -> None:
+            if isinstance(item, BaseException):
+                content.set_exception(item)
+            if isinstance(item, Head | BaseException):
+                heads.put_nowait(item)
+            else:
+                content.feed_eof() if item is None else content.feed_data(item)
+
+        loop, heads = asyncio.get_running_loop(), asyncio.Queue[Item]()
+        connection = SimpleNamespace(connected=True, resume_reading=lambda **_: None)
+        content = aiohttp.StreamReader(connection, _NEVER_FULL, loop=loop)
+        step = _in_task(*found, fetch, put)
+        status, headers = await _next(heads.get(), step)
+        response = Response(
+            "POST", request.url, writer=None, continue100=None, timer=None, request_info=request.request_info, traces=[],
+            loop=loop, session=request.session, stream_writer=SimpleNamespace(output_size=0),
+        )  # fmt: skip
+        response.status, response.reason, response.version = status, responses.get(status, ""), request.version
+        response._headers = CIMultiDictProxy(CIMultiDict(headers))
+        response._raw_headers = tuple((name.encode(), value.encode()) for name, value in headers.items())
+        response.content, response.step = content, step
+        return response
+
+    @functools.wraps(send)
+    async def awaiting(session: Any, *arguments: Any, middlewares: Any = None, **options: Any) -> Any:
+        theirs = session._middlewares if middlewares is None else middlewares
+        return await send(session, *arguments, middlewares=(middleware, *(theirs or ())), **options)
+
+    aiohttp.ClientSession._request = awaiting

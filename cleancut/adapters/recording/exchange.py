@@ -1,0 +1,175 @@
+"""One request and its answer as a step, whichever client makes it.
+
+Rules:
+    * The step's name has the request's shape, and its argument is the digest without the current time. So a turn that runs
+      again first looks for the same request, and then for the next one of its shape. Another shape is never a candidate.
+    * An id that has changed may be a random one, or that of another order. So such an answer counts only if its request
+      is the only one of its shape, in all runs, and comes from the same lane. Else the model is asked, and the log says why.
+    * A failure is not kept, since a later run must be able to get past it, and its text may quote a key.
+    * A stream reaches the client as it comes, but its last event only when the answer is recorded.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from typing import Any, Final, NamedTuple, TypeAlias, cast
+
+import msgspec
+
+from cleancut.adapters.recording.requests import Request, only_today_differs
+from participant import Context
+from participant.agents.lanes import LANE
+from participant.state.fields import TURN_CONTEXT
+from participant.state.warn_once import warn_once
+
+_NAME: Final = "model request "
+_LANE: Final = "model requests"
+_HEADERS: Final = re.compile(r"^content-type$|^location$|request-id|retry|ratelimit", re.IGNORECASE)
+_STREAMS: Final = re.compile(r"event-?stream|ndjson")
+_LAST: Final = re.compile(
+    rb'data: ?\[DONE\]|"(response\.(completed|incomplete)|message_stop)"|"finishReason"|"done": ?true'
+)
+_FAILED: Final = re.compile(rb'^(event: ?(error|response\.failed)\b|(data: ?)?\{\s*"error": ?[{"])', re.MULTILINE)
+"""An outage that comes after the status 200."""
+_OVERLAP: Final = 32
+"""Bytes. The mark of the last event may lie in two chunks."""
+
+
+class Head(NamedTuple):
+    """The beginning of an answer."""
+
+    status: int
+    headers: dict[str, str]
+
+
+Item: TypeAlias = Head | bytes | BaseException | None
+"""A client gets the head, the chunks and None. An error may come in place of any of them."""
+
+
+class Answer(msgspec.Struct, frozen=True):
+    """The result of the step."""
+
+    exact: str
+    timeless: str
+    dates: list[str]
+    lane: str
+    status: int
+    headers: dict[str, str]
+    body: bytes
+
+
+class Exchange:
+    """Make it in the task or thread of the request.
+
+    Args:
+        ctx: Of the turn.
+        request: What is asked.
+        put: Hands the client its next item.
+    """
+
+    def __init__(self, ctx: Context, request: Request, put: Callable[[Item], object]) -> None:
+        self._ctx, self._request, self._put = ctx, request, put
+        self._turn = cast("Any", TURN_CONTEXT.get())
+        self._name, self._from = _NAME + request.shape, self._turn.current_lane().name
+        with ctx.lane(_LANE):
+            self._lane = cast("Any", LANE.get())
+        self._lane.count(self._name)
+        self._steps = 0
+        self._head: Head | None = None
+        self._body = bytearray()
+        self._sent = -1
+        """Bytes of the body that the client has; -1: not even the head."""
+        self._live = False
+        self._error: Exception | None = None
+        self.given_up = False
+        """Nobody waits for the step any more. A thread cannot be cancelled, so it stops at its next chunk."""
+
+    @contextmanager
+    def step(self) -> Iterator[dict[str, Any]]:
+        """The settings of the step. Its lane is one with a name, since frameworks start their tasks in any order."""
+        self._steps += 1
+        with self._ctx.lane(_LANE):
+            yield {"name": self._name, "repeatable": True, "digest": self._request.timeless}
+
+    # --- from the real request ------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def asking(self) -> Iterator[None]:
+        """Goes around the real request."""
+        left = {name for _, name, _, _ in list(self._turn.run.matcher.left) if name.startswith(_NAME)}
+        if left and self._name not in left:
+            self._warn("is like none that the turn had made before, as after a change of the prompt")
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - the client gets it
+            self._error = error
+
+    def begin(self, status: int, headers: Mapping[str, str]) -> None:
+        """The head has come."""
+        self._head = Head(status, {name.lower(): value for name, value in headers.items() if _HEADERS.search(name)})
+        self._live = status == 200 and bool(_STREAMS.search(self._head.headers.get("content-type", "")))
+        if self._live:
+            self._send(self._head, b"")
+
+    def add(self, chunk: bytes) -> None:
+        """A part of the body has come."""
+        if self.given_up:
+            raise ConnectionAbortedError
+        self._body += chunk
+        self._live = self._live and not _LAST.search(self._body, max(0, self._sent - _OVERLAP))
+        if self._live and self._head is not None:
+            self._send(self._head, self._body)
+
+    def result(self) -> Answer | None:
+        """What the step records; None: a failure."""
+        if self._error or self._head is None or self._head.status >= 300 or _FAILED.search(self._body):
+            return None
+        exact, timeless, _, dates = self._request
+        return Answer(exact, timeless, dates, self._from, *self._head, bytes(self._body))
+
+    # --- from the step --------------------------------------------------------------------------------------------------
+
+    def ends_with(self, answer: Answer | None) -> bool:
+        """Give the client the rest. Returns False if the step's result is not for this request: take a step then."""
+        if self._error is not None:
+            raise self._error
+        if self._head is not None:
+            self._send(self._head, self._body)
+        elif answer is not None and self._is_mine(answer):
+            self._send(Head(answer.status, answer.headers), answer.body)
+        else:
+            return False
+        self._put(None)
+        return True
+
+    def _is_mine(self, answer: Answer) -> bool:
+        if answer.exact == self._request.exact or answer.timeless == self._request.timeless:
+            return True
+        earlier = self._turn.run.matcher.earlier.values()
+        alike = sum(made.position[1] == self._name and made.traits.lane == self._lane.name for made in earlier)
+        if not only_today_differs(answer.dates, self._request.dates, datetime.now(UTC).date()):
+            self._warn("has another date than the one that the turn had made before")
+        # The steps that this request has passed over were its own failures.
+        elif alike > self._steps or self._lane.count(self._name) > 1 or answer.lane != self._from:
+            self._warn(
+                "has other ids than before, and the turn has more requests like it or has made it in another task. So "
+                "Cleancut cannot tell which recorded answer is its own; `with ctx.lane(name):` around each tells them apart"
+            )
+        else:
+            return True
+        return False
+
+    def _warn(self, why: str) -> None:
+        kind = self._ctx.self_id.partition("/")[0]
+        warn_once(f"a turn of an agent {kind} runs again, and a request to a model {why}. The model is asked anew")
+
+    def _send(self, head: Head, body: bytes | bytearray) -> None:
+        if self._sent < 0:
+            self._put(head)
+            self._sent = 0
+        if len(body) > self._sent:
+            self._put(bytes(body[self._sent :]))
+            self._sent = len(body)

@@ -1,0 +1,94 @@
+"""Says which requests go to a model, and whether two of them are the same but for times and random ids. Pure."""
+
+from __future__ import annotations
+
+import json
+import re
+from datetime import UTC, date, datetime, timedelta
+from typing import Final, NamedTuple
+from urllib.parse import urlsplit
+
+from blake3 import blake3
+
+_MODEL: Final = re.compile(
+    r"(/chat/completions|:(stream)?(generateContent|rawPredict)|:embedContent|:batchEmbedContents)$",
+    re.IGNORECASE,
+)
+_PERHAPS_MODEL: Final = re.compile(r"/(messages|responses|completions|embeddings|chat|generate|embed)$")
+"""Other services have such paths, too, and sending a text message twice does harm. So the body must name a model."""
+
+_MONTHS: Final = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
+_MONTH: Final = f"(?:{'|'.join(_MONTHS)})[a-z]*"
+_DATE: Final = re.compile(
+    r"(?:(?:Mon|Tue|Wed|Thu|Fri|Sat|Sun)[a-z]*,? )?"
+    rf"(\d{{4}}-\d\d-\d\d|\d\d?[./]\d\d?[./]\d{{4}}|{_MONTH} +\d\d?(?!\d)(?:,? \d{{4}})?|\d\d? {_MONTH} \d{{4}})"
+    r"(?:(?:T|,? (?:at )?)\d\d?:\d\d(?::\d\d(?:\.\d+)?)?(?: ?[AP]M)?)?"
+)
+_VARIES: Final = re.compile(
+    r"\d\d?:\d\d:\d\d(?:\.\d+)?(?: ?[AP]M)?"
+    r"|[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}"
+    r"|(?<![A-Za-z0-9])(?=[A-Za-z]{0,63}\d)[A-Za-z0-9]{8,64}(?![A-Za-z0-9])(?:\.\d+)?"
+)
+"""A time of day, a UUID, and a long word with a digit in it, which a Unix time is, too."""
+_CLOCK: Final = re.compile(r"(?<!\d)(?:(\d\d):(\d\d):(\d\d)|(\d{10})(?:\d{3}){0,3})(?:\.\d+)?(?!\d)")
+_NOW_SECONDS: Final = 300
+"""A time with seconds that is at most so old was read from the clock. It does not say what a request is about."""
+
+
+class Request(NamedTuple):
+    """What is kept of a request. Its headers and its query, where keys travel, play no part."""
+
+    exact: str
+    """A digest of its address and its body."""
+    timeless: str
+    """The same without the current time."""
+    shape: str
+    """The same without the port, dates, times and ids."""
+    dates: list[str]
+
+
+def model_request(url: str, body: bytes, more: re.Pattern[str] | None, now: datetime) -> Request | None:
+    """A POST as a `Request`; None: it goes to no model. `more`: further paths of models. `now`: in the local zone."""
+    address = urlsplit(url)
+    certain = _MODEL.search(address.path) or (more is not None and more.search(address.path))
+    if not (certain or _PERHAPS_MODEL.search(address.path)):
+        return None
+    try:
+        document = json.loads(body)
+        text = json.dumps(document, sort_keys=True, ensure_ascii=False)
+    except ValueError:
+        document, text = None, body.decode("latin-1")
+    if not (certain or (isinstance(document, dict) and "model" in document)):
+        return None
+    place = f"{address.hostname} {address.path}"
+    timeless = _CLOCK.sub(lambda found: "\0" if _is_now(found, now) else found[0], text)
+    return Request(
+        _digest(f"{place} {address.port} {text}"),
+        _digest(f"{place} {address.port} {timeless}"),
+        _digest(place + _VARIES.sub("\0", _DATE.sub("\1", text))),
+        _DATE.findall(text),
+    )
+
+
+def _is_now(found: re.Match[str], now: datetime) -> bool:
+    if found[4]:
+        return 0 <= now.timestamp() - int(found[4]) <= _NOW_SECONDS
+    hour, minute, second = map(int, found.groups()[:3])
+    clocks = (now, now.astimezone(UTC))
+    ages = ((each.hour - hour) * 3600 + (each.minute - minute) * 60 + each.second - second for each in clocks)
+    return any(age % 86_400 <= _NOW_SECONDS for age in ages)
+
+
+def _digest(text: str) -> str:
+    return blake3(text.encode(errors="surrogatepass")).hexdigest(length=12)
+
+
+def only_today_differs(recorded: list[str], wanted: list[str], today: date) -> bool:
+    """Whether each date that has changed is today's now, in some time zone. Any other is what the request is about."""
+    days = [today + timedelta(days=offset) for offset in (-1, 0, 1)]
+
+    def is_today(text: str) -> bool:
+        numbers = {*map(int, re.findall(r"\d+", text)), *(n for n, name in enumerate(_MONTHS, 1) if name in text)}
+        return any(numbers - {day.year} == {day.month, day.day} for day in days)
+
+    return all(old == new or is_today(new) for old, new in zip(recorded, wanted, strict=True))

@@ -1,0 +1,153 @@
+"""`record_model_calls` and `once`, with the real clients of OpenAI and Anthropic."""
+
+import json
+from datetime import UTC, date, datetime
+
+import pytest
+
+from cleancut.adapters.recording.requests import model_request, only_today_differs
+from tests.waiting import block_until
+
+AT = "tests.frameworks.recording_programs:"
+
+
+def stored(rig):
+    return b"".join(file.read_bytes() for file in (rig.folder / "data").rglob("*") if file.is_file())
+
+
+def test_killed_in_each_request_of_any_client_a_turn_pays_for_each_once_and_stores_no_key(rig):
+    asked = ["chat", "messages", "aiohttp", "responses", "blocking messages", "own loop"]
+    texts = rig.under_fire(AT + "all_clients")
+    assert [text.partition(" [")[0] for text in texts] == [f"You said: {each}" for each in asked]
+    assert rig.model_calls() == rig.model_calls("cut") == {f"{each} #0": 1 for each in asked}
+    assert b"chat.completion.chunk" in stored(rig)
+    assert b"must-not-be-stored" not in stored(rig)
+
+
+@pytest.mark.parametrize(
+    ("prompt", "way", "said"),
+    [
+        ("stable", "tasks", ""),
+        ("time", "tasks", ""),
+        ("ids", "swapped", ""),
+        ("ids alone differ", "tasks", ""),
+        ("ids alone differ", "swapped", ""),
+        ("ids alone differ, and time", "tasks", ""),
+        ("the same with the time", "in order", ""),
+        ("ids alone differ, and noise", "lanes", ""),
+        ("ids alone differ, and noise", "tasks", "cannot tell which recorded answer is its own"),
+        ("ids alone differ, and noise", "swapped", "cannot tell which recorded answer is its own"),
+        ("dates alone differ, and noise", "swapped", "has another date"),
+    ],
+)
+def test_a_request_gets_its_own_answer_or_the_log_says_why_it_is_made_again(rig, prompt, way, said):
+    process = rig.start(AT + "twice", prompt, way)
+    asked, first, second = process.result()
+    assert [text.partition(" [")[0] for text in second] == [f"You said: {each}" for each in asked]
+    assert (first == second) == (len(rig.model.calls) == 2) == ("asked anew" not in process.output) == (not said)
+    assert said in process.output
+
+
+def test_tools_are_not_called_again_although_their_contexts_differ(rig):
+    rig.kill_at("pay 5", AT + "shopping", "Be brief.")
+    assert rig.run(AT + "shopping", "Be brief.") == ["did buy You", "did pay 5"]
+    assert rig.tool_calls() == {"buy You": 1, "pay 5": 1}
+
+
+def test_a_tool_that_was_cut_off_is_in_doubt(rig):
+    rig.kill_at("buy You", AT + "shopping", "Be brief.")
+    assert "tool buy" in rig.run(AT + "shopping", "Be brief.")[0]
+    assert not rig.tool_calls()
+
+
+def test_after_a_deploy_the_model_is_asked_anew_and_a_second_purchase_waits_for_a_person(rig):
+    rig.model.script = lambda call: "tea" if call.messages[0][1] == "Be brief." else "coffee"
+    rig.kill_at("pay 5", AT + "shopping", "Be brief.")
+    process = rig.start(AT + "shopping", "Be kind.")
+    assert "tool buy" in process.result()[0]
+    assert "as after a change of the prompt" in process.output
+    assert rig.tool_calls() == {"buy tea": 1}
+
+
+def test_failures_are_not_recorded_so_a_later_attempt_gets_past_them(rig):
+    answers = iter(["one", 429, 401, "half an answer", "two"])
+    rig.model.script = lambda call: next(answers)
+    rig.model.hold = lambda call: len(rig.model.calls) == 4
+    process = rig.start(AT + "outage")
+    block_until(lambda: rig.held)
+    rig.model.release(broken=True)
+    assert process.result() == ["one", "two", 4]
+    assert b"half " not in stored(rig)
+
+
+@pytest.mark.parametrize("client", ["httpx", "aiohttp", "blocking"])
+def test_words_arrive_at_once_and_the_stop_button_ends_the_request(rig, client):
+    rig.hold("long #0")
+    assert rig.run(AT + "stopped", client).startswith("You said: next")
+    assert rig.model_calls() == {"next #0": 1}
+
+
+def test_only_requests_to_models_outside_of_steps_are_recorded_and_the_log_names_a_lost_context(rig):
+    process = rig.start(AT + "left_alone")
+    process.result()
+    counts = {"in a step": 1, "no model": 2, "own path": 1, "bare pool": 2, "left early": 1}
+    assert rig.model_calls() == {f"{text} #0": count for text, count in counts.items()}
+    assert "has not copied the context variables" in process.output
+
+
+def test_a_blocking_client_on_the_event_loop_is_refused_with_the_way_out(rig):
+    process = rig.start(AT + "on_the_loop")
+    assert process.result() == "failed"
+    assert "await asyncio.to_thread" in process.output
+    assert not rig.model.calls
+
+
+def request(text):
+    body = json.dumps({"model": "m", "text": text}).encode()
+    return model_request("http://127.0.0.1:1/v1/messages", body, None, datetime(2031, 2, 1, 0, 1, tzinfo=UTC))
+
+
+def shape(text):
+    return request(text).shape
+
+
+def test_only_the_last_minutes_count_as_the_current_time():
+    assert request("at 23:59:30.5").timeless == request("at 00:00:59").timeless != request("at 00:01:01").timeless
+    assert request("at 23:50:00").timeless != request("at 23:50:01").timeless
+
+
+@pytest.mark.parametrize(
+    ("one", "other"),
+    [
+        ("2031-01-31T23:59:59.5+00:00", "2031-02-01T00:00:01+00:00"),
+        ("Friday, January 31, 2031 at 11:59 PM", "Saturday, February 1, 2031 at 12:01 AM"),
+        ("Fri Jan 31 23:59:59 2031", "Sat Feb  1 00:00:01 2031"),
+        ("31.01.2031 23:59", "1.2.2031 0:01"),
+        ("at 1798283982.25", "at 1798283999.125"),
+        ("run_a1B2c3D4e5", "run_9zYxWvUtSr"),
+    ],
+)
+def test_times_and_ids_do_not_change_the_shape(one, other):
+    assert shape(one) == shape(other)
+
+
+@pytest.mark.parametrize(
+    ("one", "other"), [("refund 50", "refund 5000"), ("at 10:00", "at 11:00"), ("Müller", "Möller"), ("A-17", "A-18")]
+)
+def test_numbers_and_names_do(one, other):
+    assert shape(one) != shape(other)
+
+
+@pytest.mark.parametrize(
+    ("wanted", "same"),
+    [
+        ("2031-01-31", True),
+        ("Feb  1", True),
+        ("2.2.2031", True),
+        ("2031-01-20", True),
+        ("2030-02-01", False),
+        ("2031-02-03", False),
+    ],
+)
+def test_a_date_may_change_only_into_todays(wanted, same):
+    assert only_today_differs(["2031-01-20"], [wanted], date(2031, 2, 1)) is same
