@@ -8,7 +8,7 @@ from typing import Literal
 
 @dataclass(frozen=True)
 class Say:
-    """The user's next message. The reply is the agent's last text, or its typed output.
+    """The user's next message. A bare `str` is sent as this, too. The reply is the agent's last text, or its typed output.
 
     The turn streams the model's words as `str`, and may stream a `Line` for each tool call and its result.
     """

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
 from blake3 import blake3
 
 from participant.agents.defined_again import was_replaced
@@ -46,6 +47,13 @@ if TYPE_CHECKING:
 
 _ENCODERS_MAX: Final = 4_096
 """A handler may define a new class each time it runs. They are not all remembered."""
+
+
+@message("Say")
+class _Text(msgspec.Struct):
+    """A `str` travels as this, which its receiver reads as ``cleancut.Say``."""
+
+    text: str
 
 
 class MessageRegistry:
@@ -121,6 +129,8 @@ class MessageRegistry:
         cls = type(value)
         entry = self._encoders.get(cls)
         if entry is None:
+            if cls is str:
+                return self._encode(MessageType(_Text), _Text(value), agent)
             entry = self._type_of(value, agent)
             if not getattr(cls, "__parameters__", ()):
                 if len(self._encoders) >= _ENCODERS_MAX:

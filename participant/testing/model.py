@@ -56,13 +56,11 @@ class ModelCall:
 class StandInModel:
     """A scripted model on loopback, for tests and demos. It speaks Chat Completions, Responses and Messages, streamed or not.
 
-    It serves from threads of its own while its ``with`` block runs, so it fits async code and other processes, too::
+    It serves from threads of its own while its ``with`` block runs, so it fits async code and other processes, too.
+    A client finds it by `url` or `environment`. This script calls a tool, and then tells its result::
 
         def script(call):
             return f"It is {call.results[0]}." if call.results else [("weather", {"city": "Oslo"})]
-
-        with StandInModel(script) as model:
-            client = OpenAI(base_url=model.url + "/v1", api_key="none")
 
     Args:
         script: Gives the answer to a call. A `str` is text. A list has tool calls, each as a name and its arguments, and

@@ -48,4 +48,4 @@ async def chat(folder, text, cut_off):
     tools = {"buy": buy, "ask_research": as_tool("research/{name}")}
     hosts = [kind("desk", tools, cut_off), kind("research", {}, cut_off)]
     async with Participant(hosts=hosts, folder=folder) as host, saying_yes(host):
-        return await host.call("desk/ann", Say(text), token="1", timeout=None)
+        return await host.call("desk/ann", text, token="1", timeout=None)

@@ -142,6 +142,12 @@ def test_a_message_is_checked_like_state_when_it_is_sent():
         registry.encode(Loose({"tools": [1, 2, {"client": threading.Lock()}]}), "buyer/main")
 
 
+def test_a_bare_text_arrives_as_say():
+    from cleancut import Say
+
+    assert MessageRegistry().encode("hello") == MessageRegistry().encode(Say("hello"))
+
+
 def test_a_type_that_is_no_message_is_refused():
     with pytest.raises(ConfigError, match="neither a dataclass nor"):
         MessageRegistry([int])
