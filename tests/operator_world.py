@@ -18,6 +18,7 @@ from participant.state.changes import NOTHING
 from protocol.envelope import Envelope
 from protocol.epochs.journal import FinishedStep
 from protocol.system.files import FolderFiles
+from tests.abrupt import AbruptParticipant
 from tests.integration.coordinators import CLUSTER, cluster
 
 if TYPE_CHECKING:
@@ -93,7 +94,7 @@ class Shop:
     async def join(self, name: str, *agents: Agent, **options: Any) -> Participant:
         own = self.stacks[name] = await self._stack.enter_async_context(AsyncExitStack())
         participant = await own.enter_async_context(
-            Participant(
+            AbruptParticipant(
                 *agents,
                 id=name,
                 cluster=CLUSTER,

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import os
-import selectors
 import threading
 import weakref
 from collections.abc import Callable, Coroutine, Generator, Sequence
@@ -29,8 +28,7 @@ class _LoopThread:
     """Runs coroutines for other threads, until it is closed."""
 
     def __init__(self) -> None:
-        # A forked child shares an epoll with its parent. Its collector could take the parent's sockets out of that.
-        self._loop = asyncio.SelectorEventLoop(selectors.PollSelector())
+        self._loop = asyncio.new_event_loop()
         self._stop = self._loop.create_future()
         self._lock = threading.Lock()
         self._process = os.getpid()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import secrets
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
@@ -31,16 +32,19 @@ from participant.runtime.driver import Driver
 from participant.runtime.event_stream import EventStream
 from participant.runtime.lifetime import Lifetime
 from participant.runtime.observer import Observer
+from participant.runtime.one_folder import open_folder
 from participant.runtime.one_folder.open_folder import OpenFolder
 from participant.runtime.one_folder.settings import NamedFolder
 from participant.runtime.operators.failures import Decided, dead_lettered, stop_reason
 from participant.runtime.outside.input_log import Taken
 from participant.runtime.outside.listener import Stream
+from participant.runtime.own_loop import OwnLoop, on_own_loop
 from participant.runtime.program import Program
 from participant.runtime.signals import SIGNALS
 from participant.runtime.steps.settlement import AnswerResult, Question, Settlement, answer, input_token_of, settle
 from participant.sinks.base import Sink
-from protocol.errors import ConfigError, Refused
+from protocol.control.embedded import ApiPort
+from protocol.errors import ConfigError, Refused, SnapshotError
 from protocol.limits import (
     CONCURRENT_EPOCHS_MAX,
     DECISION_SECONDS,
@@ -58,6 +62,8 @@ if TYPE_CHECKING:
 
     from participant.runtime.steps.runner import StepRunner
     from protocol.ids import ParticipantId
+
+log = logging.getLogger("cleancut.participant")
 
 LEAVE_SECONDS: Final = 30.0
 
@@ -81,6 +87,10 @@ class Participant:
             the coordinator in its own process. A folder of ``cleancut keys init`` has the settings of that cluster.
             The default `id` is ``main``. The default `durability` is ``turn`` for a program that runs alone.
             Tests may give a `LocalFolder`, which replaces only the folder that `local` names.
+        http: ``host:port`` where a program that runs alone offers the HTTP API, such as ``127.0.0.1:7400``. Clients on
+            the same machine do not need it.
+        http_hosts: Names under which requests may address that API, besides ``localhost`` and plain addresses.
+        allow_plain_http: Let `http` be beyond loopback. It has no TLS, so tokens and state can be read on the way.
         messages: Not needed. A message of a type that is named here is not refused if nobody hosts its target's kind: it waits.
         takes: Agents that may come here from a participant that stays away. Either their classes, which are called with
             the agent's name, or kind -> a function that makes such an agent from its name.
@@ -166,6 +176,9 @@ class Participant:
         idle_after: float | str | timedelta | None = IDLE_AFTER_SECONDS,
         own_checkpoints: int | str | bool | None = OWN_CHECKPOINT_BYTES,
         allow_lost_input: bool = False,
+        http: str = "",
+        http_hosts: Sequence[str] = (),
+        allow_plain_http: bool = False,
         messages: Iterable[type] = (),
         takes: Iterable[type[Agent]] | Mapping[str, Callable[[str], Agent]] = (),
         hosts: Iterable[type[Agent]] | Mapping[type[Agent], Callable[[str], Agent]] = (),
@@ -212,12 +225,15 @@ class Participant:
             "allow_lost_input": allow_lost_input,
         }
         self._open_folder: OpenFolder | None = None
+        port = ApiPort.of(http, http_hosts, allow_plain=allow_plain_http) if http else None
         if isinstance(folder, str | os.PathLike):
             named, folder = NamedFolder(folder), None
             settings = named.complete(settings)
-            self._open_folder = OpenFolder(named, named=bool(id))
+            self._open_folder = OpenFolder(named, named=bool(id), port=port)
         elif not id and not cluster:
             raise ConfigError("folder", "missing: give folder='./shop', or id, cluster and the other settings")
+        if port is not None and not (self._open_folder is not None and self._open_folder.alone):
+            raise ConfigError("http", "is for a program that runs alone; in a cluster the coordinators offer the API")
         self.config = ParticipantConfig(**settings | {"durability": settings["durability"] or "epoch"})
         self.id: ParticipantId = self.config.participant_id
         self._program = Program(
@@ -233,14 +249,15 @@ class Participant:
         self._wire = wire
         self._clock = clock
         self._folder = folder
-        self._boot_id = boot_id or secrets.token_hex(16) + NOTED
+        self._boot_id = boot_id
+        self._own_loop: OwnLoop | None = None
         self._observer = observer
         self._lifetime = Lifetime(self.id)
         self._events = EventStream()
         self._entered = False
         self._closed = False
         self._signalled = False
-        """A signal has made it leave. If that took too long, its end does not try again."""
+        """It has begun to leave, and its process ends. If that took too long, its end does not try again."""
         self._given_up: Callable[[], bool] = lambda: False
         """Whether a signal has come, for a start that waits on a full disk."""
         self._serves = False
@@ -261,7 +278,9 @@ class Participant:
         """
         if self._entered:
             raise ConfigError("participant", "one object is one life of a participant; make another")
-        self._entered = True
+        self._entered, self._own_loop = True, OwnLoop()
+        # Not earlier: a web server may fork one worker after the other from a process that has made this object.
+        self._boot_id = self._boot_id or secrets.token_hex(16) + NOTED
         defined_again.starts(self, self._program.classes)
         keep_logs_plain()
         try:
@@ -269,9 +288,13 @@ class Participant:
         except BaseException:
             await self._release()
             raise
-        if self._control is None and self._clock is None:
+        if self._is_real:
             SIGNALS.started(self, self._terminate)
         return self
+
+    @property
+    def _is_real(self) -> bool:
+        return self._control is None and self._clock is None
 
     async def _start(self) -> None:
         control, wire, folder = self._control, self._wire, self._open_folder
@@ -307,12 +330,16 @@ class Participant:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Stop. To leave the cluster in order, call `leave` first. A program that runs alone leaves by itself.
+        """Leave in order, and stop. Running turns get six seconds; for more, call `leave` first.
+
+        A participant with neither `folder` nor `local` does not leave by itself, and stops as in `abort`.
 
         Raises:
             SnapshotError: The participant had ended before with this error, such as `FencedError`, and the body raised
                 nothing.
         """
+        if self._own_loop is not None and self._own_loop.forked:
+            return  # all that is open belongs to the parent
         try:
             await SIGNALS.stops(self)
         finally:
@@ -320,17 +347,41 @@ class Participant:
         if error is None:
             self._lifetime.check()
 
-    async def _close(self) -> None:
+    @on_own_loop
+    async def abort(self) -> None:
+        """Stop without leaving. The cluster, or the next start, then recovers as after a crash."""
+        await self._close(leave=False)
+
+    async def _close(self, *, leave: bool = True) -> None:
         driver = self._running()
         if self._closed:
             return
         self._closed = True
         try:
-            if self._open_folder is not None and not self._signalled:
-                await self._open_folder.leave(driver)
+            if leave and not self._signalled:
+                await self._end_in_order(driver)
             await driver.input.finish()
         finally:
             await self._release()
+
+    async def _end_in_order(self, driver: Driver) -> None:
+        if self._open_folder is not None and self._open_folder.alone:
+            await self._open_folder.leave(driver)
+        elif not self._is_real or driver.machine.topology is None or self._lifetime.ended.is_set():
+            return
+        elif not self.config.local:
+            # Programs without local files count on the rollback, and wait for `Restored` at their next start.
+            if not self._program.agentless:
+                log.warning(
+                    "%s has no local files, so it stops as in a crash: call leave() first, or give local=", self.id
+                )
+        else:
+            try:
+                await self._leave_if_there(open_folder.LEAVE_SECONDS, drain=False)
+            except TimeoutError as error:
+                log.warning("%s", error)
+            except SnapshotError:
+                pass  # it is the participant's end, which `Lifetime.check` raises
 
     async def _release(self) -> None:
         defined_again.ends(self)
@@ -360,12 +411,12 @@ class Participant:
                 await self._lifetime.wait_or_end(stop)
                 await self._leave_if_there(timeout)
 
-    async def _leave_if_there(self, seconds: float) -> None:
+    async def _leave_if_there(self, seconds: float, *, drain: bool = True) -> None:
         if self.session and not self._lifetime.ended.is_set():
             self._signalled = True
             driver = self._running()
             driver.heartbeats.say_ending()
-            await driver.departure.hand_over(seconds=seconds, drain=True, last=True)
+            await driver.departure.hand_over(seconds=seconds, drain=drain, last=True)
 
     async def _terminate(self) -> None:
         try:
@@ -378,6 +429,10 @@ class Participant:
             raise Refused("not-started", f"{self.id} has not been started (async with)")
         return self._driver
 
+    def _demand_own_loop(self, what: str) -> None:
+        if self._own_loop is not None:
+            self._own_loop.demand(what)
+
     # --- what happens -------------------------------------------------------------------------------------------------
 
     async def events(self) -> AsyncIterator[ParticipantEvent]:
@@ -386,11 +441,13 @@ class Participant:
         Raises:
             SnapshotError: The participant has ended with this error: it is fenced, its id is taken, the secret is wrong.
         """
+        self._demand_own_loop("events")
         async with aclosing(self._events.listen()) as news:
             async for event in news:
                 yield event
         self._lifetime.check()
 
+    @on_own_loop
     async def wait_member(self) -> None:
         """Wait until this participant is a member of the cluster and its agents run.
 
@@ -401,10 +458,12 @@ class Participant:
         if self._driver is not None and self._driver.steps is not None:
             await self._driver.steps.questions.wait_checked()
 
+    @on_own_loop
     async def wait_idle(self) -> None:
         """Wait until no turn runs or can begin here, and other participants have acknowledged all that was sent."""
         await self._running().wait_idle()
 
+    @on_own_loop
     async def leave(self, *, timeout: float = LEAVE_SECONDS, drain: bool = True, keep_agents: bool = True) -> None:
         """Leave the cluster in order, as for a deploy. Nobody is rolled back, and nothing is lost.
 
@@ -428,6 +487,7 @@ class Participant:
 
     # --- input --------------------------------------------------------------------------------------------------------
 
+    @on_own_loop
     async def ingest(self, agent: str, message: object, *, token: str = "", when_busy: WhenBusy = "wait") -> Taken:
         """Give a message from outside to an agent anywhere in the cluster.
 
@@ -479,6 +539,7 @@ class Participant:
         timeout: float | None = 60,
         when_busy: WhenBusy = "wait",
     ) -> Any: ...  # noqa: ANN401 - the handler's own type
+    @on_own_loop
     async def call(
         self,
         agent: str,
@@ -536,6 +597,7 @@ class Participant:
             timeout: Seconds for the whole call; None: no limit.
             when_busy: As for `ingest`.
         """
+        self._demand_own_loop("stream")
         caller = self._running().caller
         call = partial(caller.call, agent, message, token=token, seconds=timeout, wanted=answer, when_busy=when_busy)
         feed = caller.feed(agent, token)
@@ -549,6 +611,7 @@ class Participant:
             after=after,
         )
 
+    @on_own_loop
     async def cancel(self, agent: str, token: str | None = None) -> bool:
         """Cancel the current turn of an agent anywhere in the cluster, or the input with this token.
 
@@ -571,22 +634,25 @@ class Participant:
 
     def ingest_nowait(self, agent: str, message: object) -> None:
         """As `ingest`, but without a wait for the disk. The input is not saved, and is lost when its work is rolled back."""
+        self._demand_own_loop("ingest_nowait")
         self._running().input.take_volatile(agent, message)
 
     # --- steps and questions ------------------------------------------------------------------------------------------
 
     def questions(self) -> tuple[Question, ...]:
         """Questions of agents here that nobody has answered yet."""
-        if self._driver is None:
+        if self._driver is None or self._own_loop is None:
             return ()
+        self._own_loop.demand_process()
         now = self._driver.clock.now()
         return tuple(
             Question.of(host.id, question, now, input_token_of(host, question))
-            for host in self._program.roster.hosts
-            for question in host.questions.values()
+            for host in tuple(self._program.roster.hosts)  # another thread may be asking
+            for question in tuple(host.questions.values())
             if not question.unsure
         )
 
+    @on_own_loop
     async def answer(self, token: str, value: object) -> AnswerResult:
         """Answer a question. The answer is durable when this returns. The first one counts; the result says which it was.
 
@@ -596,11 +662,13 @@ class Participant:
         """
         return await answer(self._effect_ledger(), token, value)
 
+    @on_own_loop
     async def effects(self, *states: State) -> tuple[Entry, ...]:
         """Entries of the effect ledger in these states. Without states: open questions, and steps in doubt or under way."""
         ledger = self._effect_ledger()
         return tuple(await (ledger.entries(states) if states else ledger.open_entries()))
 
+    @on_own_loop
     async def settle(self, token: str, settlement: Settlement) -> Entry:
         """Say what became of a step that is in doubt or has diverged. Its turn then goes on.
 
@@ -619,6 +687,7 @@ class Participant:
         self._running().settled(token)
         return entry
 
+    @on_own_loop
     async def prune_effects(self, oldest_epoch: int) -> int:
         """Delete entries of the effect ledger that no restore can need, if epochs before this one are not kept.
 
@@ -656,6 +725,7 @@ class Participant:
         """Agents here that have stopped, each with the reason."""
         return {host.id: stop_reason(host) for host in self._program.roster.hosts if host.dead}
 
+    @on_own_loop
     async def retry_dead_letters(
         self, ids: Iterable[str] | None = None, *, agent: str = "", timeout: float = DECISION_SECONDS
     ) -> Decided:
@@ -672,6 +742,7 @@ class Participant:
         failures = self._running().failures
         return await failures.decide(failures.find(ids, agent), retry=True, seconds=timeout)
 
+    @on_own_loop
     async def drop_dead_letters(
         self, ids: Iterable[str] | None = None, *, agent: str = "", timeout: float = DECISION_SECONDS
     ) -> Decided:
@@ -679,6 +750,7 @@ class Participant:
         failures = self._running().failures
         return await failures.decide(failures.find(ids, agent), retry=False, seconds=timeout)
 
+    @on_own_loop
     async def forget_agent(self, agent: str, *, timeout: float = DECISION_SECONDS) -> Decided:
         """Delete an agent on demand with its state, timers, mailbox and dead letters. The next message begins a new one.
 
@@ -689,6 +761,7 @@ class Participant:
         """
         return await self._running().failures.forget(agent, seconds=timeout)
 
+    @on_own_loop
     async def resume_agent(self, agent: str, *, timeout: float = DECISION_SECONDS) -> Decided:
         """Start a stopped agent again, with the message that it stopped at. `timeout` is as for `retry_dead_letters`.
 
@@ -744,6 +817,11 @@ class Participant:
         """Where peers reach this participant."""
         return self._running().wire.address
 
+    @property
+    def http_address(self) -> str:
+        """``host:port`` of the HTTP API that `http` has asked for, with the real port in place of 0; "": there is none."""
+        return "" if self._open_folder is None else self._open_folder.http_address
+
     def statistics(self) -> dict[str, int]:
         """Counters since the start, and the current size of what is held in memory."""
         return self._running().statistics()
@@ -754,5 +832,7 @@ def _no_setting(name: str) -> ConfigError:
     from difflib import get_close_matches
 
     known = [field.name for field in fields(ParticipantConfig)]
-    close = get_close_matches(name, [*known, "messages", "takes", "hosts", "sinks", "hooks", "folder"], n=1, cutoff=0.7)
+    close = get_close_matches(
+        name, [*known, "messages", "takes", "hosts", "sinks", "hooks", "folder", "http"], n=1, cutoff=0.7
+    )
     return ConfigError(name, f"is no setting of a participant{f'; {close[0]} is one' if close else ''}")

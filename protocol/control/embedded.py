@@ -2,12 +2,30 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+from protocol.settings import read_address, read_bool, read_list
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from protocol.errors import SnapshotError
+
+
+class ApiPort(NamedTuple):
+    """Where a program that runs alone offers the HTTP API."""
+
+    host: str
+    port: int
+    names: tuple[str, ...]
+    allow_plain: bool
+
+    @classmethod
+    def of(cls, http: object, names: object, *, allow_plain: object) -> ApiPort:
+        """From the settings of a participant. Raises `ConfigError`."""
+        return cls(
+            *read_address("http", http), read_list("http_hosts", names), read_bool("allow_plain_http", allow_plain)
+        )
 
 
 class LocalConnection(Protocol):
@@ -40,6 +58,8 @@ class RunningFolder(LocalCoordinator, Protocol):
 
     declared_before: tuple[str, ...]
     """The agents that the last process has declared."""
+    http_address: str
+    """``host:port`` of its `ApiPort`; "": it has none."""
 
     async def close(self) -> None:
         """End."""

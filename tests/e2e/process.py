@@ -142,7 +142,9 @@ async def run(spec: OddSpec) -> None:
         await asyncio.wait([stop, *tasks], return_when=asyncio.FIRST_COMPLETED)
         for task in (stop, *tasks):
             task.cancel()
-        for outcome in await asyncio.gather(*tasks, return_exceptions=True):
+        outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+        await participant.abort()
+        for outcome in outcomes:
             if isinstance(outcome, Exception):
                 raise outcome
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
+from coordinator.runtime.http.errors import ApiError
 from coordinator.runtime.participants.connections import Connection, ParticipantHub
 from protocol.errors import Refused
 
@@ -74,6 +75,11 @@ class DirectHub(ParticipantHub):
         self.counts["opened"] += 1
         self._listener.connection_opened(connection.id)
         return connection
+
+    def admit(self) -> None:
+        """Refuse participants that come over the API. They would have no lease, and no way to the program's agents."""
+        text = "this is a program that runs alone, which no participant can join: use a Client, or make a cluster of it"
+        raise ApiError(403, "runs-alone", text, headers={"Cleancut-Refusal": f"runs-alone: {text}"})
 
     def take(self, connection: DirectConnection, data: bytes) -> None:
         """Check a participant's message, and pass it on."""

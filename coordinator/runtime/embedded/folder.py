@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from coordinator.ledger.records import ParticipantRecord
     from coordinator.runtime.embedded.connections import DirectConnection
-    from protocol.control.embedded import LocalConnection, RunningFolder
+    from protocol.control.embedded import ApiPort, LocalConnection, RunningFolder
     from protocol.errors import SnapshotError
 
 log = logging.getLogger("cleancut.service")
@@ -38,7 +38,7 @@ LAST_ROUND_SECONDS: Final = 2.0
 NAMED_MAX: Final = 10
 
 
-async def start(folder: Path, durability: str) -> RunningFolder:
+async def start(folder: Path, durability: str, port: ApiPort | None) -> RunningFolder:
     """Begin to lead. The caller has the folder's lock.
 
     Raises:
@@ -46,7 +46,7 @@ async def start(folder: Path, durability: str) -> RunningFolder:
     """
     coordinator = FolderCoordinator(folder, await asyncio.to_thread(FolderService, folder, writable=True))
     try:
-        await coordinator.start(durability)
+        await coordinator.start(durability, port)
     except BaseException:
         await coordinator.close()
         raise
@@ -61,13 +61,14 @@ class FolderCoordinator:
         self._service = service
         self.declared_before = tuple(agent for each in service.ledger.participants.all() for agent in each.declared)
         self._sessions_before = {each.session for each in service.ledger.participants.all()}
+        self.http_address = ""
         self._thread = LoopThread()
         self._socket: socket.socket | None = None
         self._tasks: list[asyncio.Task[None]] = []
 
-    async def start(self, durability: str) -> None:
+    async def start(self, durability: str, port: ApiPort | None) -> None:
         """Lead, and serve the API."""
-        await asyncio.wrap_future(self._thread.submit(self._start(durability)))
+        await asyncio.wrap_future(self._thread.submit(self._start(durability, port)))
 
     def connect(self, received: Callable[[bytes], None], closed: Callable[[SnapshotError], None]) -> LocalConnection:
         """See `LocalCoordinator.connect`."""
@@ -87,7 +88,7 @@ class FolderCoordinator:
 
     # --- on the coordinator's thread ----------------------------------------------------------------------------------
 
-    async def _start(self, durability: str) -> None:
+    async def _start(self, durability: str, port: ApiPort | None) -> None:
         coordinator = self._service.coordinator
         coordinator.lead()
         policy = coordinator.ledger.policy
@@ -96,10 +97,16 @@ class FolderCoordinator:
         if coordinator.failure is not None:
             raise coordinator.failure
         self._service.space.may_wait = True
+        if port is not None:
+            self.http_address = await self._service.listen(port)
         try:
             self._socket = api_socket.bind(self._folder)
         except OSError as error:
-            log.warning("%s takes no Unix socket, so `cleancut --dir` can only read its files: %s", self._folder, error)
+            log.warning(
+                "%s takes no Unix socket, so `cleancut --dir` can only read its files, and clients need http=: %s",
+                self._folder,
+                error,
+            )
         else:
             self._tasks.append(asyncio.create_task(self._serve(self._socket)))
         self._tasks.append(asyncio.create_task(self._watch()))

@@ -7,10 +7,11 @@ that a cluster gives.
 from __future__ import annotations
 
 import secrets
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from coordinator.config import STORE_FENCE, CoordinatorConfig
+from coordinator.config import STORE_FENCE, Address, CoordinatorConfig, is_loopback
 from coordinator.leader.ages import Ages, epoch_sealed
 from coordinator.leader.collector import Pace
 from coordinator.leader.fences import StoreFence
@@ -25,7 +26,7 @@ from coordinator.runtime.http.errors import ApiError
 from coordinator.runtime.http.event_stream import EventLog
 from coordinator.runtime.http.leader_client import LeaderClient
 from coordinator.runtime.ledger_events import LedgerEvents
-from protocol.errors import RecoveryError
+from protocol.errors import ConfigError, RecoveryError
 from protocol.ids import CoordinatorId
 from protocol.keys import ClusterKeys, read_secret
 from protocol.restore.forks import read_fork
@@ -42,6 +43,8 @@ if TYPE_CHECKING:
     from coordinator.runtime.api.views import LiveView
     from coordinator.runtime.driver import Driver
     from coordinator.runtime.http.access import AccessCounts
+    from coordinator.runtime.http.listener import Listener
+    from protocol.control.embedded import ApiPort
 
 POLICY: Final = PolicySettings(
     pause_ns=0, takeover_after_ns=MILLISECOND_NS, max_rollbacks=0, rollback_window_ns=100 * MILLISECOND_NS
@@ -108,7 +111,8 @@ class FolderService:
         self.changes = self.coordinator.changes
         self._copies = None if cleaning else LedgerCopies(self.ledger, self.driver, self.store, self.keys)
         self.forward: LeaderClient = _NoLeader(COORDINATOR_ID, lambda: None, seconds_max=0)
-        self.group = self.listener = _Alone()
+        self.group = _Alone()
+        self.listener: Listener | _Alone = self.group
         self.caught_up = True
         self.leader_url = None
         self._runner: web.AppRunner | None = None
@@ -127,14 +131,38 @@ class FolderService:
         from aiohttp import web
 
         from coordinator.runtime.api.app import build_app
+        from coordinator.runtime.http.listener import IDLE_SECONDS_MAX, raise_open_files
 
-        self._runner = web.AppRunner(build_app(self), access_log=None, shutdown_timeout=1.0)
-        await self._runner.setup()
+        if self._runner is None:
+            raise_open_files()  # each waiting call of a client has a connection
+            self._runner = web.AppRunner(
+                build_app(self), access_log=None, keepalive_timeout=IDLE_SECONDS_MAX, shutdown_timeout=1.0
+            )
+            await self._runner.setup()
         assert self._runner.server is not None
         return self._runner.server
 
+    async def listen(self, port: ApiPort) -> str:
+        """Offer the API on a port, too, and return its address. Call this before `api`. Raises `ConfigError`."""
+        from coordinator.runtime.http.listener import Listener
+
+        address = Address(port.host, port.port)
+        if not port.allow_plain and not is_loopback(port.host):
+            raise ConfigError(
+                "http",
+                f"{address} is not on loopback, so tokens would cross the network in the clear: put a proxy with TLS "
+                "before 127.0.0.1, or give allow_plain_http=True on a private network",
+            )
+        self.config = replace(self.config, http=address, hosts=port.names, allow_plain_http=True)
+        await self.api()
+        assert self._runner is not None
+        self.listener = Listener(self._runner, address)
+        return str(await self.listener.start())
+
     async def close(self) -> None:
         """End."""
+        if not isinstance(self.listener, _Alone):
+            self.listener.stop_listening()
         if self._copies is not None:
             await self._copies.close()
         self.events.close()

@@ -218,6 +218,8 @@ class WebSocketDialer:
                 raise Refused(
                     "wrong-token", f"{url} refuses our token: is secret_file the one of this cluster? ({error.status})"
                 ) from None
+            if code == "runs-alone":
+                raise Refused(code, f"{url}: {printable(sentence)}") from None
             # All else can be mended at the proxy or at the coordinator, while the agents work on.
             if hint := printable(sentence) if code == "foreign-host" else _PROXY_HINTS.get(error.status):
                 raise ConnectionRefusedError(f"{error}: {hint}") from None

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from participant.runtime.one_folder.settings import NamedFolder
     from participant.runtime.program import Program
 
+_WEB_WORKERS: Final = "A process that only talks to the agents, as a web worker does, needs only Client(folder=...)"
 _DYING_SECONDS: Final = 0.5
 """A process that was just killed keeps its lock until the system has freed its memory."""
 _LOOK_SECONDS: Final = 0.01
@@ -38,7 +39,7 @@ async def lock(folder: NamedFolder) -> FolderLock:
             return wanted
         await asyncio.sleep(_LOOK_SECONDS)
     way = how_to_grow(folder.path) if folder.alone else "give each further participant a name of its own with id="
-    raise FolderInUse("folder", f"{folder.path} is in use by {wanted.holder}; {way}")
+    raise FolderInUse("folder", f"{folder.path} is in use by {wanted.holder}; {way}. {_WEB_WORKERS}")
 
 
 def set_up(folder: NamedFolder, config: ParticipantConfig, program: Program) -> None:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from participant.runtime.driver import Driver
     from participant.runtime.one_folder.settings import NamedFolder
     from participant.runtime.program import Program
-    from protocol.control.embedded import RunningFolder
+    from protocol.control.embedded import ApiPort, RunningFolder
 
 log = logging.getLogger("cleancut.participant")
 
@@ -42,10 +42,14 @@ class OpenFolder:
     Args:
         folder: What the program has named.
         named: The program has given an id, so others may share a cluster's folder with it.
+        port: Where a program that runs alone offers the API; None: only in its folder.
     """
 
-    def __init__(self, folder: NamedFolder, *, named: bool) -> None:
+    def __init__(self, folder: NamedFolder, *, named: bool, port: ApiPort | None) -> None:
         self._folder = folder
+        self._port = port
+        self.alone = folder.alone
+        self.http_address = ""
         self._exclusive = folder.alone or not named
         self._opened = AsyncExitStack()
         self._coordinator: RunningFolder | None = None
@@ -76,9 +80,9 @@ class OpenFolder:
             if folder.alone:
                 await asyncio.to_thread(set_up, folder, config, program)
                 demand_package("coordinator", "certificate_ends")
-                coordinator = await import_quickly(_COORDINATOR).start(folder.path, config.durability)
+                coordinator = await import_quickly(_COORDINATOR).start(folder.path, config.durability, self._port)
                 self._opened.push_async_callback(coordinator.close)
-                self._coordinator = coordinator
+                self._coordinator, self.http_address = coordinator, coordinator.http_address
         except OSError as error:
             why = "it is a file" if isinstance(error, FileExistsError) else error.strerror
             raise ConfigError("folder", f"{error.filename or folder.path} cannot be used: {why}") from None

@@ -33,6 +33,8 @@ UNKNOWN_OUTCOME: Final = "unknown-outcome"
 _PAUSE_SECONDS: Final = 0.2
 _QUIET_SECONDS: Final = 10.0
 """A client's trouble goes into the log when it has lasted so long. An election and most restarts take less."""
+_OPEN: Final[set[aiohttp.ClientSession]] = set()
+"""Sessions stay here until they are closed. So a link that nobody has any more is closed in order, by its loop."""
 
 
 class Entrance(NamedTuple):
@@ -63,7 +65,7 @@ class ApiLink:
         self._turn = self._hops = 0
         self._pace = Pace()
         self._sessions: dict[tuple[int, asyncio.AbstractEventLoop], tuple[aiohttp.ClientSession, Any]] = {}
-        """By process and loop. A forked child keeps its parent's, since closing them would reach the parent's selector."""
+        """By process and loop."""
         self.trouble = ""
         """Why the last request has failed; "": it has not."""
         self._warn_at: float | None = None
@@ -180,9 +182,10 @@ class ApiLink:
     async def _session(self, entrance: Entrance) -> aiohttp.ClientSession:
         key = os.getpid(), asyncio.get_running_loop()
         if key not in self._sessions:
-            for other in list(self._sessions):
+            for other, (session, _) in list(self._sessions.items()):
                 if other[0] == key[0] and other[1].is_closed():
                     self._sessions.pop(other, None)
+                    _OPEN.discard(session)
             keeper = self._keep(key, entrance)
             self._sessions[key] = await anext(keeper), keeper
         return self._sessions[key][0]
@@ -199,9 +202,11 @@ class ApiLink:
             timeout=aiohttp.ClientTimeout(sock_connect=2, sock_read=WAIT_SECONDS + 5),
             cookie_jar=aiohttp.DummyCookieJar(),
         )
+        _OPEN.add(session)
         try:
             yield session
         finally:
+            _OPEN.discard(session)
             self._sessions.pop(key, None)
             await session.close()
 
@@ -209,6 +214,18 @@ class ApiLink:
         """Close the connections of this event loop."""
         if kept := self._sessions.pop((os.getpid(), asyncio.get_running_loop()), None):
             await kept[1].aclose()
+
+
+def _leave_to_parent() -> None:
+    """A child that freed its parent's sessions, even at its exit, would take their sockets out of the parent's selector."""
+    if _OPEN:
+        import ctypes
+
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(tuple(_OPEN)))
+        _OPEN.clear()
+
+
+os.register_at_fork(after_in_child=_leave_to_parent)
 
 
 class _NoProgram(ValueError):

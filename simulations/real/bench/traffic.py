@@ -93,6 +93,7 @@ async def run(spec: Spec) -> None:
                 participant.ingest_nowait(f"keeper/{spec.id}", Change(os.urandom(VALUE_BYTES)))
                 await participant.wait_idle()
             _answer({"cpu": time.process_time(), "turns": participant.statistics()["turns"]})
+        await participant.abort()  # nobody needs a last epoch
 
 
 def _answer(document: dict[str, object]) -> None:

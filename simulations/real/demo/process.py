@@ -173,6 +173,7 @@ async def run(spec: Spec) -> int:
         await stopped.wait()
         for task in tasks:
             task.cancel()
+        await participant.abort()  # without a signal the parent has ended, and the coordinators with it
     return 0
 
 

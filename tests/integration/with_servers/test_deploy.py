@@ -9,6 +9,7 @@ import msgspec
 
 from participant import Agent, Context, Participant, handler, keyed, migration, value
 from participant.sinks import MemorySink
+from tests.abrupt import AbruptParticipant
 from tests.integration.coordinators import CLUSTER, cluster
 from tests.waiting import until
 
@@ -62,7 +63,7 @@ class Moved(ShopV2, kind="store", state_version=2, renamed_from=("shop",)):
 
 
 def make(made, name: str, agent: Agent, sink: MemorySink, local) -> Participant:
-    return Participant(
+    return AbruptParticipant(
         agent,
         id=name,
         cluster=CLUSTER,

@@ -11,12 +11,13 @@ from dataclasses import dataclass
 import pytest
 
 from coordinator.cli.commands.cluster import _takeover_line
-from participant import Agent, Context, DidNotHappen, Participant, handler
+from participant import Agent, Context, DidNotHappen, handler
 from participant.hooks import Hook
 from participant.machine import lease
 from participant.runtime.base.clock import LoopClock
 from participant.sinks.memory import MemorySink
 from protocol.errors import FencedError
+from tests.abrupt import AbruptParticipant
 from tests.integration.coordinators import CLUSTER, Line, cluster
 from tests.waiting import until
 
@@ -120,7 +121,7 @@ async def hosts(tmp_path, **policy):
             host = Host(made, folder or name, book)
             await host.line.start()
             stack.callback(host.line.close)
-            host.participant = Participant(
+            host.participant = AbruptParticipant(
                 *(Desk(each, host.outside) for each in desks),
                 id=name,
                 cluster=CLUSTER,

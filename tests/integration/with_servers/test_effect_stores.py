@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from participant import Agent, Context, Participant
+from participant import Agent, Context
 from participant.effects.backend import MemoryEffects
 from participant.effects.entries import State
 from participant.effects.ledger import Claimed, Known
@@ -19,6 +19,7 @@ from participant.testing import Cluster
 from protocol.errors import ConfigError, Refused, StoreError, Unreachable
 from protocol.limits import REDIS_RESULT_BYTES_MAX
 from protocol.outputs.output import FencingToken
+from tests.abrupt import AbruptParticipant
 from tests.conformance.test_effect_backends import FENCE, LATER, entry
 from tests.redis_server import RedisServer
 
@@ -189,7 +190,7 @@ async def test_a_participant_whose_redis_forgets_does_not_start_and_says_why(tmp
 
 async def test_nothing_is_asked_of_a_ledger_before_the_participant_is_a_member(tmp_path: Path):
     """Its fencing token would be nobody's."""
-    participant = Participant(
+    participant = AbruptParticipant(
         Charger("main"),
         id="p1",
         cluster="shop",

@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from participant import Agent, Participant, handler, value
+from participant import Agent, handler, value
+from tests.abrupt import AbruptParticipant
 from tests.integration import coordinators
 from tests.integration.in_process.test_handover import Book, Note, WithoutMigration
 from tests.waiting import until
@@ -15,7 +16,9 @@ async def test_operators_see_suspended_agents_and_posted_input_waits_for_them(tm
 
         def host(name, agent):
             where = {"coordinators": [made.c1.http], "store": made.store_url, "secret_file": str(made.secret_file)}
-            return Participant(agent, id=name, cluster=coordinators.CLUSTER, local=str(tmp_path / "local"), **where)
+            return AbruptParticipant(
+                agent, id=name, cluster=coordinators.CLUSTER, local=str(tmp_path / "local"), **where
+            )
 
         async def alerts():
             return [each["detail"] for each in (await made.get("/v1/status"))["alerts"]["listed"]]
@@ -60,7 +63,7 @@ async def test_the_alert_of_a_renamed_kind_names_the_way_out_and_that_way_works(
 
             agents, hosts = ((), [Counter]) if on_demand else ((Counter(agent),), [])
             where = {"coordinators": [made.c1.http], "store": made.store_url, "secret_file": str(made.secret_file)}
-            async with Participant(
+            async with AbruptParticipant(
                 *agents, hosts=hosts, id="a", cluster=coordinators.CLUSTER, local=str(tmp_path / "local"), **where
             ) as team:
                 counted = await team.call(agent, Note(1), timeout=30)

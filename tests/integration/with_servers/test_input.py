@@ -13,6 +13,7 @@ from participant.logs.inputs import token_message_id
 from participant.sinks import MemorySink
 from participant.testing import Cluster
 from protocol.errors import LimitExceeded, Overloaded, Refused
+from tests.abrupt import AbruptParticipant
 from tests.integration.coordinators import CLUSTER, cluster
 from tests.waiting import until
 
@@ -289,7 +290,7 @@ async def test_a_full_log_overloads_input_and_not_the_cluster(tmp_path) -> None:
 
 
 def make(made, name: str, agent: Agent, local, **options) -> Participant:
-    return Participant(
+    return AbruptParticipant(
         agent,
         id=name,
         cluster=CLUSTER,

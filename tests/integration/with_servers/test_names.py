@@ -7,7 +7,8 @@ import shlex
 from urllib.parse import quote
 
 from coordinator.cli.root import run
-from participant import Agent, Context, Participant, Stop, handler, value
+from participant import Agent, Context, Stop, handler, value
+from tests.abrupt import AbruptParticipant
 from tests.integration.coordinators import CLUSTER, cluster
 from tests.integration.with_servers.test_input import Pay, post
 from tests.waiting import until
@@ -31,7 +32,7 @@ class Customer(Agent, kind="customer"):
 def make(made, name, agents, local):
     places = [each.http for each in made.coordinators]
     shared = {"cluster": CLUSTER, "store": made.store_url, "secret_file": str(made.secret_file)}
-    return Participant(*agents, id=name, coordinators=places, local=str(local), **shared)
+    return AbruptParticipant(*agents, id=name, coordinators=places, local=str(local), **shared)
 
 
 async def test_each_name_is_an_agent_of_its_own_wherever_it_is_written(tmp_path, capsys):

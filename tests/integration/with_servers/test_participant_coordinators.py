@@ -17,6 +17,7 @@ from protocol.control.same_version import WAY_OUT, other_version
 from protocol.errors import ConfigError, FencedError, Refused
 from protocol.offline.reader import EpochReader
 from protocol.storage import open_store
+from tests.abrupt import AbruptParticipant
 from tests.integration.coordinators import CLUSTER, cluster
 from tests.integration.fleet import Holder, Token
 from tests.waiting import until
@@ -35,7 +36,7 @@ def make(made: Cluster, name: str, *neighbours: str, **options) -> Participant:
         "secret_file": str(made.secret_file),
         **options,
     }
-    return Participant(Holder(name, *neighbours), id=name, cluster=CLUSTER, **settings)
+    return AbruptParticipant(Holder(name, *neighbours), id=name, cluster=CLUSTER, **settings)
 
 
 async def watch(participant: Participant, events: list[ParticipantEvent]) -> None:
@@ -102,7 +103,7 @@ async def test_a_wrong_secret_and_a_wrong_cluster_are_told(tmp_path: Path) -> No
             async with make(made, "a", secret=bytes(range(32)), secret_file=None) as participant:
                 await participant.wait_member()
         assert refused.value.code == "wrong-token"
-        other = Participant(
+        other = AbruptParticipant(
             Holder("a"),
             id="a",
             cluster="another",

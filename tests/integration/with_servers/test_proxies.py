@@ -17,12 +17,13 @@ from aiohttp import web
 
 from coordinator.certificates import make_certificates
 from coordinator.runtime.http.signed_requests import signer
-from participant import Agent, Context, Participant, handler
+from participant import Agent, Context, handler
 from participant.runtime.control.connection import ControlClient, WebSocketDialer
 from participant.runtime.control.watchdog import tell
 from protocol.control.messages import RegisterRefused, encode_control
 from protocol.ids import coordinator_id
 from simulations.real.demo.ports import free_ports
+from tests.abrupt import AbruptParticipant
 from tests.cli_cluster import COMMAND
 from tests.doc_pages import ROOT, blocks
 from tests.integration.coordinators import CLUSTER, Cluster, Line, cluster
@@ -143,7 +144,7 @@ async def test_all_works_through_the_proxies_of_the_page_and_no_token_goes_round
 
     def host(name, url):
         settings = {"cluster": CLUSTER, "store": made.store_url, "secret_file": str(made.secret_file), "ca_file": ca}
-        return Participant(Scale(name), id=name, coordinators=[url], local=tmp_path / f"{name}.local", **settings)
+        return AbruptParticipant(Scale(name), id=name, coordinators=[url], local=tmp_path / f"{name}.local", **settings)
 
     for name, port in zip(("nginx", "haproxy"), free_ports(2), strict=True):
         urls[name] = f"https://127.0.0.1:{port}"

@@ -3,8 +3,8 @@
 import signal
 from contextlib import asynccontextmanager
 
-from participant import Participant
 from participant.runtime.control import silence
+from tests.abrupt import AbruptParticipant
 from tests.integration.coordinators import CLUSTER, cluster
 from tests.integration.relay import Relay
 from tests.integration.with_servers.test_targets import Archive
@@ -14,7 +14,7 @@ from tests.waiting import until
 @asynccontextmanager
 async def member(made, coordinators):
     where = {"coordinators": coordinators, "store": made.store_url, "secret_file": str(made.secret_file)}
-    async with Participant(Archive("a"), id="one", cluster=CLUSTER, **where) as participant:
+    async with AbruptParticipant(Archive("a"), id="one", cluster=CLUSTER, **where) as participant:
         await participant.wait_member()
         yield participant
 

@@ -9,8 +9,9 @@ import signal
 
 import pytest
 
-from participant import Agent, Context, Participant, keyed, value
+from participant import Agent, Context, keyed, value
 from protocol.keys import ClusterKeys, read_secret
+from tests.abrupt import AbruptParticipant
 from tests.integration.coordinators import CLUSTER, Scripted, cluster
 from tests.integration.with_servers.test_alerts import cleancut, metrics
 from tests.waiting import until
@@ -124,7 +125,7 @@ async def test_large_state_comes_in_pages_and_a_changed_secret_is_told_from_dama
     async with cluster(tmp_path) as made:
         at, index = await made.leader(), Index("a")
         where = {"coordinators": [at.http], "store": made.store_url, "secret_file": str(made.secret_file)}
-        async with Participant(index, id="p1", cluster=CLUSTER, **where):
+        async with AbruptParticipant(index, id="p1", cluster=CLUSTER, **where):
             await until(lambda: hasattr(index, "_filled"), "it has its state")
             await committed(made, at)
         path = "/v1/epochs/1/state?agent=index/a"
