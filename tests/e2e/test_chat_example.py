@@ -1,0 +1,288 @@
+"""`examples/chat` in a browser, with four web workers. The model holds an answer after its first word where a test needs that."""
+
+import json
+import os
+import re
+import runpy
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import pytest
+
+from cleancut.testing import StandInModel
+from tests.doc_pages import ROOT
+from tests.prerequisites import program
+from tests.waiting import block_until
+
+pytestmark = pytest.mark.timeout(300)
+
+EXAMPLE = ROOT / "examples/chat"
+PATIENCE_MS = 90_000
+CHROMIUM_FLAGS = (
+    *("--disable-gpu", "--disable-quic", "--no-first-run", "--disable-sync", "--no-proxy-server"),
+    *("--disable-background-networking", "--disable-component-update"),
+    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+)
+ESTABLISHED = "01"
+
+
+class Site:
+    """The two commands of the example's README."""
+
+    def __init__(self, folder, cleanup):
+        self.folder, self.cleanup = folder, cleanup
+        self.script = runpy.run_path(str(EXAMPLE / "stand_in.py"))["script"]
+        self.model = cleanup.enter_context(StandInModel())
+        # On a busy machine uvicorn would take a worker that is slow to start for dead.
+        options = ("--workers", "4", "--port", "0", "--timeout-worker-healthcheck", "300")
+        self.web = self.start("web", "-m", "uvicorn", "web:app", *options)
+        self.start_agents()
+        block_until(lambda: self.log("web").count("startup complete") == 4, "four workers", 200)
+        self.port = int(re.search(r"http://127\.0\.0\.1:(\d+)", self.log("web"))[1])
+
+    def start(self, name, *arguments, **variables):
+        ours = {key: text for key, text in os.environ.items() if not key.startswith(("CHAT_", "OPENAI_"))}
+        ours |= {"CLEANCUT_DIR": str(self.folder / "data"), "no_proxy": "127.0.0.1", **variables}
+        with (self.folder / f"{name}.log").open("a") as log:
+            command = (sys.executable, *arguments)
+            process = subprocess.Popen(command, cwd=EXAMPLE, env=ours, stdout=log, stderr=log, process_group=0)
+        self.cleanup.callback(self.kill, process)
+        return process
+
+    def start_agents(self):
+        self.agents = self.start("agents", "agents.py", CHAT_MODEL="scripted", **self.model.environment)
+
+    def kill(self, process):
+        if process.returncode is None:
+            os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+
+    def release(self, *, broken=False):
+        block_until(lambda: self.model.calls[-1].state == "held")
+        self.model.release(broken=broken)
+
+    def log(self, name):
+        return (self.folder / f"{name}.log").read_text()
+
+    def mails(self, text):
+        return sum(json.loads(file.read_text())["text"] == text for file in self.folder.glob("data/mail-*.json"))
+
+    def connected_workers(self):
+        rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()]
+        sockets = {f"socket:[{r[9]}]" for r in rows if r[1].endswith(f":{self.port:04X}") and r[3] == ESTABLISHED}
+        found = set()
+        for worker in re.findall(r"Started server process \[(\d+)\]", self.log("web")):
+            for file in Path(f"/proc/{worker}/fd").glob("*"):
+                with suppress(FileNotFoundError):
+                    if str(file.readlink()) in sockets:
+                        found.add(int(worker))
+        return found
+
+
+class Tab:
+    def __init__(self, page, expect):
+        self.page, self.expect = page, expect
+
+    def say(self, text):
+        self.is_idle()
+        self.page.fill("#text", text)
+        self.page.press("#text", "Enter")
+
+    def press(self, name):
+        self.page.get_by_role("button", name=name).click()
+
+    def shows(self, *lines):
+        self.expect(self.page.locator("#log p")).to_have_text(list(lines), timeout=PATIENCE_MS)
+
+    def has_draft(self, text):
+        self.expect(self.page.locator("#draft")).to_have_text(text, timeout=PATIENCE_MS)
+        assert self.page.is_visible("#draft")
+
+    def is_idle(self):
+        self.page.wait_for_selector("#send")
+
+    def question(self):
+        return self.page.wait_for_selector(".question").get_attribute("id")
+
+
+@pytest.fixture(scope="module")
+def browser():
+    path = program("chromium")
+    from playwright.sync_api import sync_playwright  # workers that only collect this file need none
+
+    with sync_playwright() as playwright, playwright.chromium.launch(executable_path=path, args=CHROMIUM_FLAGS) as made:
+        yield made
+
+
+@pytest.fixture(scope="module")
+def running(browser, tmp_path_factory):
+    with ExitStack() as cleanup:
+        yield Site(tmp_path_factory.mktemp("chat"), cleanup)
+
+
+@pytest.fixture
+def site(running):
+    """Its model repeats what it is told, and holds an answer to anything that begins with "slowly"."""
+    model = running.model
+    if running.agents.poll() is not None:
+        running.start_agents()
+    model.calls.clear()
+    model.script = lambda call: said.partition("\n\nI am")[0] if isinstance(said := running.script(call), str) else said
+    model.hold = lambda call: call.said.startswith("slowly")
+    yield running
+    model.release()
+    print(running.log("agents")[-3000:], running.log("web")[-3000:])
+
+
+@pytest.fixture
+def open_tab(browser, site):
+    from playwright.sync_api import expect
+
+    errors = []
+
+    def opened(url=f"http://127.0.0.1:{site.port}/"):
+        page = context.new_page()
+        page.on("pageerror", lambda error: errors.append(error))  # noqa: PLW0108 - it cannot wrap a built-in method
+        page.goto(url)
+        return Tab(page, expect)
+
+    with browser.new_context() as context:
+        context.set_default_timeout(PATIENCE_MS)
+        yield opened
+    assert errors == []
+
+
+def test_an_answer_streams_through_a_reload_and_a_stop_keeps_its_words(site, open_tab):
+    tab = open_tab()
+    tab.say("slowly")
+    tab.has_draft("You")
+    tab.page.reload()
+    other = open_tab(tab.page.url)
+    for each in (tab, other):
+        each.has_draft("You")
+        each.shows("slowly")
+    site.release()
+    for each in (tab, other):
+        each.shows("slowly", "You said: slowly")
+
+    tab.say("slowly again")
+    tab.has_draft("You")
+    tab.press("Stop")
+    tab.shows("slowly", "You said: slowly", "slowly again", "You", "Stopped.")
+    block_until(lambda: [call.state for call in site.model.calls] == ["answered", "cut"])
+
+
+def test_text_stays_text_and_no_trouble_with_the_model_locks_the_user_out(site, open_tab):
+    tab, text = open_tab(), "<img src=x onerror=alert(1)> </p><b>Zoë</b> 🎂 \"'\\\nline"
+    tab.say("please refuse")
+    refused = ("please refuse", re.compile(r"^No answer: .*status 400"))
+    tab.shows(*refused)
+
+    script, site.model.script = site.model.script, lambda call: 503
+    tab.say("anybody?")
+    away = ("anybody?", re.compile(r"^No answer: .*503"))
+    tab.shows(*refused, *away)
+
+    site.model.script = script
+    tab.say(text)
+    tab.shows(*refused, *away, text, f"You said: {text}")
+    assert tab.page.locator("main img, main b").count() == 0
+    assert [call.said for call in site.model.calls] == ["please refuse", *["anybody?"] * 4, text]
+
+
+def test_an_answer_that_breaks_off_is_replaced_and_a_handler_that_fails_locks_nobody_out(site, open_tab):
+    tab, script = open_tab(), site.model.script
+    tab.say("slowly")
+    tab.has_draft("You")
+    site.model.script = lambda call: "Another answer"
+    site.release(broken=True)
+    tab.has_draft("Another")
+    site.release()
+    tab.shows("slowly", "Another answer")
+
+    site.model.script = lambda call: "half a character: \ud800"
+    tab.say("fail")
+    tab.shows("slowly", "Another answer", "fail", re.compile("has given the call up"))
+    site.model.script = script
+    tab.say("hello")
+    tab.shows("slowly", "Another answer", "fail", "hello", "You said: hello")
+
+
+def test_a_declined_or_stopped_approval_sends_nothing_and_another_chat_cannot_give_it(site, open_tab):
+    tab, stranger = open_tab(), open_tab()
+    tab.say("mail 1")
+    token = tab.question()
+    stranger.say("hello")
+    stranger.shows("hello", "You said: hello")
+    answered = stranger.page.request.post(
+        f"{stranger.page.url.replace('#', 'chats/')}/answers/{token}", data={"allow": True}
+    )
+    assert answered.ok
+    tab.press("Decline")
+    first = ("mail 1", "I will write to Ann.", "The call was declined.", "I have heard back. The call was declined.")
+    tab.shows(*first)
+
+    tab.say("mail 2")
+    tab.question()
+    tab.press("Stop")
+    tab.say("thanks")
+    tab.shows(*first, "mail 2", "I will write to Ann.", "Stopped.", "thanks", "You said: thanks")
+    assert tab.page.locator(".question").count() == site.mails("mail 1") == site.mails("mail 2") == 0
+    # Servers refuse a history in which a tool call has no result.
+    assert [role for role, _ in site.model.calls[-1].messages] == ["user", "assistant", "tool", "assistant", "user"]
+
+
+def test_a_killed_web_worker_costs_the_turn_nothing(site, open_tab):
+    tab = open_tab()
+    tab.say("slowly")
+    tab.has_draft("You")
+    with tab.page.expect_response(re.compile("/messages/")):
+        for worker in site.connected_workers():
+            os.kill(worker, signal.SIGKILL)
+    tab.has_draft("You")
+    site.release()
+    tab.shows("slowly", "You said: slowly")
+    assert len(site.model.calls) == 1
+
+
+def test_an_answer_and_an_approval_go_on_after_a_kill_of_the_agents(site, open_tab):
+    asked, tab = open_tab(), open_tab()
+    asked.say("mail 3")
+    token = asked.question()
+    tab.say("slowly")
+    tab.has_draft("You")
+
+    site.kill(site.agents)
+    site.model.script = lambda call: "Another answer"
+    site.start_agents()
+    tab.has_draft("Another")
+    site.release()
+    tab.shows("slowly", "Another answer")
+
+    asked.page.reload()
+    assert asked.question() == token
+    asked.press("Allow")
+    asked.shows("mail 3", "I will write to Ann.", "The mail is sent.", "Another answer")
+    assert site.mails("mail 3") == 1
+    assert [call.said for call in site.model.calls] == ["mail 3", "slowly", "slowly", "mail 3"]
+
+
+def test_without_a_model_the_stand_in_answers_a_message_that_came_while_the_agents_were_away(site, open_tab):
+    site.agents.terminate()
+    assert site.agents.wait() == 0
+    tab = open_tab()
+    tab.say("a mail")
+    tab.page.reload()
+    tab.shows("a mail")
+    agents = site.start("agents", "agents.py")
+    tab.question()
+    tab.shows("a mail", "I will write to Ann.")
+    assert site.model.calls == []
+    site.kill(agents)
+
+
+def test_the_back_end_is_as_short_as_its_readme_says():
+    assert sum(len((EXAMPLE / name).read_text().splitlines()) for name in ("agents.py", "web.py")) < 150
