@@ -1,0 +1,22 @@
+"""The OpenAI Agents SDK in a turn: `kind` makes an agent a kind of conversations, and `run` runs one in a handler."""
+
+from __future__ import annotations
+
+import os
+from importlib.util import find_spec
+
+from cleancut.adapters import tried_with
+
+_found = find_spec("agents")
+if _found and _found.origin and not os.path.isfile(os.path.join(os.path.dirname(_found.origin), "run_config.py")):
+    raise ImportError(
+        f"{_found.origin} hides the OpenAI Agents SDK, whose package is also called 'agents'. Rename yours, for example "
+        "to 'team', and change the lines that import it",
+        name="agents",
+        path=_found.origin,
+    )
+
+with tried_with("openai-agents", "0.28.0", extra="openai-agents"):
+    from cleancut.openai_agents.conversation import kind, run
+
+__all__ = ["kind", "run"]

@@ -1,0 +1,55 @@
+"""`cleancut.openai_agents` with the real SDK, in processes that are killed."""
+
+from cleancut.adapters import UNKNOWN
+
+CHAT = "tests.frameworks.openai_agents_programs:chat"
+REPEAT = {"cut_off": "repeat"}
+
+
+def test_killed_in_each_call_a_turn_pays_for_each_once(rig):
+    text = "DO buy(tea) buy(milk) | cart() ask_research(prices) | refund(tea)"
+    [reply] = rig.under_fire(CHAT, [text], {"guarded": True}, REPEAT, {})
+    assert reply.startswith("did buy tea, did buy milk, desk/ann has milk and tea, You said: prices")
+    asked = {f"{text} #{n}": 1 for n in range(4)} | {"prices #0": 1, "check 1 #0": 1}
+    assert rig.model_calls() == rig.model_calls("cut") == asked
+    assert rig.tool_calls() == rig.tool_calls("cut") == {"buy tea": 1, "buy milk": 1, "refund tea": 1}
+
+
+def test_an_agent_as_a_tool_with_an_approval_survives_a_kill_in_each_call(rig):
+    def script(call):
+        if call.results[1:] or (call.results and "clerk" in call.tools):
+            return ", ".join(call.results)
+        if "clerk" in call.tools:
+            return [("clerk", {"input": "work"})]
+        return [("refund" if call.results else "buy", {"what": "tea"})]
+
+    rig.model.script = script
+    assert rig.under_fire(CHAT, ["go"], {"api": "chat"}, REPEAT, {"durability": "epoch"}) == [
+        "did buy tea, did refund tea"
+    ]
+    assert rig.model_calls() == {"go #0": 1, "go #1": 1, "work #0": 1, "work #1": 1, "work #2": 1}
+    assert rig.tool_calls() == {"buy tea": 1, "refund tea": 1}
+
+
+def test_the_model_is_told_of_a_tool_that_was_cut_off(rig):
+    program = CHAT, ["DO buy(tea) buy(milk)"], {}, {"cut_off": "tell"}, {}
+    rig.kill_at("buy tea", *program)
+    assert rig.run(*program)[0].startswith(f"{UNKNOWN}, did buy milk")
+    assert rig.tool_calls() == {"buy milk": 1}
+
+
+def test_a_deploy_in_the_middle_of_a_turn_changes_prompt_and_tools_and_repeats_nothing(rig):
+    text = "DO cart() | buy(tea) | buy(milk)"
+    rig.kill_at(f"{text} #2", CHAT, [text], {}, {}, {})
+    [reply] = rig.run(CHAT, [text], {"prompt": "Be brief.", "tools": ["refund", "buy"]}, {}, {})
+    assert reply.startswith("desk/ann has , did buy tea, did buy milk")
+    assert rig.model_calls() == {f"{text} #{n}": 1 for n in range(4)}
+    assert rig.tool_calls() == {"buy tea": 1, "buy milk": 1}
+    assert rig.model.calls[-1].messages[0] == ("system", "Be brief.")
+
+
+def test_after_a_restart_the_next_message_goes_to_the_last_agent_with_its_context(rig):
+    texts = ["DO buy(tea) | transfer_to_billing()", "DO cart()"]
+    rig.run(CHAT, texts[:1], {}, {}, {})
+    assert rig.run(CHAT, texts[1:], {}, {}, {})[0].startswith("desk/ann has tea")
+    assert rig.model.calls[-1].messages[:2] == [("system", "You are billing."), ("user", texts[0])]

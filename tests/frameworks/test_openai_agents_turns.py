@@ -1,0 +1,313 @@
+"""`cleancut.openai_agents` with the real SDK in the test's own process: streams, errors, the stop button, rollbacks."""
+
+import asyncio
+import importlib
+import json
+import subprocess
+import sys
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+
+import pytest
+
+from cleancut import Agent, CallCancelled, Context, History, Line, Participant, Rejected, Restarted, Say, handler, value
+from cleancut.adapters import UNKNOWN
+from cleancut.testing import Cluster
+from protocol import LocalProtocolError
+from tests.frameworks.rig import follow_plan, saying_yes
+from tests.waiting import until
+
+ANN = "desk/ann"
+BOTH = pytest.mark.parametrize("api", ["responses", "chat"])
+
+
+@dataclass
+class Receipt:
+    total: int
+
+
+@pytest.fixture
+async def sdk(rig):
+    """The module of the programs, which has `agents` and `kind`. Importing it takes seconds, so collecting does not."""
+    programs = importlib.import_module("tests.frameworks.openai_agents_programs")
+    async with programs.AsyncOpenAI(max_retries=0) as client:
+        programs.agents.set_default_openai_client(client, use_for_tracing=False)
+        yield programs
+    programs.agents.set_default_openai_api("responses")
+
+
+@pytest.fixture
+def hosting(sdk, tmp_path):
+    @asynccontextmanager
+    async def start(agent, **options):
+        async with Participant(hosts=sdk.hosts(agent, **options), folder=str(tmp_path / "host")) as host:
+            yield host
+
+    return start
+
+
+def words(items):
+    return "".join(item for item in items if isinstance(item, str))
+
+
+@BOTH
+async def test_a_turn_streams_words_and_tool_calls_and_its_history_has_them(sdk, hosting, api):
+    async with hosting(sdk.desk(api, guarded=True)) as host:
+        stream = host.stream(ANN, Say("DO buy(tea) | clerk(think)"))
+        items = [item async for item in stream]
+        assert words(items) == stream.reply
+        assert len(items) > 6
+        lines = await host.call(ANN, History())
+    assert lines[:3] == [
+        Line("user", "DO buy(tea) | clerk(think)"),
+        Line("call", '{"what": "tea"}', "buy"),
+        Line("result", "did buy tea", "buy"),
+    ]
+    assert lines[-1] == Line("assistant", stream.reply)
+    assert [item for item in items if isinstance(item, Line)] == lines[1:-1]
+
+
+@BOTH
+async def test_a_stream_that_breaks_begins_again(sdk, rig, hosting, api):
+    rig.hold(lambda _: not rig.model_calls("cut"))
+    async with hosting(sdk.desk(api)) as host:
+        shown, stream = [], host.stream(ANN, Say("hello"))
+        async for item in stream:
+            await until(lambda: rig.held or rig.model_calls("cut"))
+            rig.model.release(broken=True)
+            shown = [] if isinstance(item, Restarted) else [*shown, item]
+    assert words(shown) == stream.reply
+    assert rig.model_calls() == rig.model_calls("cut") == {"hello #0": 1}
+
+
+@pytest.mark.parametrize(("api", "stream"), [("responses", True), ("chat", False)])
+async def test_a_400_is_an_answer_to_the_caller_and_a_429_is_tried_again(sdk, rig, hosting, api, stream):
+    async with hosting(sdk.desk(api), stream=stream) as host:
+        with pytest.raises(Rejected) as refused:
+            await host.call(ANN, Say("FAIL 400"))
+        assert refused.value.status == 400
+        rig.model.script = lambda call: follow_plan(call) if "hello #0" in rig.model_calls("failed") else 429
+        assert (await host.call(ANN, Say("hello"))).startswith("You said: hello")
+        assert len(await host.call(ANN, History())) == 2
+    assert rig.model_calls("failed") == {"FAIL 400 #0": 1, "hello #0": 1}
+
+
+async def test_approvals_side_by_side_are_open_together_and_a_no_reaches_the_model(sdk, rig, hosting):
+    async with hosting(sdk.desk()) as host:
+        reply = asyncio.create_task(host.call(ANN, Say("DO refund(tea) refund(milk)")))
+        await until(lambda: len(host.questions()) == 2)
+        assert await host.call(ANN, History()) == []
+        for question in host.questions():
+            await host.answer(question.token, question.question == {"tool": "refund", "arguments": {"what": "tea"}})
+        assert "did refund tea" in await reply
+        assert "not approved" in await reply
+    assert rig.tool_calls() == {"refund tea": 1}
+
+
+@pytest.mark.parametrize("stream", [True, False])
+async def test_after_the_stop_button_the_model_knows_what_its_tools_have_done(sdk, rig, hosting, stream):
+    rig.hold("buy milk")
+    async with hosting(sdk.desk(), stream=stream) as host:
+        reply = asyncio.create_task(host.call(ANN, Say("DO buy(tea) | buy(milk)")))
+        await until(lambda: rig.held)
+        assert await host.cancel(ANN)
+        with pytest.raises(CallCancelled):
+            await reply
+        rig.world.release()
+        assert (await host.call(ANN, Say("hello"))).startswith("You said: hello")
+    assert [text for role, text in rig.model.calls[-1].messages if role == "tool"] == ["did buy tea", UNKNOWN]
+    assert sum(rig.model_calls().values()) == 3
+
+
+@pytest.mark.parametrize("text", ["hello", "DO refund(tea)"])
+async def test_the_stop_button_ends_a_request_or_a_question_and_leaves_nothing(sdk, rig, hosting, text):
+    rig.hold("hello #0")
+    async with hosting(sdk.desk()) as host:
+        reply = asyncio.create_task(host.call(ANN, Say(text)))
+        await until(lambda: rig.held or host.questions())
+        await host.cancel(ANN)
+        with pytest.raises(CallCancelled):
+            await reply
+        await until(lambda: not rig.held and not host.questions())
+        await host.call(ANN, Say("again"))
+    assert rig.model.calls[-1].messages[1:] == [("user", "again")]
+
+
+async def test_guardrails_reject_also_after_a_handoff_and_no_checked_word_gets_out(sdk, hosting):
+    desk = sdk.desk(guarded=True)
+    billing = desk.handoffs[0]._agent_ref()
+
+    @sdk.agents.output_guardrail
+    def no_secret(_context, _agent, output):
+        return sdk.GuardrailFunctionOutput(None, tripwire_triggered="secret" in output)
+
+    billing.output_guardrails.append(no_secret)
+    async with hosting(desk) as host:
+        await host.call(ANN, Say("DO transfer_to_billing()"))
+        with pytest.raises(Rejected, match="the guardrail no_homework has stopped"):
+            await host.call(ANN, Say("my homework"))
+        shown = []
+        with pytest.raises(Rejected, match="no_secret"):  # noqa: PT012
+            async for item in host.stream(ANN, Say("a secret")):
+                shown.append(item)  # noqa: PERF401
+        assert shown == []
+        assert [line.role for line in await host.call(ANN, History())] == ["user", "call", "result", "assistant"]
+
+
+@pytest.mark.parametrize(
+    ("declared", "given", "reply"), [(Receipt, {"total": 3}, Receipt(3)), (list[Receipt], [{"total": 3}], [Receipt(3)])]
+)
+async def test_a_typed_output_is_the_reply_and_a_wrong_one_is_rejected(sdk, rig, hosting, declared, given, reply):
+    rig.model.script = lambda call: json.dumps({"response": given}) if call.said == "sum" else "no JSON"
+    async with hosting(sdk.agents.Agent(name="Sum", output_type=declared)) as host:
+        assert await host.call(ANN, Say("sum")) == reply
+        with pytest.raises(Rejected, match="ModelBehaviorError"):
+            await host.call(ANN, Say("nonsense"))
+    assert rig.model_calls() == {"sum #0": 1, "nonsense #0": 1}
+
+
+async def test_a_tool_s_result_keeps_its_class_and_one_that_cannot_be_saved_becomes_text(sdk, hosting):
+    @sdk.function_tool
+    def total():
+        return Receipt(3)
+
+    @sdk.function_tool
+    def numbers():
+        return range(3)
+
+    @sdk.function_tool
+    def broken():
+        raise ValueError("no")
+
+    def stops(_context, results):
+        return sdk.agents.ToolsToFinalOutputResult(results[0].output == Receipt(3), "a receipt")
+
+    agent = sdk.agents.Agent(name="Sum", tools=[total, numbers, broken], tool_use_behavior=stops)
+    async with hosting(agent) as host:
+        assert await host.call(ANN, Say("DO total()")) == "a receipt"
+        assert (await host.call(ANN, Say("DO numbers() broken()"))).startswith("range(0, 3), An error occurred")
+
+
+@pytest.mark.parametrize(("api", "durability"), [("responses", "epoch"), ("chat", "turn")])
+async def test_after_a_rollback_the_team_is_as_it_was_and_nothing_is_paid_twice(sdk, rig, tmp_path, api, durability):
+    text = "DO buy(tea) ask_research(prices) | transfer_to_billing() | refund(tea) | cart()"
+    async with Cluster([], [], hosts=sdk.hosts(sdk.desk(api)), local=str(tmp_path), durability=durability) as cluster:
+        before = await cluster.epoch()
+        await cluster.send(ANN, Say(text))
+        await until(cluster.questions)
+        await cluster.answer(cluster.questions()[0].token, True)
+        await cluster.idle()
+        first = await cluster.epoch()
+        assert first.state(ANN)["lines"][-1]["text"].endswith("]")
+        await cluster.crash("p1")
+        await cluster.restore(before)
+        await cluster.idle()
+        second = await cluster.epoch()
+        assert [second.state(each) for each in (ANN, "research/ann")] == [first.state(ANN), first.state("research/ann")]
+    assert set(rig.model_calls().values()) == {1}
+    assert rig.tool_calls() == {"buy tea": 1, "refund tea": 1}
+
+
+async def test_a_tool_of_an_mcp_server_is_a_step(sdk, rig, tmp_path):
+    from agents.mcp import MCPServer
+    from mcp import types
+
+    class Shop(MCPServer):
+        name = "shop"
+        connect = cleanup = list_prompts = get_prompt = None
+
+        async def list_tools(self, *_):
+            return [
+                types.Tool(name="order", input_schema={"type": "object", "properties": {"what": {"type": "string"}}})
+            ]
+
+        async def call_tool(self, tool_name, arguments, meta=None):
+            done = await sdk.act(f"{tool_name} {arguments['what']}")
+            return types.CallToolResult(content=[types.TextContent(type="text", text=done)])
+
+    agent = sdk.agents.Agent(name="Desk", mcp_servers=[Shop(require_approval="always")])
+    async with Cluster(hosts=sdk.hosts(agent), local=str(tmp_path)) as cluster:
+        before = await cluster.epoch()
+        async with saying_yes(cluster):
+            assert "did order tea" in await cluster.call(ANN, Say("DO order(tea)"))
+        lines = await cluster.call(ANN, History())
+        await cluster.restore(before)
+        await cluster.idle()
+        assert await cluster.call(ANN, History()) == lines
+    assert lines[2] == Line("result", "did order tea", "order")
+    assert rig.tool_calls() == {"order tea": 1}
+
+
+async def test_run_works_in_a_handler_and_the_runner_is_as_before_outside_of_it(sdk, rig, tmp_path):
+    from cleancut.openai_agents import run
+
+    agent = sdk.desk()
+
+    class Own(Agent, kind="own"):
+        cart = value(list[str], default=[])
+
+        @handler
+        async def on_say(self, ctx: Context, say: Say) -> None:
+            customer = sdk.Customer("ann")
+            for _ in range(2):
+                result = await run(agent, say.text, context=customer)
+            assert result.last_agent is agent
+            self.cart = customer.cart
+
+    async with Cluster(Own("main"), local=str(tmp_path)) as cluster:
+        before = await cluster.epoch()
+        await cluster.call("own/main", Say("DO buy(tea)"))
+        await cluster.restore(before)
+        await cluster.idle()
+        assert cluster["own/main"].cart == ["tea", "tea"]
+    assert rig.tool_calls() == {"buy tea": 2}
+    assert set(rig.model_calls().values()) == {2}
+    assert (await sdk.Runner.run(agent, "DO buy(milk)", context=sdk.Customer("bob"))).final_output.startswith("did buy")
+    with pytest.raises(LocalProtocolError, match="only below a handler"):
+        await run(agent, "hello")
+
+
+async def test_what_cannot_be_made_durable_is_refused_by_name(sdk, rig, tmp_path):
+    from cleancut.openai_agents import run
+
+    agents = sdk.agents
+    shell = agents.Agent(name="Shell", tools=[agents.LocalShellTool(executor=print)])
+    hosted = agents.Agent(name="Hosted", tools=[agents.HostedMCPTool({"type": "mcp", "server_label": "shop"})])
+    plain = agents.Agent(name="Plain", tools=[agents.WebSearchTool()])
+    for agent, options, named in (
+        (agents.Agent(name="Desk", handoffs=[agents.handoff(shell)]), {}, "LocalShellTool"),
+        (agents.Agent(name="Desk", tools=[shell.as_tool("shell", "")]), {}, "LocalShellTool"),
+        (hosted, {}, "HostedMCPTool"),
+        (agents.Agent(name="Plain", handoffs=[plain]), {}, "two agents are called 'Plain'"),
+        (plain, {"conversation_id": "c"}, "conversation_id="),
+        (plain, {"context": sdk.Customer("ann")}, "lambda ctx: Customer"),
+        ("Plain", {}, "takes an Agent"),
+    ):
+        with pytest.raises((agents.UserError, TypeError), match=named):
+            sdk.kind("desk", agent, **options)
+    sdk.kind("hosted", hosted, cut_off={"hosted_mcp": "repeat"})
+    session = agents.SQLiteSession("ann")
+
+    class Own(Agent, kind="own"):
+        @handler
+        async def on_say(self, ctx: Context, say: Say) -> str:
+            given = {"session": session, "conversation_id": "c"}[say.text]
+            with pytest.raises(agents.UserError) as refused:
+                await run(plain, "hello", **{say.text: given})
+            return str(refused.value)
+
+    async with Cluster(Own("main")) as cluster:
+        for name in ("session", "conversation_id"):
+            assert (await cluster.call("own/main", Say(name))).startswith(f"{name}= keeps the conversation")
+    session.close()
+    assert rig.model.calls == []
+
+
+@pytest.mark.parametrize("file", ["agents.py", "agents/__init__.py"])
+def test_a_module_that_hides_the_sdk_is_named(tmp_path, file):
+    (tmp_path / file).parent.mkdir(exist_ok=True)
+    (tmp_path / file).write_text("import cleancut.openai_agents")
+    done = subprocess.run(
+        [sys.executable, "-c", "import agents"], cwd=tmp_path, capture_output=True, text=True, check=False
+    )
+    assert f"{file} hides the OpenAI Agents SDK" in done.stderr
