@@ -39,10 +39,12 @@ $(STAMP): requirements.lock pyproject.toml
 	  $(PY) -c 'import sys; sys.exit(sys.version_info < (3, 11))'; } >/dev/null 2>&1; then \
 	  echo "building $(VENV) with $(PYTHON)"; $(PYTHON) -m venv --clear $(VENV); fi
 	@echo "installing requirements.lock into $(VENV)"
-	@$(PY) -m pip install -qq --disable-pip-version-check --require-hashes -r requirements.lock
+	@$(PY) -m pip install -qq --disable-pip-version-check --no-compile --require-hashes -r requirements.lock
+	@# pip would compile on one core. Some packages hold files that are not meant to compile.
+	@$(PY) -m compileall -qq -j 0 $(VENV)/lib >/dev/null 2>&1 || true
 	@$(PY) -m pip install -qq --disable-pip-version-check --no-deps --no-build-isolation --no-index -e .
 	@# An editable install has no bytecode, and with PYTHONDONTWRITEBYTECODE it would never get any.
-	@$(PY) -m compileall -q cleancut coordinator participant protocol
+	@$(PY) -m compileall -q -j 0 cleancut coordinator participant protocol simulations
 	@printf '%s\n' "$(CURDIR)" >$(STAMP)
 
 .PHONY: demo
@@ -71,11 +73,11 @@ test: $(STAMP) ## the quick tests: a few minutes, no root, no other program (PYT
 
 .PHONY: test-all
 test-all: $(STAMP) debian seaweedfs ## all tests, with clusters and real servers; as root it installs the servers
-	$(PY) -m pytest -q -n 4 $(PYTEST_ARGS)
+	$(PY) -m pytest -q -n 5 $(PYTEST_ARGS)
 
 .PHONY: test-long
 test-long: $(STAMP) debian seaweedfs ## what test-all has beyond test
-	$(PY) -m pytest -q -n 4 $(addprefix --ignore=,$(QUICK)) $(PYTEST_ARGS)
+	$(PY) -m pytest -q -n 5 $(addprefix --ignore=,$(QUICK)) $(PYTEST_ARGS)
 
 # An environment of its own: each dependency at its lower bound, and of the extra `dev` only what these tests need.
 LOWEST := $(VENV)/lowest
