@@ -72,10 +72,8 @@ echo "9 passed in 2s"
 """
 
 
-@pytest.mark.parametrize("failing", [[], ["test"], ["test-long"], ["test", "test-long"]], ids=" ".join)
-def test_ci_runs_both_tiers_shows_all_failures_and_ends_with_a_closing_line(failing: list[str], tmp_path: Path) -> None:
+def run_ci(tree: Path, failing: list[str]) -> subprocess.CompletedProcess[str]:
     """The real script, in a repository whose `make` and `python` only answer."""
-    tree = tmp_path / "tree"
     shutil.copytree(ROOT / ".ci", tree / ".ci")
     (tree / ".venv/bin").mkdir(parents=True)
     for name, text in (("make", MAKE), ("python", "#!/bin/bash\n")):
@@ -83,10 +81,22 @@ def test_ci_runs_both_tiers_shows_all_failures_and_ends_with_a_closing_line(fail
         (tree / ".venv/bin" / name).chmod(0o755)
     subprocess.run(["git", "init", "--quiet"], cwd=tree, check=True)
     variables = {"PATH": f"{tree}/.venv/bin:{os.environ['PATH']}", "FAILING": " ".join(failing)}
-    done = subprocess.run([tree / ".ci/run"], env=variables, capture_output=True, text=True, check=False)
+    return subprocess.run([tree / ".ci/run"], env=variables, capture_output=True, text=True, check=False)
+
+
+def test_ci_fails_with_a_check_that_runs_in_the_background(tmp_path: Path) -> None:
+    done = run_ci(tmp_path / "tree", ["test-lowest"])
+    assert done.returncode == 1
+    assert "FAILED in test-lowest" in done.stdout
+
+
+@pytest.mark.parametrize("failing", [[], ["test"], ["test-long"], ["test", "test-long"]], ids=" ".join)
+def test_ci_runs_both_tiers_shows_all_failures_and_ends_with_a_closing_line(failing: list[str], tmp_path: Path) -> None:
+    tree = tmp_path / "tree"
+    done = run_ci(tree, failing)
     assert done.returncode == bool(failing), done.stderr
     called = re.findall(r"(?<!\S)[a-z][a-z-]+", (tree / "calls").read_text())
-    assert called == ["check", "debian", "test-lowest", "new-seeds", "test", "test-long"]
+    assert called == ["venv", "debian", "check", "seaweedfs", "test-lowest", "new-seeds", "test", "test-long"]
     summary = done.stdout[re.search(r"^make test.*:$", done.stdout, re.MULTILINE).start() :].splitlines()
     assert [line for line in summary if line.startswith("FAILED")] == [f"FAILED in {tier}" for tier in failing]
     assert summary[-1] == ("1 failed in 2s" if failing else "9 passed in 2s")
