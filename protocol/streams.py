@@ -34,11 +34,22 @@ def place_of(last_id: str) -> tuple[str, int]:
     return found[1], int(found[2])
 
 
-class Pace:
-    """Spreads the requests with which one process asks for pages of streams.
+def whole_events(buffer: bytearray, piece: bytes) -> bytes:
+    """Add a piece of server-sent events to a buffer, and take those out that are whole now."""
+    searched = max(0, len(buffer) - 1)
+    buffer += piece
+    if (end := buffer.rfind(b"\n\n", searched)) < 0:
+        return b""
+    whole = bytes(buffer[: end + 2])
+    del buffer[: end + 2]
+    return whole
 
-    A few listeners ask at once. With hundreds, each waits its turn and then gets several items in one page. Otherwise
-    their requests, and above all their retries during an election, could keep a leader from its own work.
+
+class Pace:
+    """Spreads the requests that one process repeats: for pages of streams, and after a failure.
+
+    A few leave at once. With hundreds, each waits its turn. Otherwise they could keep a leader from its own work, above
+    all right after an election.
     """
 
     def __init__(self) -> None:

@@ -43,7 +43,7 @@ class TooLong(Rejected):
 async def words(gate: str) -> str:
     current().stream(Line(1, "hello"))
     while not os.path.exists(gate):  # noqa: ASYNC110, ASYNC240 - another process makes it
-        await asyncio.sleep(0.2)
+        await asyncio.sleep(0.5)
     current().stream(Line(2, "world"))
     return "hello world"
 

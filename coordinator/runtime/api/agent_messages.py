@@ -206,8 +206,7 @@ class AgentMessages:
             member = await self._host(agent, but=leaving, end=end)
             if member is None:
                 hint = "`cleancut participants` says who is here" if not was_passed_on(request) else ""
-                there = self._service.ledger.state.topology.members and self._replies.all_are_there()
-                details = {} if there else {"starting": True}
+                details = {"starting": True} if self._is_starting() else {}
                 raise ApiError(404, "no-agent", f"no participant hosts {agent}", hint, details=details)
             answer = await self._give(member.session, agent, document, size)
             if answer.code != "leaving":
@@ -218,6 +217,11 @@ class AgentMessages:
             headers = {"Retry-After": "1"} if status == 429 else {}
             raise ApiError(status, answer.code, answer.sentence, _HINT_OF.get(answer.code, ""), headers=headers)
         return member, answer
+
+    def _is_starting(self) -> bool:
+        """Whether an agent that nobody hosts may well have a host in a moment."""
+        members, hub = self._service.ledger.state.topology.members, self._service.driver.hub
+        return not (members and self._replies.all_are_there() and all(hub.connected(each.session) for each in members))
 
     async def _host(self, agent: AgentId, *, but: int, end: float) -> Member | None:
         """The member that hosts an agent. While it is handed over, or the session `but` has it, wait until the time `end`."""

@@ -1,7 +1,7 @@
 """What agents stream for a call from outside: as server-sent events, or page by page.
 
-The agent's host keeps the stream. Whichever coordinator a listener has reached writes the events, and asks the leader
-for pages. So an open stream outlasts an election, and the restart of the participant.
+The agent's host keeps the stream. The leader asks it for pages and writes them as events, and another coordinator relays
+those. Each goes on from the last id, so an open stream outlasts an election, and the restart of the participant.
 """
 
 from __future__ import annotations
@@ -9,16 +9,17 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import quote
 
 from aiohttp import web
 
 from coordinator.runtime.api.operator_requests import checked_agent
-from coordinator.runtime.api.replies import ASK_SECONDS, PAUSE_SECONDS, wait_wanted
+from coordinator.runtime.api.replies import ASK_SECONDS, GRACE_SECONDS, PAUSE_SECONDS, wait_wanted
 from coordinator.runtime.http.errors import ApiError, error_answer, json_answer, query_flag
 from coordinator.runtime.http.event_stream import KEEPALIVE_SECONDS, events_response, write_events
+from coordinator.runtime.http.leader_client import was_passed_on
 from coordinator.runtime.participants.stream_readers import StreamReader
 from protocol.control.operator_requests import Listener
 from protocol.streams import EVENT_ID, Pace
@@ -34,6 +35,7 @@ _END: Final = "end"
 _LOOK_SECONDS: Final = 1.0
 """A listener that waits looks so often whether its agent has moved."""
 _LAST_READS_MAX: Final = 25
+_KEEPALIVE: Final = b": keep-alive\n\n"
 
 
 class _Call(NamedTuple):
@@ -112,16 +114,48 @@ class StreamRequests:
             response = events_response()
             with suppress(ConnectionError, TimeoutError):  # the listener comes back with its Last-Event-ID
                 await response.prepare(request)
-                await self._follow(request, response, call, after)
+                while after != _END and not self._service.events.closed:
+                    if self._service.leads:
+                        after = await self._follow(request, response, call, after)
+                    elif was_passed_on(request):
+                        break
+                    else:
+                        after = await self._relay(request, response, call, after)
             return response
 
-    async def _follow(self, request: web.Request, response: web.StreamResponse, call: _Call, after: str) -> None:
-        reply = asyncio.create_task(self._end(request, call), name="reply to a stream")
+    async def _relay(self, request: web.Request, response: web.StreamResponse, call: _Call, after: str) -> str:
+        """Pass the leader's events on while this coordinator follows. Returns the id of the last one."""
+        service, loop = self._service, asyncio.get_running_loop()
+        path = f"/v1/agents/{quote(call.agent, safe='')}/streams/{call.message}"
+        path += f"?raw={call.raw:d}&once={call.once:d}&called={quote(call.called, safe='')}"
+        written = loop.time()
+        while not service.leads and not service.events.closed:
+            coming = service.forward.events(request, f"{path}&after={after}", KEEPALIVE_SECONDS + GRACE_SECONDS)
+            try:
+                async with aclosing(coming):
+                    async for frames in coming:
+                        await write_events(response, frames)
+                        ids, written = re.findall(rb"(?m)^id: (.*)$", frames), loop.time()
+                        after = ids[-1].decode() if ids else after
+            except ApiError as error:
+                await write_events(response, _frame(_failed(error)))
+                return _END
+            if after == _END:
+                break
+            if loop.time() - written >= KEEPALIVE_SECONDS:
+                await write_events(response, _KEEPALIVE)
+                written = loop.time()
+            await asyncio.sleep(PAUSE_SECONDS + self._pace.wait(loop.time()))
+        return after
+
+    async def _follow(self, request: web.Request, response: web.StreamResponse, call: _Call, after: str) -> str:
+        """Write events while this coordinator leads. Returns the id of the last one."""
+        reply = asyncio.create_task(self._end(call), name="reply to a stream")
         page: asyncio.Task[web.Response] | None = None
         loop, in_vain = asyncio.get_running_loop(), 0
         written = loop.time()
         try:
-            while not self._service.events.closed:
+            while self._service.leads and not self._service.events.closed:
                 ended = reply.done()
                 page = asyncio.create_task(self._page_or_error(request, call, after, 0 if ended else KEEPALIVE_SECONDS))
                 await asyncio.wait({page} if ended else {page, reply}, return_when=asyncio.FIRST_COMPLETED)
@@ -132,9 +166,9 @@ class StreamRequests:
                 in_vain += ended and not reached
                 if ended and not events and (reached or in_vain >= _LAST_READS_MAX):
                     await write_events(response, _frame(reply.result()))
-                    return
+                    return _END
                 if events or loop.time() - written >= KEEPALIVE_SECONDS:
-                    await write_events(response, b"".join(map(_frame, events)) or b": keep-alive\n\n")
+                    await write_events(response, b"".join(map(_frame, events)) or _KEEPALIVE)
                     after, written = events[-1]["id"] if events else after, loop.time()
                 if not reached:
                     await asyncio.sleep(PAUSE_SECONDS)
@@ -142,27 +176,21 @@ class StreamRequests:
             reply.cancel()
             if page is not None:
                 page.cancel()
+        return after
 
-    async def _end(self, request: web.Request, call: _Call) -> dict[str, Any]:
+    async def _end(self, call: _Call) -> dict[str, Any]:
         """The last event."""
-        path = f"/v1/agents/{quote(call.agent, safe='')}/replies/{call.message}?wait={ASK_SECONDS:g}s&raw={call.raw:d}"
-        path += f"&once={call.once:d}&called={quote(call.called, safe='')}"
         while True:
+            end = asyncio.get_running_loop().time() + ASK_SECONDS
             try:
-                if self._service.leads:
-                    end = asyncio.get_running_loop().time() + ASK_SECONDS
-                    answer = await self._replies.reply(
-                        call.agent, call.message, end, raw=call.raw, called=call.called, once=call.once
-                    )
-                else:
-                    answer = await self._of_leader(request, path, ASK_SECONDS)
+                answer = await self._replies.reply(
+                    call.agent, call.message, end, raw=call.raw, called=call.called, once=call.once
+                )
             except ApiError as error:
-                answer = error_answer(error)
+                return _failed(error)
             if answer.status == 200:
                 return {"id": _END, "event": "reply", "data": document_of(answer)["reply"]}
-            if 400 <= answer.status < 500 and answer.status != 429:
-                return {"id": _END, "event": "failed", "data": document_of(answer)["error"]}
-            if answer.status != 202:
+            if not self._service.leads:
                 await asyncio.sleep(PAUSE_SECONDS)
 
     async def _page_or_error(self, request: web.Request, call: _Call, after: str, seconds: float) -> web.Response:
@@ -231,6 +259,10 @@ def document_of(answer: web.Response) -> dict[str, Any]:
     """What an answer says."""
     assert isinstance(answer.body, bytes), "answers are made of bytes"
     return dict(json.loads(answer.body))
+
+
+def _failed(error: ApiError) -> dict[str, Any]:
+    return {"id": _END, "event": "failed", "data": document_of(error_answer(error))["error"]}
 
 
 def _frame(event: dict[str, Any]) -> bytes:

@@ -8,16 +8,18 @@ news never pass a request back and forth. The client's token stays here: the req
 from __future__ import annotations
 
 import io
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.runtime.http.errors import ApiError, read_body
 from coordinator.runtime.http.signed_requests import bearer_token, signer
 from protocol.lazy import LazyModule
+from protocol.streams import whole_events
 from protocol.values import exact_json
 
 if TYPE_CHECKING:
     import ssl
-    from collections.abc import Callable
+    from collections.abc import AsyncGenerator, Callable
 
     import aiohttp
     from aiohttp import web
@@ -124,6 +126,28 @@ class LeaderClient:
                 "look at the status before you try again: it may have acted",
                 headers={"Retry-After": "1"},
             ) from None
+
+    async def events(self, request: web.Request, path: str, silence_max: float) -> AsyncGenerator[bytes, None]:
+        """The leader's server-sent events as they come, each whole. It ends when the leader is not reached any more."""
+        url, token = self._leader_url(), bearer_token(request)
+        if url is None or not token:
+            return
+        self.forwarded += 1
+        with suppress(TimeoutError, aiohttp.ClientError, OSError):
+            async with self._client(lasting=True).get(
+                f"{url}{path}",
+                headers={FORWARDED: self._me},
+                middlewares=(signer(token, b""),),
+                allow_redirects=False,
+                timeout=aiohttp.ClientTimeout(sock_connect=CONNECT_SECONDS_MAX, sock_read=silence_max),
+            ) as response:
+                if response.status == 404:
+                    error = (await response.json())["error"]
+                    raise ApiError(404, error["code"], error["message"], error["hint"])
+                buffer = bytearray()
+                while response.status == 200 and (piece := await response.content.readany()):
+                    if whole := whole_events(buffer, piece):
+                        yield whole
 
     def _client(self, *, lasting: bool) -> aiohttp.ClientSession:
         if lasting not in self._sessions:

@@ -33,6 +33,8 @@ UNKNOWN_OUTCOME: Final = "unknown-outcome"
 _PAUSE_SECONDS: Final = 0.2
 _QUIET_SECONDS: Final = 10.0
 """A client's trouble goes into the log when it has lasted so long. An election and most restarts take less."""
+_HOSTS_COME_SECONDS: Final = 10.0
+"""A client that has seen a cluster start waits so long after the first participant for the one that it needs."""
 _OPEN: Final[set[aiohttp.ClientSession]] = set()
 """Sessions stay here until they are closed. So a link that nobody has any more is closed in order, by its loop."""
 
@@ -90,6 +92,7 @@ class ApiLink:
         """
         loop, unsure = asyncio.get_running_loop(), False
         end = None if seconds is None else loop.time() + seconds
+        hosts_come_until = 0.0
         while True:
             try:
                 async with self.open(method, path, query=query, body=body) as response:
@@ -97,7 +100,9 @@ class ApiLink:
             except (Overloaded, Refused) as error:
                 code = getattr(error, "code", NOT_REACHED if self._patient else "")
                 unsure |= code == UNKNOWN_OUTCOME
-                if code not in {NOT_REACHED, UNKNOWN_OUTCOME}:
+                if code in {NOT_REACHED, UNKNOWN_OUTCOME}:
+                    hosts_come_until = loop.time() + _HOSTS_COME_SECONDS * self._patient
+                elif code != "no-agent" or loop.time() >= hosts_come_until:
                     raise
                 if (unsure and not repeatable) or (end is not None and loop.time() >= end):
                     raise (Refused(UNKNOWN_OUTCOME, str(error)) if unsure else error) from None

@@ -16,7 +16,7 @@ from participant.runtime.outside.replies import Outcome
 from protocol.calls import ANSWERED, CANCELLED, FAILED, NO_REPLY, PENDING, decode_answer
 from protocol.errors import Overloaded, Refused
 from protocol.ids import MessageId
-from protocol.streams import ITEM
+from protocol.streams import ITEM, whole_events
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -150,10 +150,10 @@ class Feed:
             path, query = f"{remote.path}/streams/{request.hex()}", {"after": after, **_query(self._token)}
             try:
                 async with remote.link.open("GET", path, query=query) as response:
-                    rest, last = b"", None
+                    buffer, last = bytearray(), None
                     async for piece in response.content.iter_any():
-                        *frames, rest = (rest + piece).split(b"\n\n")
-                        events = [_event(frame) for frame in frames if not frame.startswith(b":")]
+                        frames = whole_events(buffer, piece).split(b"\n\n")
+                        events = [_event(frame) for frame in frames if frame.startswith(b"id")]
                         if events and events[-1].name in {"reply", "failed"}:
                             last = events.pop()
                         if events:

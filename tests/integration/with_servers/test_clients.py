@@ -22,6 +22,7 @@ from cleancut import (
     Restarted,
     Unsavable,
 )
+from protocol.system.open_files import raise_limit
 from tests.cli_cluster import ROOT, CliCluster
 from tests.client_program import History, Line, Refund, Say, Speak, Talker, TooLong
 from tests.operator_world import shop
@@ -116,9 +117,10 @@ async def test_a_client_does_everything_with_a_program_that_starts_after_it(tmp_
         async with Participant(hosts=[Talker], folder=folder):
             assert await early == Line(1, "hi")
             await everything(team, tmp_path / "gate")
+        await team.close()
         with pytest.raises(Refused, match="does not run") as refused:
             await team.ingest("talker/ann", Say("hi"), timeout=0.1)
-        assert refused.value.code in {"not-reached", "unknown-outcome"}
+        assert refused.value.code == "not-reached"
 
 
 async def test_a_client_does_everything_with_addresses_and_a_token(tmp_path):
@@ -135,6 +137,27 @@ async def test_a_client_does_everything_with_addresses_and_a_token(tmp_path):
                 with pytest.raises(Refused) as refused:
                     await team.call("talker/ann", Say("hi"))
                 assert refused.value.code == code
+
+
+async def test_hundreds_of_streams_and_calls_wait_at_once_and_hold_up_no_other(tmp_path):
+    folder, gate, begun = tmp_path / "chat", tmp_path / "gate", []
+
+    async def listen(number):
+        stream = team.stream(f"talker/s{number}", Speak(str(gate)))
+        async for item in stream:
+            begun.append(item)  # noqa: PERF401 - the test looks meanwhile
+        return stream.reply
+
+    raise_limit(2_048)
+    with program(folder):
+        async with Client(folder=folder) as team:
+            calls = (team.call(f"talker/c{number}", Speak(str(gate)), timeout=None) for number in range(300))
+            waiting = asyncio.gather(*map(listen, range(300)), *calls)
+            await until(lambda: len(begun) == 300, seconds=100)
+            assert await team.call("talker/other", Say("hi")) == Line(1, "hi")
+            gate.touch()
+            assert await waiting == ["hello world"] * 600
+    assert begun == [HELLO] * 300 + [WORLD] * 300
 
 
 def test_threads_share_a_blocking_client_through_a_kill_of_the_program(tmp_path):

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import signal
 
 from tests.integration.in_process.test_streams import HELD, RUNS, Tell, Teller, Word, fresh, gathered
 from tests.operator_world import shop
@@ -78,6 +79,18 @@ async def test_streams_are_read_from_anywhere(tmp_path):
             assert await web.cancel("teller/a")
             ((name, error),) = await rest(response)
             assert (name, error["code"]) == ("failed", "call-cancelled")
+
+        # One of these relays becomes the leader, and the other relays from it.
+        one, other = (each for each in world.made.coordinators if each is not leader)
+        HELD.add("model")
+        async with (
+            request(world, one, f"{AGENT}/messages", tell("model", "t")) as first,
+            request(world, other, f"{AGENT}/messages", tell("model", "t")) as second,
+        ):
+            assert [(await event(each))[2] for each in (first, second)] == ["model1"] * 2
+            await leader.end(signal.SIGKILL)
+            HELD.clear()
+            assert [await rest(each) for each in (first, second)] == [[("item", "model2"), ("reply", "model")]] * 2
 
 
 async def test_a_listener_that_does_not_read_holds_up_neither_the_turn_nor_others(tmp_path):

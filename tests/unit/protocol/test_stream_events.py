@@ -1,0 +1,15 @@
+"""Server-sent events are passed on whole, however the network cuts them."""
+
+import pytest
+
+from protocol.streams import whole_events
+
+EVENTS = b'id: a-1\nevent: item\ndata: "x"\n\n: keep-alive\n\nid: end\nevent: reply\ndata: 1\n\n'
+
+
+@pytest.mark.parametrize("size", [1, 2, 7, 31, 1_000])
+def test_only_whole_events_leave_the_buffer(size):
+    data, buffer = EVENTS + b"id: half\n", bytearray()
+    taken = [whole_events(buffer, data[at : at + size]) for at in range(0, len(data), size)]
+    assert all(each.endswith(b"\n\n") for each in taken if each)
+    assert (b"".join(taken), buffer) == (EVENTS, b"id: half\n")
