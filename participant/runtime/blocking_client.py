@@ -147,11 +147,18 @@ class BlockingClient:
         _close(self._threads)
 
     def ingest(
-        self, agent: str, message: object, *, token: str = "", when_busy: WhenBusy = "wait", timeout: float | None = 30
+        self,
+        agent: str,
+        message: object,
+        *,
+        token: str = "",
+        when_busy: WhenBusy = "wait",
+        call: bool = False,
+        timeout: float | None = 30,
     ) -> Taken:
         """See `Client.ingest`."""
         return self._thread().run(
-            self._client.ingest(agent, message, token=token, when_busy=when_busy, timeout=timeout)
+            self._client.ingest(agent, message, token=token, when_busy=when_busy, call=call, timeout=timeout)
         )
 
     @overload

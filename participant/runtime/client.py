@@ -121,19 +121,28 @@ class Client:
         await self._link.close()
 
     async def ingest(
-        self, agent: str, message: object, *, token: str = "", when_busy: WhenBusy = "wait", timeout: float | None = 30
+        self,
+        agent: str,
+        message: object,
+        *,
+        token: str = "",
+        when_busy: WhenBusy = "wait",
+        call: bool = False,
+        timeout: float | None = 30,
     ) -> Taken:
         """Give a message to an agent, as `Participant.ingest` does. It is durable when this returns.
 
         Without a `token` the client makes one, so that the input is taken once however often it must be sent.
+        With `call`, the agent keeps its reply and its stream: `call` or `stream` with the same token gets them later.
 
         Raises:
             Refused: As there. When the time is up: ``not-reached``, or ``unknown-outcome`` if it may have been taken.
             Overloaded: There was no room within the time.
         """
         async with self._within(timeout, "ingest"):
-            taken = await self._post(agent, message, token, when_busy, seconds=timeout)
-        assert isinstance(taken, Taken), "only a call is answered"
+            taken = await self._post(agent, message, token, when_busy, seconds=timeout, call=call)
+        if not isinstance(taken, Taken):
+            raise Refused("bad-message", f"{agent} only reads for {type_name(message)}, and keeps no reply: use call")
         return taken
 
     async def _post(
