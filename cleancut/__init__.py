@@ -23,7 +23,7 @@ from protocol.version import __version__ as __version__
 
 if TYPE_CHECKING:
     # isort: off
-    from cleancut import adapters as adapters, sinks as sinks, stores as stores, testing as testing
+    from cleancut import a2a as a2a, adapters as adapters, sinks as sinks, stores as stores, testing as testing
     from cleancut.adapters import (
         History as History,
         Line as Line,
@@ -46,5 +46,5 @@ else:
             "participant.state": ("KeyedState",),
             "protocol": _protocol.__all__,
         },
-        modules=("adapters", "sinks", "stores", "testing"),
+        modules=("a2a", "adapters", "sinks", "stores", "testing"),
     )

@@ -22,6 +22,7 @@ os.environ.update(
     OPENAI_AGENTS_DISABLE_TRACING="true",
     FASTMCP_CHECK_FOR_UPDATES="off",
     PYDANTIC_AI_NO_BANNER="1",
+    OTEL_INSTRUMENTATION_A2A_SDK_ENABLED="false",
     # LangSmith's plugin would cost a second in each pytest that a test starts.
     PYTEST_ADDOPTS=os.environ.get("PYTEST_ADDOPTS", "") + " -p no:langsmith_plugin",
 )
