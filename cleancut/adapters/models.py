@@ -8,6 +8,8 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final, TypeVar, cast
 
+import msgspec
+
 from cleancut.adapters.turns import Work, awaited
 from participant import Backoff, Codec, Context, Rejected, Retry, current
 
@@ -51,12 +53,13 @@ def refusal(error: BaseException) -> Rejected | None:
 class _Request(Work):
     """A step tries again after any error. But one that is no outage, such as a bug, must not be paid for again."""
 
-    _lasting: Exception | None = None
+    def __init__(self, run: Callable[[], Any], retry: Retry) -> None:
+        super().__init__(run)
+        self.retry = msgspec.structs.replace(retry)
+        """A copy for this step alone, which looks at it after each error."""
 
     @contextmanager
     def _judged(self) -> Iterator[None]:
-        if self._lasting is not None:
-            raise self._lasting
         try:
             yield
         except Rejected:
@@ -66,7 +69,7 @@ class _Request(Work):
                 raise refused from error
             classes = {cls.__name__ for each in _with_causes(error) for cls in type(each).__mro__}
             if not _status(error) and not classes & _BROKEN:
-                self._lasting = error
+                msgspec.structs.force_setattr(self.retry, "attempts", 1)
             raise
 
     def blocking(self, *_: object) -> Any:
@@ -107,8 +110,10 @@ async def model_step(
     Raises:
         Rejected: The model has answered with another 4xx, which is in ``status``. Let it through to the caller.
     """
-    ctx, work = current(), _Request(request).awaiting
-    made = awaited(ctx.step, work, _about(ctx, about), name=name, repeatable=True, codec=codec, retry=retry)
+    ctx, work = current(), _Request(request, retry)
+    made = awaited(
+        ctx.step, work.awaiting, _about(ctx, about), name=name, repeatable=True, codec=codec, retry=work.retry
+    )
     return cast("T", await made)
 
 
@@ -121,5 +126,8 @@ def model_step_blocking(
     retry: Retry = RETRY,
 ) -> T:
     """`model_step` for a thread and a plain function."""
-    ctx, work = current(), _Request(request).blocking
-    return cast("T", ctx.blocking.step(work, _about(ctx, about), name=name, repeatable=True, codec=codec, retry=retry))
+    ctx, work = current(), _Request(request, retry)
+    made = ctx.blocking.step(
+        work.blocking, _about(ctx, about), name=name, repeatable=True, codec=codec, retry=work.retry
+    )
+    return cast("T", made)

@@ -26,7 +26,9 @@ from cleancut import (
     handler,
     once,
     record_model_calls,
+    value,
 )
+from cleancut.testing import Cluster
 from tests.frameworks.rig import act, act_blocking
 from tests.waiting import until
 
@@ -75,8 +77,8 @@ async def all_clients(folder):
 
     def blocking():
         with OpenAI() as openai, Anthropic() as anthropic:
-            yield openai.responses.create(model="m", input="responses", instructions=noise()).output_text
-            with anthropic.messages.stream(**asking("blocking messages"), system=noise(), max_tokens=9) as stream:
+            yield openai.responses.create(model="m", input="responses", instructions=str(time.time())).output_text
+            with anthropic.messages.stream(**asking("blocking messages"), max_tokens=9) as stream:
                 yield "".join(stream.text_stream)
 
     async def turn(ctx):
@@ -164,6 +166,42 @@ async def twice(folder, prompt, way):
     return [PROMPTS[prompt](n)[0] for n in (0, 1)], *seen
 
 
+async def in_another_task(folder, last):
+    """Frameworks number their tasks otherwise from run to run."""
+
+    async def turn(ctx):
+        body = asking("go on", noise())
+        body["messages"].append(last)
+        async with httpx.AsyncClient(verify=False) as client:
+            idle = [asyncio.sleep(0) for _ in range(ctx.attempt)]
+            await asyncio.gather(*idle, client.post(f"{os.environ['OPENAI_BASE_URL']}/chat/completions", json=body))
+        if ctx.attempt == 1:
+            raise RuntimeError("once more")
+
+    await run(folder, turn, attempts=2)
+
+
+async def rolled_back(folder):
+    class Loop(Agent, kind="loop"):
+        answers = value(list[str], default=[])
+
+        @handler
+        async def on_say(self, ctx: Context, say: Say) -> None:
+            while len(self.answers) < 3:
+                self.answers.append(await ask(say.text, noise()))
+                await ctx.commit()
+
+    async with Cluster(Loop("main"), local=folder) as cluster:
+        epoch = await cluster.epoch()
+        await cluster.send("loop/main", "again")
+        await cluster.idle()
+        before = list(cluster["loop/main"].answers)
+        await cluster.crash("p1")
+        await cluster.restore(epoch)
+        await cluster.idle()
+        return before, list(cluster["loop/main"].answers)
+
+
 async def outage(folder):
     async def turn(ctx):
         first = await ask("first")
@@ -238,3 +276,24 @@ async def on_the_loop(folder):
         return await run(folder, turn)
     except CallFailed:
         return "failed"
+
+
+def all_formats(folder, stream):
+    said = [{"role": "user", "content": "hello"}]
+
+    def ask(api, whole, final, **given):
+        if not stream:
+            return whole(model="m", **given)
+        with api.stream(model="m", **given) as events:
+            return getattr(events, f"get_final_{final}")()
+
+    with OpenAI() as openai, Anthropic() as anthropic:
+        chat = ask(openai.chat.completions, openai.chat.completions.create, "completion", messages=said)
+        response = ask(openai.responses, openai.responses.create, "response", input=said)
+        message = ask(anthropic.messages, anthropic.messages.create, "message", messages=said, max_tokens=9)
+    chat = chat.choices[0].message
+    assert chat.content == response.output_text == message.content[0].text == "You said hello"
+    calls = [("buy", '{"what": "tea"}'), ("pay", "{}")]
+    assert [(each.function.name, each.function.arguments) for each in chat.tool_calls] == calls
+    assert [(each.name, each.arguments) for each in response.output[1:]] == calls
+    assert [(each.name, each.input) for each in message.content[1:]] == [("buy", {"what": "tea"}), ("pay", {})]

@@ -48,6 +48,21 @@ def test_a_request_gets_its_own_answer_or_the_log_says_why_it_is_made_again(rig,
     assert said in process.output
 
 
+@pytest.mark.parametrize(
+    ("last", "calls"),
+    [({"role": "tool", "tool_call_id": "a", "content": "done"}, 1), ({"role": "user", "content": "hello"}, 2)],
+)
+def test_in_another_task_a_request_with_new_ids_is_known_only_by_the_tool_call_that_it_answers(rig, last, calls):
+    rig.run(AT + "in_another_task", last)
+    assert len(rig.model.calls) == calls
+
+
+def test_after_a_rollback_each_request_of_a_loop_with_commits_gets_its_answer_again(rig):
+    before, after = rig.run(AT + "rolled_back")
+    assert before == after
+    assert len(set(after)) == len(rig.model.calls) == 3
+
+
 def test_tools_are_not_called_again_although_their_contexts_differ(rig):
     rig.kill_at("pay 5", AT + "shopping", "Be brief.")
     assert rig.run(AT + "shopping", "Be brief.") == ["did buy You", "did pay 5"]
@@ -102,8 +117,22 @@ def test_a_blocking_client_on_the_event_loop_is_refused_with_the_way_out(rig):
     assert not rig.model.calls
 
 
+@pytest.mark.parametrize("stream", [False, True])
+def test_the_real_clients_read_the_stand_in_in_all_formats(rig, stream):
+    rig.model.script = lambda call: [f"You said {call.said}", ("buy", {"what": "tea"}), ("pay", {})]
+    rig.run(AT + "all_formats", stream)
+    assert rig.model_calls() == {"hello #0": 3}
+
+
+@pytest.mark.parametrize("key", ["tool_call_id", "tool_use_id", "call_id"])
+def test_the_order_of_parallel_results_does_not_count_but_that_of_other_messages_does(key):
+    tea, milk, said = {key: "a", "output": "tea"}, {key: "b", "output": "milk"}, {"content": "hello"}
+    assert request([said, tea, milk]) == request([said, milk, tea])
+    assert request([tea, said, milk]).shape != request([milk, said, tea]).shape
+
+
 def request(text):
-    body = json.dumps({"model": "m", "text": text}).encode()
+    body = json.dumps({"model": "m", "input": text}).encode()
     return model_request("http://127.0.0.1:1/v1/messages", body, None, datetime(2031, 2, 1, 0, 1, tzinfo=UTC))
 
 
@@ -132,7 +161,15 @@ def test_times_and_ids_do_not_change_the_shape(one, other):
 
 
 @pytest.mark.parametrize(
-    ("one", "other"), [("refund 50", "refund 5000"), ("at 10:00", "at 11:00"), ("Müller", "Möller"), ("A-17", "A-18")]
+    ("one", "other"),
+    [
+        ("refund 50", "refund 5000"),
+        ("at 10:00", "at 11:00"),
+        ("Müller", "Möller"),
+        ("A-17", "A-18"),
+        ("1\na", "1\nb"),
+        ("a1" * 200, "a2" * 200),
+    ],
 )
 def test_numbers_and_names_do(one, other):
     assert shape(one) != shape(other)

@@ -62,13 +62,14 @@ def _recorded(url: object, body: bytes) -> tuple[Context, Request] | None:
         return None
     turn: Any = TURN_CONTEXT.get()
     # A task that a turn has left behind on purpose goes on. One of a turn that was undone is stopped by `in_turn`.
-    if (ctx := None if getattr(turn, "outlived", False) else in_turn()) is None:
+    if turn is None or turn.outlived:
         warn_once(
             "a request to a model is made outside of a turn, so it is not recorded. If a handler has led to it, a thread "
             "between them has not copied the context variables: start it with contextvars.copy_context().run"
         )
         return None
-    return ctx, request
+    ctx = in_turn()
+    return None if ctx is None else (ctx, request)
 
 
 def _checked(item: Item) -> Any:

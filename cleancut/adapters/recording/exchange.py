@@ -4,7 +4,8 @@ Rules:
     * The step's name has the request's shape, and its argument is the digest without the current time. So a turn that runs
       again first looks for the same request, and then for the next one of its shape. Another shape is never a candidate.
     * An id that has changed may be a random one, or that of another order. So such an answer counts only if its request
-      is the only one of its shape, in all runs, and comes from the same lane. Else the model is asked, and the log says why.
+      is the only one of its shape, in all runs, and goes on from the same tool call or else comes from the same lane.
+      Otherwise the model is asked again, and the log says why.
     * A failure is not kept, since a later run must be able to get past it, and its text may quote a key.
     * A stream reaches the client as it comes, but its last event only when the answer is recorded.
 """
@@ -55,7 +56,8 @@ class Answer(msgspec.Struct, frozen=True):
     exact: str
     timeless: str
     dates: list[str]
-    lane: str
+    origin: str
+    """The tool call from which the request goes on, or else its lane."""
     status: int
     headers: dict[str, str]
     body: bytes
@@ -73,7 +75,7 @@ class Exchange:
     def __init__(self, ctx: Context, request: Request, put: Callable[[Item], object]) -> None:
         self._ctx, self._request, self._put = ctx, request, put
         self._turn = cast("Any", TURN_CONTEXT.get())
-        self._name, self._from = _NAME + request.shape, self._turn.current_lane().name
+        self._name, self._from = _NAME + request.shape, request.call or self._turn.current_lane().name
         with ctx.lane(_LANE):
             self._lane = cast("Any", LANE.get())
         self._lane.count(self._name)
@@ -127,7 +129,7 @@ class Exchange:
         """What the step records; None: a failure."""
         if self._error or self._head is None or self._head.status >= 300 or _FAILED.search(self._body):
             return None
-        exact, timeless, _, dates = self._request
+        exact, timeless, _, dates, _ = self._request
         return Answer(exact, timeless, dates, self._from, *self._head, bytes(self._body))
 
     # --- from the step --------------------------------------------------------------------------------------------------
@@ -153,7 +155,7 @@ class Exchange:
         if not only_today_differs(answer.dates, self._request.dates, datetime.now(UTC).date()):
             self._warn("has another date than the one that the turn had made before")
         # The steps that this request has passed over were its own failures.
-        elif alike > self._steps or self._lane.count(self._name) > 1 or answer.lane != self._from:
+        elif alike > self._steps or self._lane.count(self._name) > 1 or answer.origin != self._from:
             self._warn(
                 "has other ids than before, and the turn has more requests like it or has made it in another task. So "
                 "Cleancut cannot tell which recorded answer is its own; `with ctx.lane(name):` around each tells them apart"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from datetime import UTC, date, datetime, timedelta
+from itertools import groupby
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
@@ -17,6 +18,10 @@ _MODEL: Final = re.compile(
 _PERHAPS_MODEL: Final = re.compile(r"/(messages|responses|completions|embeddings|chat|generate|embed)$")
 """Other services have such paths, too, and sending a text message twice does harm. So the body must name a model."""
 
+_LISTS: Final = ("messages", "input", "content")
+_DIGIT: Final = re.compile(r"[0-9]")
+_PICTURE: Final = re.compile(r'[",][A-Za-z0-9+/]{256,}')
+_NO_DIGITS: Final = str.maketrans("0123456789", "ghijklmnop")
 _MONTHS: Final = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
 _MONTH: Final = f"(?:{'|'.join(_MONTHS)})[a-z]*"
 _DATE: Final = re.compile(
@@ -45,6 +50,8 @@ class Request(NamedTuple):
     shape: str
     """The same without the port, dates, times and ids."""
     dates: list[str]
+    call: str
+    """The id of the tool call with whose result it ends; "": it ends otherwise."""
 
 
 def model_request(url: str, body: bytes, more: re.Pattern[str] | None, now: datetime) -> Request | None:
@@ -54,20 +61,45 @@ def model_request(url: str, body: bytes, more: re.Pattern[str] | None, now: date
     if not (certain or _PERHAPS_MODEL.search(address.path)):
         return None
     try:
-        document = json.loads(body)
+        document = json.loads(body, object_hook=_with_sorted_results)
         text = json.dumps(document, sort_keys=True, ensure_ascii=False)
     except ValueError:
         document, text = None, body.decode("latin-1")
     if not (certain or (isinstance(document, dict) and "model" in document)):
         return None
-    place = f"{address.hostname} {address.path}"
-    timeless = _CLOCK.sub(lambda found: "\0" if _is_now(found, now) else found[0], text)
+    # All that varies has a digit. The patterns are slow, so they see only such lines, and no pictures.
+    lines = _PICTURE.sub(lambda found: f"<{_digest(found[0])}>".translate(_NO_DIGITS), text).split("\\n")
+    prose = _digest("\n".join("" if _DIGIT.search(line) else line for line in lines))
+    rest, place = "\n".join(filter(_DIGIT.search, lines)), f"{address.hostname} {address.path} {prose}"
+    timeless, parts = _CLOCK.sub(lambda found: "\0" if _is_now(found, now) else found[0], rest), _DATE.split(rest)
     return Request(
-        _digest(f"{place} {address.port} {text}"),
+        _digest(f"{place} {address.port} {rest}"),
         _digest(f"{place} {address.port} {timeless}"),
-        _digest(place + _VARIES.sub("\0", _DATE.sub("\1", text))),
-        _DATE.findall(text),
+        _digest(place + _VARIES.sub("\0", "\1".join(parts[::2]))),
+        parts[1::2],
+        _last_call(document),
     )
+
+
+def _with_sorted_results(part: dict[str, object]) -> dict[str, object]:
+    """Some frameworks list the results of parallel tools as these end. Each names its call, so their order says nothing."""
+    for name in _LISTS:
+        if isinstance(items := part.get(name), list):
+            part[name] = [
+                item for _, run in groupby(items, lambda each: not _call_of(each)) for item in sorted(run, key=_call_of)
+            ]
+    return part
+
+
+def _call_of(item: object) -> str:
+    if not isinstance(item, dict):
+        return ""
+    return str(item.get("tool_call_id") or item.get("tool_use_id") or ("output" in item and item.get("call_id")) or "")
+
+
+def _last_call(part: object) -> str:
+    lists = (part.get(name) for name in _LISTS) if isinstance(part, dict) else ()
+    return _call_of(part) or next((_last_call(each[-1]) for each in lists if each and isinstance(each, list)), "")
 
 
 def _is_now(found: re.Match[str], now: datetime) -> bool:
