@@ -113,6 +113,10 @@ soak: $(STAMP) ## retention over a simulated month, then ten real minutes with t
 	@$(PY) -m simulations.retention month
 	@$(PY) -m simulations.retention soak
 
+.PHONY: recipes
+recipes: $(STAMP) ## examples/recipes, each framework in an environment of its own, killed in each call (RECIPES=crewai for one)
+	@$(PY) -m tests.frameworks.recipes $(or $(RECIPES_FOLDER),$(VENV)/recipes) $(RECIPES)
+
 .PHONY: docs
 docs: $(STAMP) ## write docs/reference anew from the code
 	@$(PY) -m docs.generate

@@ -1,0 +1,49 @@
+"""A crew of CrewAI that goes on after every crash: ``OPENAI_API_KEY=... python recipe.py "Buy tea and milk"``.
+
+``kickoff`` blocks, so it runs in a thread.
+"""
+
+import asyncio
+import sys
+from datetime import UTC, datetime
+
+import crewai
+from crewai.tools import tool
+
+from cleancut import Agent, Context, Participant, Say, handler, once, record_model_calls
+
+record_model_calls()
+
+
+def order(what: str) -> str:
+    print("ordering", what, flush=True)  # call your shop here
+    return f"{what} is ordered"
+
+
+def instructions() -> str:
+    return f"You buy things. It is {datetime.now(UTC)}."
+
+
+@tool
+@once(cut_off="repeat")  # if the shop could take an order twice, write @once
+def buy(what: str) -> str:
+    """Buy one thing."""
+    return order(what)
+
+
+class Buyer(Agent, kind="buyer"):
+    @handler
+    async def on_say(self, ctx: Context, say: Say) -> str:
+        buyer = crewai.Agent(role="buyer", goal="buy", backstory=instructions(), tools=[buy], llm="openai/gpt-4o")
+        task = crewai.Task(description=say.text, expected_output="What was bought.", agent=buyer)
+        return str(await asyncio.to_thread(crewai.Crew(agents=[buyer], tasks=[task]).kickoff))
+
+
+async def main(folder: str, text: str) -> str:
+    async with Participant(hosts=[Buyer], folder=folder) as host:
+        # After a crash, the same token waits for the same turn.
+        return await host.call("buyer/ann", Say(text), token=text[:100], timeout=None, answer=str)
+
+
+if __name__ == "__main__":
+    print(asyncio.run(main("./buyer", sys.argv[1])))
