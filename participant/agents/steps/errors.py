@@ -111,13 +111,17 @@ def _recorded(error: BaseException, room: _Room, depth: int) -> _Recorded:
         attributes = {"title": cast("Any", error).title, "lines": [_line(each, text, kept) for each in _lines(error)]}
     cause = kept(error.__cause__)
     return _Recorded(
-        [class_name(cls) for cls in type(error).__mro__ if issubclass(cls, Exception)],
+        _ancestry(type(error)),
         text[:_TEXT_CHARS_MAX].encode(errors="backslashreplace").decode(),
         None if arguments is _LOST else cast("list[Any]", arguments),
         attributes,
         [_recorded(each, room, depth - 1) for each in members],
         None if cause is _LOST else cause,
     )
+
+
+def _ancestry(cls: type) -> list[str]:
+    return [class_name(each) for each in cls.__mro__ if issubclass(each, Exception)]
 
 
 def _attributes(error: BaseException) -> dict[str, object]:
@@ -260,7 +264,8 @@ def _text(error: BaseException) -> str | None:
 
 def _made(recorded: _Recorded) -> Exception:
     for name in recorded.classes:
-        for cls in classes_named(name, Exception):
+        # A class may have the name of its base, as pydantic-ai's errors do. Their ancestors tell them apart.
+        for cls in sorted(classes_named(name, Exception), key=lambda cls: _ancestry(cls) != recorded.classes):
             # Some classes cannot be made like this. Their base is taken.
             with contextlib.suppress(Exception):
                 if "_stands_in" not in vars(cls):

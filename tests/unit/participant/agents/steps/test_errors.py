@@ -31,9 +31,18 @@ class Refusal(ValueError):
         return f"{self.status} from {type(self.response).__name__}"
 
 
+class Overload(Exception):
+    pass
+
+
+OverloadOverHttp = type("Overload", (Overload, OSError), {"__module__": __name__})
+
+
 @pytest.mark.parametrize(
     "error",
     [
+        Overload("busy"),
+        OverloadOverHttp("busy"),
         KeyError("order"),
         TimeoutError(),
         ConnectionResetError(errno.ECONNRESET, "reset by peer"),
