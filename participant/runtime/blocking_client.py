@@ -20,7 +20,6 @@ from protocol.errors import Refused
 
 T = TypeVar("T")
 
-_END: Final = object()
 _END_SECONDS: Final = 5.0
 
 
@@ -80,11 +79,12 @@ class BlockingStream:
     def __init__(self, stream: Stream, thread: Callable[[], Any]) -> None:
         self._stream = stream
         self._thread = thread
+        self._last_id = stream.last_id
 
     @property
     def last_id(self) -> str:
         """See `Stream.last_id`."""
-        return self._stream.last_id
+        return self._last_id
 
     @property
     def reply(self) -> Any:  # noqa: ANN401 - the handler's own type
@@ -92,14 +92,26 @@ class BlockingStream:
         return self._stream.reply
 
     def __iter__(self) -> Generator[Any, None, None]:
-        thread, items = self._thread(), self._stream.__aiter__()
+        thread, stream, items = self._thread(), self._stream, self._stream.__aiter__()
 
-        async def one() -> object:
-            return await anext(items, _END)
+        async def fetch(into: list[tuple[Any, str]]) -> Exception | None:
+            """A change of threads costs more than an item, so all that have come are taken at once."""
+            try:
+                while not into or stream._at_hand:  # noqa: SLF001 - this is the same stream for threads
+                    into.append((await anext(items), stream.last_id))
+            except Exception as error:  # noqa: BLE001 - it is raised after the items before it
+                return error
+            return None
 
         # If the loop is left early, the event loop closes `items` once nobody has it.
-        while (item := thread.run(one())) is not _END:
-            yield item
+        end = None
+        while end is None:
+            fetched: list[tuple[Any, str]] = []
+            end = thread.run(fetch(fetched))
+            for item, self._last_id in fetched:
+                yield item
+        if not isinstance(end, StopAsyncIteration):
+            raise end
 
 
 class BlockingClient:

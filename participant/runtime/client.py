@@ -43,6 +43,8 @@ T = TypeVar("T")
 
 _SOCKET: Final = "coordinator.runtime.embedded.api_socket"
 """Loaded by name when it is needed, because the two packages do not import each other."""
+_TURN_SECONDS: Final = 5.0
+"""A question is in the effect ledger before its turn waits for it, above all after a restart. The turn gets so long."""
 _GRACE_SECONDS: Final = 1.0
 """An attempt that is under way when the time is up gets so long."""
 
@@ -86,6 +88,8 @@ class Client:
         if (folder is None or token) and not (self._token and self._token.isascii() and self._token.isprintable()):
             raise ConfigError("token", "give the line that `cleancut keys token operator --dir FOLDER` prints")
         self._registry = MessageRegistry()
+        self._unclaimed: dict[str, float] = {}
+        """Question that no turn waits for -> when that was first seen."""
         self._link = ApiLink(self._find, patient=True)
 
     def _find(self) -> Entrance:
@@ -261,7 +265,7 @@ class Client:
 
         Args:
             agent: Only this agent's.
-            partial: Do not wait for participants that are away, and leave their questions out.
+            partial: Do not wait for participants that are away or start, and leave their questions out.
             timeout: Seconds; None: no limit.
 
         Raises:
@@ -279,10 +283,24 @@ class Client:
                         raise Refused(NOT_REACHED, f"questions may be missing ({silent}). partial=True gives the rest")
                     await self._link.pause()
                     continue
-                rows += page["questions"]
+                if not partial and (left is None or left > 0) and self._turns_may_come(page["questions"]):
+                    await self._link.pause()
+                    continue
+                rows += (each for each in page["questions"] if each["waits"])
                 if not page["before"]:
                     return tuple(map(_question, reversed(rows)))
                 query["before"] = page["before"]
+
+    def _turns_may_come(self, rows: list[dict[str, Any]]) -> bool:
+        """Only a turn that waits knows the token of its input, and the type of its answer."""
+        now, known = time.monotonic(), self._unclaimed
+        if len(known) > 10 * CONSULT_ROWS_MAX:
+            known.clear()
+        since = [known.setdefault(each["token"], now) for each in rows if not each["waits"]]
+        for each in rows:
+            if each["waits"]:
+                known.pop(each["token"], None)
+        return bool(since) and now < max(since) + _TURN_SECONDS
 
     async def answer(self, token: str, value: object, *, timeout: float | None = 30) -> AnswerResult:
         """Answer a question anywhere in the cluster, as `Participant.answer` does. The value travels as JSON."""

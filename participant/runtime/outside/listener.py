@@ -52,6 +52,8 @@ class Stream:
         self._reply: Any = _NONE_YET
         self._last_id = after
         self._begun = False
+        self._at_hand = False
+        """The next item needs no wait."""
 
     @property
     def last_id(self) -> str:
@@ -96,7 +98,7 @@ class Stream:
                 events = reading.result()
                 for event in events or ():
                     item = self._value(event)
-                    self._last_id = event.id
+                    self._last_id, self._at_hand = event.id, events is not None and event is not events[-1]
                     yield item
                 if ended and events is None and (in_vain := in_vain + 1) >= _LAST_READS_MAX:
                     log.warning("the last items of a stream of %s may be missing: its host is not reached", self._agent)

@@ -25,7 +25,7 @@ from cleancut import (
 from protocol.system.open_files import raise_limit
 from tests.cli_cluster import ROOT, CliCluster
 from tests.client_program import History, Line, Refund, Say, Speak, Talker, TooLong
-from tests.operator_world import shop
+from tests.operator_world import Buyer, shop
 from tests.waiting import block_until, until
 
 HELLO, WORLD = Line(1, "hello"), Line(2, "world")
@@ -132,6 +132,12 @@ async def test_a_client_does_everything_with_addresses_and_a_token(tmp_path):
                 await world.join(name, hosts=[Talker], durability="turn")
             assert await early == Line(1, "hi")
             await everything(team, tmp_path / "gate")
+
+            await world.join("p3", Buyer("away"), durability="turn")
+            await world.participants["p3"].leave()
+            with pytest.raises(Refused, match=r"p3: it has left|no answer after"):
+                await team.questions(timeout=0.5)
+            assert await team.questions(partial=True) == ()
         for token, code in (("ct1.wrong", "wrong-token"), (world.made.keys.token("viewer"), "wrong-role")):
             async with Client(coordinators=",".join(addresses), token=token) as team:
                 with pytest.raises(Refused) as refused:
@@ -163,7 +169,7 @@ async def test_hundreds_of_streams_and_calls_wait_at_once_and_hold_up_no_other(t
 def test_threads_share_a_blocking_client_through_a_kill_of_the_program(tmp_path):
     folder, gate = tmp_path / "chat", tmp_path / "gate"
     with ThreadPoolExecutor(8) as pool, BlockingClient(folder=folder) as team:
-        stream = team.stream("talker/ann", Speak(str(gate)))
+        stream = team.stream("talker/ann", Speak(str(gate)), token="s1")
         items = iter(stream)
         with program(folder):
             assert next(items) == HELLO
@@ -172,6 +178,7 @@ def test_threads_share_a_blocking_client_through_a_kill_of_the_program(tmp_path)
             calls = [pool.submit(team.call, "talker/bob", Say(str(number))) for number in range(100)]
             calls[10].result()
         with program(folder):
+            assert {each.input_token for each in team.questions(timeout=None)} <= {"r1"}
             assert (type(next(items)), next(items)) == (Restarted, HELLO)
             gate.touch()
             assert (list(items), stream.reply) == ([WORLD], "hello world")
@@ -180,6 +187,12 @@ def test_threads_share_a_blocking_client_through_a_kill_of_the_program(tmp_path)
             (question,) = block_until(lambda: [each for each in team.questions() if each.input_token == "r1"])
             assert team.answer(question.token, WORLD) is AnswerResult.TAKEN
             assert refund.result() == WORLD
+
+            again = team.stream("talker/ann", Speak(str(gate)), token="s2")
+            assert next(iter(again)) == HELLO
+            assert list(team.stream("talker/ann", Speak(str(gate)), token="s2", after=again.last_id)) == [WORLD]
+            with pytest.raises(TooLong):
+                list(team.stream("talker/ann", Say("x" * 41)))
 
             waiting = pool.submit(team.call, "talker/cy", Refund())
             block_until(team.questions)
