@@ -365,7 +365,8 @@ class _Handler(RequestHandler):
             await job.answer(note)
             return job
         # The ids follow from the message, so any worker gives a message that comes again the same task.
-        conversation = message.context_id or _digest(self._kind, caller, note.id)
+        # Strangers may choose the same message id, so a new context also depends on the parts.
+        conversation = message.context_id or _digest(self._kind, caller, note.id, note.parts)
         scope = _digest(self._kind, caller, conversation)
         task, name = scope + _digest(scope, note.id), f"a2a:{quote(caller, '@')}:{quote(conversation, '@')}"
         name = name if len(name) <= _NAME_MAX else f"{name[: _NAME_MAX - 33]}#{scope}"

@@ -236,7 +236,8 @@ async def test_callers_reach_only_their_own_tasks_agents_and_questions(rig, work
         assert standing(task)[1].startswith("desk/a2a:ann:")
         assert standing(task)[1].endswith(r" has heard ['<b>\x00']")
     assert standing(await bob.send("hi", "../m", contextId="c/d"))[1] == "desk/a2a:bob:c%2Fd has heard ['hi']"
-    open_to_all = await nobody.send("hi")
+    open_to_all = await nobody.send("hi", "1")
+    assert standing(await nobody.send("I am another", "1"))[1].endswith("has heard ['I am another']")
     for stranger, wanted in (
         (bob, task["id"]),
         (nobody, task["id"]),
