@@ -36,7 +36,7 @@ async def _sessions(cluster):
 async def test_idle_connections_to_the_http_port_do_not_stop_epochs(tmp_path):
     """They are silent, prove nothing and cost nothing to open; and a process starts with 1,024 open files at most."""
     with _few_files(1024):
-        opened = real_cluster(tmp_path, participants=2)
+        opened = real_cluster(tmp_path, participants=2, calm=True)
         cluster = await opened.__aenter__()
     try:
         await cluster.commit_one()
