@@ -646,7 +646,7 @@ class Context:
             intent: What must be the same when the turn runs again; default: all arguments.
             diverged: What happens when the intent is not the same. ``refuse`` parks the turn with `StepDiverged`.
                 ``replay`` takes the recorded result. ``ask`` asks a question: the answer ``replay`` takes the result,
-                any other one refuses.
+                any other one refuses. ``again`` runs a `repeatable` function again, which finds its inner steps.
             timeout: Seconds after which a call of the function or of `resolve` is given up with `TimeoutError`. Nobody
                 knows then whether the step happened. It is resolved, repeated, or in doubt, as if the function had
                 raised. Default: 15 minutes; None: no limit.

@@ -11,13 +11,22 @@ Rules:
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
+
+import msgspec
 
 from participant.agents.context import Context
+from protocol.envelope import Timer
 from protocol.errors import LocalProtocolError
+from protocol.ids import agent_id
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+    from participant.agents.context import SinkName
+
+Held: TypeAlias = list[list[Any]]
+"""Messages, timers and outputs as plain data, which a step can return."""
 
 
 class InnerContext(Context):
@@ -30,7 +39,7 @@ class InnerContext(Context):
         begins: Called before the function's first step, call or question.
     """
 
-    __slots__ = ("_begins", "outer", "step_name", "top", "within")
+    __slots__ = ("_begins", "held", "outer", "step_name", "top", "within")
 
     def __init__(self, outer: Context, step: str, within: str, begins: Callable[[], None]) -> None:
         super().__init__(outer.host, bytes(outer.message_id), outer.source, outer.attempt, outer.taken_in)
@@ -38,6 +47,8 @@ class InnerContext(Context):
         self.outer, self.step_name, self.within = outer, step, within
         self.top: Context = top_of(outer)
         self._begins: Callable[[], None] | None = begins
+        self.held: Held | None = None
+        """See `hold_sends`."""
 
     @property
     def cancelled(self) -> bool:
@@ -66,7 +77,59 @@ class InnerContext(Context):
             "run again, so it would be lost after a crash. Return what the handler needs for it, or use ctx.call"
         )
 
-    send = after = at = every = cancel_timer = emit = forget = request_epoch = _envelope = _refused
+    forget = request_epoch = _envelope = _refused
+
+    def _holding(self) -> Held:
+        if self.held is None:
+            self._refused()
+        self.check_open()
+        return self.held
+
+    def send(self, target: str, message: object) -> None:
+        """Refused, but see `hold_sends`."""
+        held, host, known = self._holding(), self.host, agent_id(target)
+        if host.check_target is not None:
+            host.check_target(host.id, known, message)
+        held.append(["send", str(known), list(host.registry.encode(message, host.id))])
+
+    def set_timer(self, delay: int, content: tuple[str, int, bytes], timer: Timer | None) -> None:
+        """Refused, but see `hold_sends`."""
+        self._holding().append(["timer", delay, list(content), msgspec.msgpack.encode(timer)])
+
+    def emit(self, sink: SinkName | str, payload: object) -> None:
+        """Refused, but see `hold_sends`."""
+        held, name = self._holding(), sink if isinstance(sink, str) else sink.name
+        held.append(["emit", name, msgspec.to_builtins(payload, builtin_types=(bytes,), enc_hook=_dumped)])
+
+
+def _dumped(model: Any) -> object:  # noqa: ANN401 - of pydantic
+    if not hasattr(model, "model_dump"):
+        raise TypeError(f"a {type(model).__name__} cannot be emitted")
+    return model.model_dump()
+
+
+def hold_sends(ctx: Context) -> Held:
+    """Let the function of a step that may be repeated send messages, set timers and emit.
+
+    All that only goes into the list that this returns. Return the list with the function's result, and give it to
+    `release_sends` after the step. So it is sent again when the turn runs again, though the function does not run.
+    In any other context nothing changes, and the list stays empty.
+    """
+    held: Held = []
+    if isinstance(ctx, InnerContext):
+        ctx.held = held
+    return held
+
+
+def release_sends(ctx: Context, held: Held) -> None:
+    """Send what `hold_sends` has collected. `ctx` is the handler's own."""
+    for what, to, content, *timer in held:
+        if what == "send":
+            ctx.sends.append(ctx._envelope(to, tuple(content)))  # noqa: SLF001 - it is encoded already
+        elif what == "timer":
+            ctx.set_timer(to, tuple(content), msgspec.msgpack.decode(timer[0], type=Timer | None))
+        else:
+            ctx.emit(to, content)
 
 
 def top_of(context: Context) -> Context:

@@ -33,7 +33,7 @@ def with_blocks(language: str) -> list[Path]:
 @pytest.mark.parametrize("page", with_blocks("python"), ids=named)
 def test_the_programs_of_a_page_run(page, tmp_path):
     text = program(page)
-    file = tmp_path / f"{page.stem.replace('-', '_')}.py"
+    file = tmp_path / f"page_{page.stem.replace('-', '_')}.py"  # langgraph.py would hide the package
     file.write_text(text)
     how = PYTEST if re.search(r"^(async )?def test_", text, re.MULTILINE) else ()
     done = subprocess.run(

@@ -70,7 +70,7 @@ if TYPE_CHECKING:
     from participant.effects.entries import Entry
     from protocol.epochs.journal import Position
 
-OnDiverged = Literal["refuse", "replay", "ask"]
+OnDiverged = Literal["refuse", "replay", "ask", "again"]
 STEP_NAME_CHARS_MAX: Final = 128
 
 IN_STEP: Final[ContextVar[str]] = ContextVar("cleancut step", default="")
@@ -348,6 +348,8 @@ class Call(msgspec.Struct, kw_only=True):
 class StepCall(Call, kw_only=True):
     """One step as it was called."""
 
+    again: bool = False
+    """If its recorded end is out of date, the function runs again, and what it returns then counts."""
     kind = Kind.STEP
     function: Callable[..., Any]
     arguments: tuple[Any, ...]
@@ -475,9 +477,11 @@ def step_call(
     shown_name = signature.name if name is None else name
     if not shown_name or len(shown_name) > STEP_NAME_CHARS_MAX or not shown_name.isprintable():
         raise ValueError(f"step: {ascii(shown_name)[:80]} is no name for a step; give one with name=...")
-    if diverged not in {"refuse", "replay", "ask"}:
-        raise ValueError(f"step {shown_name}: diverged is {diverged!r}; it must be refuse, replay or ask")
     repeats = repeatable is not NOT_GIVEN and bool(repeatable)
+    if diverged not in {"refuse", "replay", "ask"} and not (repeats and diverged == "again"):
+        raise ValueError(
+            f"step {shown_name}: diverged is {diverged!r}; it must be refuse, replay or ask, or again if it is repeatable"
+        )
     idempotent = idempotent or repeats
     if repeats and diverged is REFUSE and intent is EVERYTHING:
         diverged = "replay"  # a model's answer stands, since what followed rests on it
@@ -523,7 +527,8 @@ def step_call(
         repeatable=repeats,
         tells=bool(arguments or keywords) if intent is EVERYTHING else tells(declared),
         shown=shown_arguments((*arguments, *keywords.values()) if intent is EVERYTHING else intent),
-        diverged=diverged,
+        diverged="replay" if diverged == "again" else diverged,
+        again=diverged == "again",
     )
 
 

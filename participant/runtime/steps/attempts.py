@@ -225,11 +225,15 @@ class StepCaller:
             return finished_of(entry)
         return await self._attempts(agent, context, call, token, entry.claim_id, _LONG_AGO)
 
+    async def run_again(self, context: Context, call: StepCall, token: str) -> Any:  # noqa: ANN401 - the user's own
+        """Run the function of a step that has its end. It finds its inner steps, and its own end is not recorded."""
+        with InnerSteps(context, call, token, self.inner) as inner, StepSource():
+            return await self._limited(call, call.function, call.arguments, self._keywords(call, token), None, inner)
+
     async def call_again(self, context: Context, call: StepCall, token: str) -> None:
         """Run the function of a step that has its result, for the calls that it makes. The recorded result stands."""
         try:
-            with InnerSteps(context, call, token, self.inner) as inner, StepSource():
-                await self._limited(call, call.function, call.arguments, self._keywords(call, token), None, inner)
+            await self.run_again(context, call, token)
         except Parking:
             raise
         except Exception as error:  # noqa: BLE001 - the user's code

@@ -492,7 +492,11 @@ class StepRunner(Part):
                     finished = None
             if finished.intent != call.intent:
                 await self._accept_divergence(context, calls, call, token, finished.shown, begun)
-            if finished.reason and misses_calls(context, finished, taken_over=token != call.place):
+            undone = finished.reason and misses_calls(context, finished, taken_over=token != call.place)
+            if call.again and (undone or finished.intent != call.intent):
+                call.inside = self._inside(host, context, call, token)
+                return await asyncio.get_running_loop().create_task(self._caller.run_again(context, call, token))
+            if undone:
                 call.inside = self._inside(host, context, call, token)
                 await asyncio.get_running_loop().create_task(self._caller.call_again(context, call, token))
             calls.result_bytes += len(finished.result)

@@ -1,0 +1,85 @@
+"""``python -m tests.frameworks.langgraph_cost [TURNS]``: what a long conversation costs, beside LangGraph's `SqliteSaver`.
+
+A turn has three supersteps and four messages of 500 random characters. No model is called. Bytes are all that the process
+gives to write calls, with logs and epochs. Each way waits for the disk after each superstep. It needs Linux.
+"""
+
+import asyncio
+import random
+import sys
+import tempfile
+import time
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+from langchain_core.messages import AIMessage
+from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
+from langgraph.graph import START, MessagesState, StateGraph
+
+from cleancut import Participant
+from cleancut.langgraph import Saver, Threads, kind
+
+
+def text():
+    return random.randbytes(250).hex()
+
+
+def graph(saver=None):
+    async def node(state):
+        return {"messages": [AIMessage(text())]}
+
+    builder = StateGraph(MessagesState).add_sequence([(name, node) for name in ("model", "tool", "answer")])
+    return builder.add_edge(START, "model").compile(saver)
+
+
+def invoking(app):
+    async def turn():
+        output = await app.ainvoke({"messages": [text()]}, {"configurable": {"thread_id": "t"}}, durability="sync")
+        return len(output["messages"])
+
+    return turn
+
+
+@asynccontextmanager
+async def sqlite(folder):
+    async with AsyncSqliteSaver.from_conn_string(f"{folder}/db") as saver:
+        yield invoking(graph(saver))
+
+
+@asynccontextmanager
+async def as_kind(folder):
+    hosts = [kind("t", graph(), reply=lambda output: len(output["messages"]))]
+    async with Participant(hosts=hosts, folder=f"{folder}/data") as host:
+        yield lambda: host.call("t/t", text())
+
+
+@asynccontextmanager
+async def as_saver(folder):
+    async with Participant(hosts=[Threads], folder=f"{folder}/data") as host:
+        yield invoking(graph(Saver(host)))
+
+
+def written():
+    return int(Path("/proc/self/io").read_text().split("wchar:")[1].split()[0])
+
+
+async def measure(parent=None, turns=200):
+    """For each way: the bytes written, and the seconds of CPU for a superstep of the first and of the last tenth."""
+    found, tenth = {}, turns // 10
+    for name, way in (("SqliteSaver", sqlite), ("kind", as_kind), ("Saver", as_saver)):
+        with tempfile.TemporaryDirectory(dir=parent) as folder:
+            before, cpu = written(), []
+            async with way(folder) as turn:
+                for number in range(turns):
+                    began = time.process_time()
+                    assert await turn() == 4 * (number + 1)
+                    cpu.append((time.process_time() - began) / 3)
+            found[name] = written() - before, sum(cpu[1 : tenth + 1]) / tenth, sum(cpu[-tenth:]) / tenth
+    return found
+
+
+if __name__ == "__main__":
+    for name, (size, early, late) in asyncio.run(measure(None, *map(int, sys.argv[1:]))).items():
+        print(
+            f"{name:12} {size / 1e6:6.1f} MB written; CPU of a superstep: {early * 1e3:.1f} ms early, {late * 1e3:.1f} ms late"
+        )

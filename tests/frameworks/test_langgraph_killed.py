@@ -1,0 +1,43 @@
+"""Graphs in real processes that are killed in the middle of calls."""
+
+import pytest
+
+from cleancut.adapters import UNKNOWN
+
+PROGRAMS = "tests.frameworks.langgraph_programs"
+
+
+def test_killed_in_each_call_a_graph_makes_only_that_call_again(rig):
+    text = "DO buy(tea) pay(ann)"
+    notes, lines = rig.under_fire(f"{PROGRAMS}:shop", text, "turn")
+    asked = ["read news #0", "draft #0", "check #0", f"{text} #0", f"{text} #1"]
+    assert rig.model_calls() == rig.model_calls("cut") == dict.fromkeys(asked, 1)
+    assert rig.tool_calls() == rig.tool_calls("cut") == {"read prices": 1, "buy tea": 1, "pay ann": 1}
+    told = ["You said: read news", "did read prices", "You said: draft", "You said: check", "approved: True"]
+    assert [each.partition(" [")[0] for each in notes] == told
+    assert [each["role"] for each in lines] == ["user", "call", "call", "result", "result", "assistant"]
+    assert lines[-1]["text"].startswith("did buy tea, did pay ann")
+
+
+def test_with_durability_epoch_the_supersteps_since_the_epoch_make_no_call_again(rig):
+    text = "DO buy(tea) | pay(ann)"
+    rig.kill_at("pay ann", f"{PROGRAMS}:shop", text, "epoch")
+    rig.run(f"{PROGRAMS}:shop", text, "epoch")
+    assert set(rig.model_calls().values()) == {1}
+    assert rig.tool_calls() == {"read prices": 1, "buy tea": 1, "pay ann": 1}
+
+
+def test_finished_tasks_of_the_functional_api_do_not_run_again(rig):
+    rig.kill_at("b", f"{PROGRAMS}:functional")
+    rig.kill_at("last", f"{PROGRAMS}:functional")
+    assert rig.run(f"{PROGRAMS}:functional") == ["did a", "did b", True, "did last"]
+    assert rig.tool_calls() == {"a": 1, "b": 1, "last": 1}
+
+
+@pytest.mark.parametrize(("cut_off", "result"), [("tell", UNKNOWN), ("repeat", "did buy tea")])
+def test_a_deploy_with_another_prompt_and_other_tools_goes_on_with_the_turn(rig, cut_off, result):
+    text = "DO buy(tea) buy(milk)"
+    rig.kill_at("buy tea", f"{PROGRAMS}:desk", text, "Be brief.", ["buy"], cut_off)
+    assert rig.run(f"{PROGRAMS}:desk", text, "Be kind.", ["pay", "buy"], cut_off).startswith(f"{result}, did buy milk")
+    assert rig.model_calls() == {f"{text} #0": 1, f"{text} #1": 1}
+    assert rig.tool_calls() == {"buy milk": 1} | ({"buy tea": 1} if cut_off == "repeat" else {})
