@@ -5,7 +5,7 @@ Rules:
       again first looks for the same request, and then for the next one of its shape. Another shape is never a candidate.
     * An id that has changed may be a random one, or that of another order. So such an answer counts only if its request
       is the only one of its shape, in all runs, and goes on from the same tool call or else comes from the same lane.
-      Otherwise the model is asked again, and the log says why.
+      Otherwise the model is asked again. The log says which of the two has happened.
     * A failure is not kept, since a later run must be able to get past it, and its text may quote a key.
     * A stream reaches the client as it comes, but its last event only when the answer is recorded.
 """
@@ -161,12 +161,16 @@ class Exchange:
                 "Cleancut cannot tell which recorded answer is its own; `with ctx.lane(name):` around each tells them apart"
             )
         else:
+            self._warn(
+                "differs from the one at its place only in ids or times, which are taken for random ones",
+                "It gets the recorded answer. If such an id says what is asked, name the lane after it: `with ctx.lane(id):`",
+            )
             return True
         return False
 
-    def _warn(self, why: str) -> None:
+    def _warn(self, why: str, then: str = "The model is asked anew") -> None:
         kind = self._ctx.self_id.partition("/")[0]
-        warn_once(f"a turn of an agent {kind} runs again, and a request to a model {why}. The model is asked anew")
+        warn_once(f"a turn of an agent {kind} runs again, and a request to a model {why}. {then}")
 
     def _send(self, head: Head, body: bytes | bytearray) -> None:
         if self._sent < 0:
