@@ -47,6 +47,10 @@ async def everything(team, gate):
     assert await team.call("talker/ann", Say("hi"), token="t1", answer=dict) == {"number": 1, "text": "hi"}
     taken = [await team.ingest("talker/ann", Say("ho"), token=token) for token in ("t2", "t2", "")]
     assert [each.duplicate for each in taken] == [False, True, False]
+    await team.ingest("talker/bob", Say("later"), token="t4", call=True)
+    assert await team.call("talker/bob", Say("later"), token="t4") == Line(1, "later")
+    with pytest.raises(Refused, match="only reads"):
+        await team.ingest("talker/bob", History(), call=True)
     with pytest.raises(TooLong, match="too long") as rejected:
         await team.call("talker/ann", Say("x" * 41))
     assert rejected.value.limit == 40
