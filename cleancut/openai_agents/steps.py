@@ -22,6 +22,7 @@ from openai.types.responses import Response, ResponseCompletedEvent
 from cleancut.adapters import UNKNOWN, Line, ToolRules, in_turn, model_step, tool_step
 from cleancut.adapters.values import Changes, packed, unpacked
 from participant import current
+from participant.state.warn_once import warn_once
 
 _HOSTED: Final = (agents.WebSearchTool, agents.FileSearchTool, agents.CodeInterpreterTool, agents.ImageGenerationTool, agents.ToolSearchTool)  # fmt: skip
 """They run inside a model request, and change nothing of the user's if that is made again."""
@@ -47,17 +48,24 @@ def _run() -> Run | None:
     return run if run is not None and in_turn() is not None else None
 
 
+def refused(text: str) -> agents.UserError:
+    """The error for what cannot be made durable. The log has it, too: below a tool, the SDK would only tell the model."""
+    if _run() is not None:
+        warn_once(text)
+    return agents.UserError(text)
+
+
 def check_tools(tools: Iterable[Any], rules: ToolRules) -> None:
     """Refuse tools whose effects cannot be recorded."""
     for tool in tools:
         if isinstance(tool, agents.HostedMCPTool):
             if rules.of(tool.name) != "repeat":
-                raise agents.UserError(
+                raise refused(
                     "HostedMCPTool acts inside a model request, which is made again after a crash. If that does no harm, "
                     f"say cut_off={{{tool.name!r}: 'repeat'}}. Otherwise put the server into mcp_servers="
                 )
         elif not isinstance(tool, (agents.FunctionTool, *_HOSTED)):
-            raise agents.UserError(
+            raise refused(
                 f"Cleancut cannot record the calls of {type(tool).__name__} {tool.name!r}, so a crash would have them "
                 "made twice. Do the same in a function_tool"
             )
@@ -92,7 +100,7 @@ class _Model:
     async def _step(self, request: Callable[[], Awaitable[Any]], given: Mapping[str, Any]) -> Response:
         check_tools(given["tools"], self._run.rules)
         if given.get("conversation_id"):
-            raise agents.UserError(
+            raise refused(
                 "conversation_id= keeps the conversation at OpenAI, where a request that is made again counts twice and "
                 "no rollback reaches. Leave it out, and keep the items in the agent's state"
             )
@@ -203,7 +211,8 @@ def _invoke_tool(original: Any) -> Any:
                 result = _FunctionToolInvocationResult(unpacked(end.output), end.failed)
             else:
                 result = _FunctionToolInvocationResult(end)
-        if run.shown and not function_tool.tool_output_guardrails:
+        waits = function_tool._is_agent_tool and result.output is None
+        if run.shown and not waits and not function_tool.tool_output_guardrails:
             run.calls[call_id] = run.calls[call_id][0], Line("result", str(result.output), name)
         return result
 
@@ -213,7 +222,7 @@ def _invoke_tool(original: Any) -> Any:
 def _prepare_input(original: Any) -> Any:
     async def prepare_input(given: Any, session: Any, *more: Any, **settings: Any) -> Any:
         if session is not None and _run() is not None:
-            raise agents.UserError(
+            raise refused(
                 f"session= keeps the conversation in a {type(session).__name__}, where a turn that runs again writes "
                 "twice and no rollback reaches. Leave it out, and keep the items in the agent's state"
             )

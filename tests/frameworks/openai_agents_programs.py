@@ -1,21 +1,39 @@
 """Agents of the OpenAI Agents SDK, as its users write them, and programs for the rig."""
 
+import asyncio
+import threading
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import agents
 from agents import GuardrailFunctionOutput, RunContextWrapper, Runner, function_tool, handoff, input_guardrail
+from agents.models.openai_provider import shared_http_client
 from openai import AsyncOpenAI
 
-from cleancut import Participant, Say, as_tool
+from cleancut import CallCancelled, Happened, History, Participant, Say, as_tool
 from cleancut.openai_agents import kind
-from tests.frameworks.rig import act, act_blocking, saying_yes
+from cleancut.testing import StandInModel
+from tests.frameworks.rig import act, act_blocking, follow_plan, saying_yes
+from tests.waiting import block_until, until
 
 agents.set_tracing_disabled(True)
 
 
 def warm_up():
-    client = AsyncOpenAI()
-    _ = client.chat.completions, client.responses
+    """The first request builds hundreds of schemas, which would cost each forked process a second."""
+
+    async def ask(url):
+        async with AsyncOpenAI(base_url=f"{url}/v1") as client:
+            for make in (agents.OpenAIResponsesModel, agents.OpenAIChatCompletionsModel):
+                agent = agents.Agent(name="Warm", model=make("m", client), tools=[cart])
+                await Runner.run(agent, "DO cart()", context=Customer("ann"))
+                async for _ in Runner.run_streamed(agent, "DO cart()", context=Customer("ann")).stream_events():
+                    pass
+
+    with StandInModel(follow_plan) as model:
+        asyncio.run(ask(model.url))
+    block_until(lambda: threading.active_count() == 1, "no thread is left before the first fork")
+    shared_http_client()
 
 
 @dataclass
@@ -78,3 +96,13 @@ async def chat(folder, texts, built, options, participant):
         saying_yes(host),
     ):
         return [await host.call("desk/ann", Say(text), token=text[:99], timeout=None) for text in texts]
+
+
+async def decide(folder, text, settles):
+    """A person settles the tool call that is in doubt, or presses the stop button."""
+    async with Participant(hosts=hosts(desk()), folder=folder) as host:
+        [parked] = await until(lambda: host.parked)
+        await (host.settle(parked.token, Happened("bought by hand")) if settles else host.cancel("desk/ann"))
+        with suppress(CallCancelled):
+            await host.call("desk/ann", Say(text), token=text, timeout=None)
+        return [line.text for line in await host.call("desk/ann", History()) if line.role != "call"]

@@ -1,5 +1,7 @@
 """`cleancut.openai_agents` with the real SDK, in processes that are killed."""
 
+import pytest
+
 from cleancut.adapters import UNKNOWN
 
 CHAT = "tests.frameworks.openai_agents_programs:chat"
@@ -53,3 +55,14 @@ def test_after_a_restart_the_next_message_goes_to_the_last_agent_with_its_contex
     rig.run(CHAT, texts[:1], {}, {}, {})
     assert rig.run(CHAT, texts[1:], {}, {}, {})[0].startswith("desk/ann has tea")
     assert rig.model.calls[-1].messages[:2] == [("system", "You are billing."), ("user", texts[0])]
+
+
+@pytest.mark.parametrize("settles", [True, False])
+def test_a_tool_that_was_cut_off_is_in_doubt_until_it_is_settled_or_stopped(rig, settles):
+    text = "DO buy(tea) | buy(milk)"
+    rig.kill_at("buy milk", CHAT, [text], {}, {}, {})
+    lines = rig.run("tests.frameworks.openai_agents_programs:decide", text, settles)
+    assert lines[:3] == [text, "did buy tea", "bought by hand" if settles else UNKNOWN]
+    assert len(lines) == 3 + settles
+    assert rig.tool_calls() == {"buy tea": 1}
+    assert sum(rig.model_calls().values()) == 2 + settles

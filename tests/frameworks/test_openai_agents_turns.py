@@ -13,6 +13,8 @@ import pytest
 from cleancut import Agent, CallCancelled, Context, History, Line, Participant, Rejected, Restarted, Say, handler, value
 from cleancut.adapters import UNKNOWN
 from cleancut.testing import Cluster
+from participant import current
+from participant.state.warn_once import warn_once
 from protocol import LocalProtocolError
 from tests.frameworks.rig import follow_plan, saying_yes
 from tests.waiting import until
@@ -311,3 +313,68 @@ def test_a_module_that_hides_the_sdk_is_named(tmp_path, file):
         [sys.executable, "-c", "import agents"], cwd=tmp_path, capture_output=True, text=True, check=False
     )
     assert f"{file} hides the OpenAI Agents SDK" in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("held", "stream"), [("buy milk", True), ("DO buy(tea) | buy(milk) | refund(tea) #1", False), ("question", True)]
+)
+async def test_a_turn_that_was_stopped_stops_at_the_same_place_after_a_rollback(sdk, rig, tmp_path, held, stream):
+    rig.hold(held)
+    hosts = sdk.hosts(sdk.desk(), stream=stream, cut_off="repeat")
+    async with Cluster(hosts=hosts, local=str(tmp_path)) as cluster:
+        before = await cluster.epoch()
+        await cluster.send(ANN, Say("DO buy(tea) | buy(milk) | refund(tea)"))
+        await until(lambda: rig.held or cluster.questions())
+        await cluster.cancel(ANN)
+        await until(lambda: cluster.call(ANN, History()))
+        rig.world.release()
+        await cluster.idle()
+        lines, asked = await cluster.call(ANN, History()), len(rig.model.calls)
+        assert lines[2] == Line("result", "did buy tea", "buy")
+        await cluster.crash("p1")
+        await cluster.restore(before)
+        await cluster.idle()
+        assert await cluster.call(ANN, History()) == lines
+        assert not cluster.questions()
+        assert not cluster.dead_letters
+    assert len(rig.model.calls) == asked
+
+
+@pytest.mark.parametrize("stream", [True, False])
+async def test_a_turn_that_waits_for_its_retry_can_be_stopped(sdk, rig, tmp_path, stream):
+    class Failing(sdk.agents.RunHooks):
+        async def on_llm_start(self, _context, _agent, _prompt, items):
+            if len(items) > 1 and not failed:
+                failed.append(items)
+                raise ConnectionError
+
+    failed = []
+    async with Cluster(hosts=sdk.hosts(sdk.desk(), stream=stream, hooks=Failing()), local=str(tmp_path)) as cluster:
+        await cluster.send(ANN, Say("DO buy(tea)"))
+        await cluster.idle()
+        assert await cluster.cancel(ANN)
+        await cluster.idle()
+        assert [line.role for line in await cluster.call(ANN, History())] == ["user", "call", "result"]
+    assert len(rig.model.calls) == 1
+
+
+async def test_a_listener_gets_the_words_of_recorded_answers_again(sdk, rig, hosting):
+    class FailingOnce(sdk.agents.RunHooks):
+        async def on_agent_end(self, *_):
+            if current().attempt == 1:
+                raise ConnectionError
+
+    async with hosting(sdk.desk(), hooks=FailingOnce()) as host:
+        shown, stream = [], host.stream(ANN, Say("DO buy(tea)"))
+        async for item in stream:
+            shown = [] if isinstance(item, Restarted) else [*shown, item]
+    assert shown == [Line("call", '{"what": "tea"}', "buy"), Line("result", "did buy tea", "buy"), stream.reply]
+    assert len(rig.model.calls) == 2
+
+
+async def test_a_refusal_below_a_tool_is_in_the_log(sdk, hosting, caplog):
+    inner = sdk.agents.Agent(name="Inner").as_tool("inner", "", conversation_id="c")
+    async with hosting(sdk.agents.Agent(name="Desk", tools=[inner])) as host:
+        warn_once.cache_clear()
+        await host.call(ANN, Say("DO inner(go)"))
+    assert "conversation_id= keeps the conversation" in caplog.text
