@@ -707,7 +707,12 @@ MUTANTS: Final[dict[str, Mutant]] = {
         faults=(),
         world={**_SMALL, **_SLOW, "nodes": 2, "coordinators": 1},
     ),
-    "layers-unscrubbed": Mutant(what="the scrub reads no local snapshots", patch=at_store.scrub_skips("_check_layers")),
+    "layers-unscrubbed": Mutant(
+        what="the scrub reads no local snapshots",
+        patch=at_store.scrub_skips("_check_layers"),
+        faults=(),
+        world={**_SMALL, **_SLOW, "nodes": 2, "coordinators": 1},
+    ),
     "scrub-needs-commits": Mutant(
         what="a cluster at rest is not scrubbed", patch=at_store.scrub_needs_commits, adaptive=True
     ),
