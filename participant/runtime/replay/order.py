@@ -15,6 +15,8 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import gc
+import inspect
 from collections import Counter
 from functools import partial
 from itertools import islice
@@ -91,6 +93,8 @@ class Order:
         self.timers: dict[Position, Wait] = {}
         self.unplaced: list[tuple[Callable[[], bool], Callable[[], None]]] = []
         """For each call that waits for the other lanes: a way to a place that may fail, and a last one."""
+        self.all_matched = False
+        """The run has come to all calls of earlier runs, so no lane can have a better right to a place."""
         self.stalled: dict[asyncio.Future[None], Callable[[], bool]] = {}
         """Each future ends when its condition holds, or when the turn has nothing else to do."""
         self.at_rest: Callable[[], None] | None = None
@@ -328,7 +332,7 @@ class Order:
             return go_on()
         if over := [wait for wait in pauses if wait.of in self._ready]:
             return self._give_new(over)
-        if not (expects or pauses or self.waits_outside()):
+        if not (expects or pauses or (not (self.unplaced and self.all_matched) and self.waits_outside())):
             return go_on()
         self.busy = True
         if self._alarm is not None:
@@ -409,6 +413,13 @@ def _waits_outside(task: asyncio.Task[Any]) -> bool:
         return False
     inner: Any = task.get_coro()
     frame = None
-    while getattr(inner, "cr_frame", None) is not None:
-        frame, inner = inner.cr_frame, inner.cr_await
-    return frame is None or frame.f_globals.get("__name__") not in _OF_ASYNCIO
+    while True:
+        if type(inner).__name__ == "async_generator_asend":
+            # No attribute leads from an ``async for`` to its generator.
+            inner = next(filter(inspect.isasyncgen, gc.get_referents(inner)), None)
+        if getattr(inner, "cr_frame", None) is not None:
+            frame, inner = inner.cr_frame, inner.cr_await
+        elif getattr(inner, "ag_frame", None) is not None:
+            frame, inner = inner.ag_frame, inner.ag_await
+        else:
+            return frame is None or frame.f_globals.get("__name__") not in _OF_ASYNCIO

@@ -368,6 +368,7 @@ class Run:
             begun.placed = begun.placed or self.order.loop.create_future()
             self.order.unplaced.append((partial(self._place_if_equal, begun), partial(self._place_at_last, begun)))
             self.order.changed()
+        self.order.all_matched = not self.matcher.left
         if self.has_threads and not self.matcher.left:
             self.order.place()  # or a thread's call would wait for the task that waits for this thread
 
