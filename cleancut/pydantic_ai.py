@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import AsyncIterable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
-from functools import reduce
+from functools import partial, reduce
 from operator import or_
 from typing import Any, Final, get_origin, get_type_hints
+from weakref import WeakValueDictionary
 
 from cleancut.adapters import (
     UNKNOWN,
@@ -29,7 +30,8 @@ from cleancut.adapters import (
     tried_with,
 )
 from cleancut.adapters.turns import awaited
-from participant import Agent, Context, Rejected, current, handler, value
+from cleancut.adapters.values import Changes
+from participant import Agent, Context, Rejected, current, handler, keyed, value
 
 _TRIED: Final = {"package": "pydantic-ai-slim", "version": "2.82.0", "extra": "pydantic-ai"}
 
@@ -58,12 +60,18 @@ with tried_with(**_TRIED):
         conversation_id_from_run_id,
         durable_unit_scope,
     )
+    from pydantic_ai.models import Model  # noqa: TC002 - `tried_with` checks it
     from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, ExternalToolset, FunctionToolset
 
 __all__ = ["Cleancut", "kind"]
 
 _CALL: Final[ContextVar[ToolCallPart]] = ContextVar("call")
 """As the model has made it. Its validated arguments may have defaults that differ in each run, and its name a prefix."""
+_SHARED: Final[ContextVar[object]] = ContextVar("shared", default=None)
+"""The ``deps`` of all conversations of a kind. One of them must not put old values back into it."""
+_OURS: Final = {"user_prompt", "message_history", "conversation", "deferred_tool_results", "run_id"}
+_LASTING: Final = (exceptions.UnexpectedModelBehavior, exceptions.UsageLimitExceeded, exceptions.RunCancelled)
+"""They rest on recorded answers, so a further attempt would end the same way."""
 
 
 @dataclass
@@ -78,31 +86,46 @@ class _Step:
         if isinstance(what, EventStreamHandlerId):  # Only `_show` gets events, and a stream is not recorded.
             return await operation.handler(params)
 
-        async def body() -> object:
+        async def body() -> Any:
             with durable_unit_scope():
                 return operation.result_codec.dump(await operation.handler(params))
 
         run: RunContext[Any] = getattr(params, "ctx", None) or params.run_context
         if isinstance(what, ToolsetCallToolId):
-            call = _CALL.get()
-            rule, unknown = self.rule_of(call.tool_name, params.name), {"kind": "tool_return", "result": UNKNOWN}
-            made = tool_step(
-                call.tool_name, _place(run, call), call.args_as_dict(), body, cut_off=rule, unknown=unknown
-            )
-            return operation.result_codec.load(await made)
+            return operation.result_codec.load(await self._tool(params.name, run, body))
         # Neither the prompt nor the model's name says which step this is, so a deploy may change both.
         name = "model" if operation.config_role == "model" else getattr(what, "operation", "check of arguments")
-        about = [type(what).__name__, getattr(what, "capability_id", ""), run.run_id, run.run_step, run.tool_call_id]
+        about = [run.run_id, run.run_step, run.tool_call_id, getattr(what, "capability_id", "")]
         try:
-            with current().lane(repr(about)):  # pydantic-ai does not start the same tasks in each run.
+            with current().lane(repr(about)):  # pydantic-ai need not start the same tasks in each run.
                 return operation.result_codec.load(await model_step(body, about=about, name=name))
         except Rejected as rejected:
             # The agent's fallbacks and hooks wait for the client's own error. `on_run_error` rejects it if none helps.
             raise rejected.__cause__ or rejected from None
 
+    async def _tool(self, own_name: str, run: RunContext[Any], body: Callable[[], Awaitable[Any]]) -> Any:
+        """A tool may change its ``deps``. Where it does not run again, the recorded changes are made."""
+        call, deps, ran = _CALL.get(), None if run.deps is _SHARED.get() else run.deps, False
+
+        async def watched() -> Any:
+            nonlocal ran
+            ran, watch = True, Changes(deps)
+            return [await body(), watch.found()]
+
+        result, changes = await tool_step(
+            call.tool_name,
+            _place(run, call),
+            call.args_as_dict(),
+            watched,
+            cut_off=self.rule_of(call.tool_name, own_name),
+            unknown=[{"kind": "tool_return", "result": UNKNOWN}, {}],
+        )
+        Changes.apply({} if ran else changes, deps)
+        return result
+
 
 def _place(run: RunContext[Any], call: ToolCallPart) -> str:
-    return f"{run.run_step}:{call.tool_call_id}"  # Some models number their calls anew in each response.
+    return f"{run.run_id}:{run.run_step}:{call.tool_call_id}"  # Some models number their calls from 0.
 
 
 @dataclass
@@ -130,6 +153,10 @@ class _WithToolsets(WrapperAgent[Any, Any]):
     def toolsets(self) -> Sequence[AbstractToolset[Any]]:
         return self._shown
 
+    @property
+    def model(self) -> Any:
+        return self.wrapped.model or "that of the run"  # The base wants one, and does not look at a name.
+
 
 class Cleancut(BaseDurabilityCapability[Any]):
     """A capability that makes an agent's model requests and tool calls steps, and its approvals questions.
@@ -154,6 +181,7 @@ class Cleancut(BaseDurabilityCapability[Any]):
         super().__init__(name="agent", event_stream_handler=_show if stream else None)
         self._rules = ToolRules(cut_off)
         self._functions: dict[str, object] = {}
+        self._instances: WeakValueDictionary[str | None, Model] = WeakValueDictionary()
 
     @property
     def in_durable_context(self) -> bool:
@@ -209,6 +237,19 @@ class Cleancut(BaseDurabilityCapability[Any]):
         toolset = toolset.visit_and_replace(known)
         with tried_with(**_TRIED):
             return super(Cleancut, of_run).for_agent(_WithToolsets(self.agent, toolset)).get_wrapper_toolset(toolset)
+
+    # A step runs in the turn's process, so it can use any instance of a model, such as a fallback. Without these two
+    # methods, the base refuses those that are not registered.
+
+    def _find_model_id(self, model: Model) -> str | None:
+        try:
+            return super()._find_model_id(model)
+        except exceptions.UserError:
+            self._instances[key := f"instance {id(model)}"] = model
+            return key
+
+    async def _resolve_model_for_request(self, model_id: str | None, run_context: RunContext[Any]) -> Model:
+        return self._instances.get(model_id) or await super()._resolve_model_for_request(model_id, run_context)
 
     async def on_run_error(self, ctx: RunContext[Any], *, error: BaseException) -> Any:
         """Raise `Rejected` if the model has refused a request, and so has each fallback."""
@@ -292,7 +333,8 @@ def kind(
     Args:
         name: Of the kind: ``"desk"`` gives the agents ``desk/ann``, ``desk/bob`` and so on.
         agent: It is not changed. If it has the capability `Cleancut`, give that `cut_off` and `stream`.
-        deps: The agent's dependencies, or a function, ``async`` or not, that makes them from each turn's `Context`.
+        deps: The dependencies of all conversations. Or a function, ``async`` or not, that makes them from each turn's
+            `Context`: what tools change in these is kept for that conversation.
         cut_off: As for `Cleancut`.
         stream: As for `Cleancut`.
         run: More arguments of ``agent.run``, such as ``usage_limits``.
@@ -313,33 +355,42 @@ def kind(
 
     class Conversation(Agent, kind=name):
         lines = value(list[Line], default=[])
-        messages = value(list[bytes], default=[])
+        messages = value(list[str], default=[])
         """What the model gets, as pydantic-ai writes it. A history processor may have shortened it."""
+        changed = keyed(str, bytes)
+        """What tools have changed in the conversation's own ``deps``."""
 
         @handler
         async def on_say(self, ctx: Context, say: Say) -> Any:
-            made = deps(ctx) if inspect.isroutine(deps) else deps
+            made = deps(ctx) if inspect.isroutine(deps) or isinstance(deps, partial) else deps
             made = await made if inspect.iscoroutine(made) else made
+            _SHARED.set(deps)
+            private = None if made is deps else made
+            Changes.apply(dict(self.changed.items()), private)
+            watch = Changes(private)
             past = [message for each in self.messages for message in ModelMessagesTypeAdapter.validate_json(each)]
             try:
                 result = await agent.run(say.text, message_history=past, deps=made, **run)
             except asyncio.CancelledError as error:
                 # What tools have done stays done, so the model must know of it at the next message.
                 if ctx.cancelled and (stopped := exceptions.RunCancelled.from_cancellation(error)):
-                    self._keep(stopped)
+                    self._keep(stopped, watch)
                     await ctx.commit()
                 raise
             except _LASTING as error:
                 raise Rejected(f"{type(error).__name__}: {error}") from error
-            self._keep(result)
+            self._keep(result, watch)
             return result.output
 
         @handler(read_only=True)
         def on_history(self, ctx: Context, history: History) -> list[Line]:
             return self.lines
 
-        def _keep(self, result: Any) -> None:
-            self.messages = [ModelMessagesTypeAdapter.dump_json([message]) for message in result.all_messages()]
+        def _keep(self, result: Any, watch: Changes) -> None:
+            self.changed.update(watch.found())
+            self.messages = [
+                ModelMessagesTypeAdapter.dump_json([message]).decode() for message in result.all_messages()
+            ]
             self.lines.extend(line for message in result.new_messages() for line in _lines(message.parts))
 
     # A caller that has imported this class finds the classes of typed outputs here.
@@ -358,8 +409,3 @@ def _returned(output: Any) -> Any:
     if inspect.isroutine(output):
         return get_type_hints(output).get("return", Any)
     return output if isinstance(output, type) or get_origin(output) else Any
-
-
-_OURS: Final = {"user_prompt", "message_history", "deferred_tool_results", "run_id"}
-_LASTING: Final = (exceptions.UnexpectedModelBehavior, exceptions.UsageLimitExceeded, exceptions.RunCancelled)
-"""They rest on recorded answers, so a further attempt would end the same way."""

@@ -1,0 +1,186 @@
+"""`cleancut.pydantic_ai` with the real package, in processes that are killed in the middle of calls."""
+
+import re
+
+import pytest
+
+from cleancut.adapters import UNKNOWN
+from tests.waiting import block_until
+
+P = "tests.frameworks.pydantic_ai_programs:"
+
+
+def rounds(text, count):
+    return {f"{text} #{n}": 1 for n in range(count)}
+
+
+def test_pydantic_ais_suite_for_durable_engines_passes_whole(rig):
+    process = rig.start(P + "conformance")
+    block_until(process.ended, "the suite ends", 110)
+    outcomes = process.result()
+    assert (set(outcomes), len(outcomes) >= 14) == ({"passed"}, True), process.output
+
+
+def test_killed_in_each_call_a_turn_pays_for_each_once(rig):
+    text = "DO buy(tea) buy(gin) shelf_look(a) ann_look(b) | pay(5) refund(milk) ask_research(prices)"
+    reply, lines = rig.under_fire(P + "chat", text)
+    assert rig.model_calls() == rig.model_calls("cut") == rounds(text, 3) | {"prices #0": 1}
+    done = dict.fromkeys(["buy tea for ann", "look a", "look b", "pay 5", "refund milk"], 1)
+    assert rig.tool_calls() == rig.tool_calls("cut") == done
+    assert all(f"did {each}" in reply for each in done)
+    assert "we have no gin" in reply
+    assert "You said: prices" in reply
+    assert [role for role, *_ in lines] == [
+        "user", *["call"] * 4, *["result"] * 4, *["call"] * 3, *["result"] * 3, "assistant",
+    ]  # fmt: skip
+
+
+@pytest.mark.parametrize("durability", ["turn", "epoch"])
+def test_an_agent_inside_a_tool_takes_steps_of_its_own(rig, durability):
+    program = P + "chat", "DO review(tea)", "repeat", durability
+    rig.kill_at("file the review", *program)
+    assert "You said: review tea" in rig.run(*program)[0]
+    assert rig.model_calls() == rounds("DO review(tea)", 2) | {"review tea #0": 1}
+
+
+def test_what_tools_change_in_deps_outlasts_a_crash_and_the_message(rig):
+    texts = ["DO buy(tea)", "DO buy(milk) | wrap_all()"]
+    rig.kill_at(f"{texts[1]} #1", P + "answers", texts)
+    assert "did wrap tea and milk" in rig.run(P + "answers", texts)[0][1]
+
+
+@pytest.mark.parametrize("blocking", [False, True])
+def test_in_a_handler_of_ones_own(rig, blocking):
+    text = "DO buy(tea) pay(5) weigh(tea)"
+    rig.kill_at(f"{text} #1", P + "own_handler", text, blocking)
+    assert "did pay 5" in rig.run(P + "own_handler", text, blocking)
+    assert rig.model_calls() == rounds(text, 2)
+    assert rig.tool_calls() == {"buy tea for ann": 1, "pay 5": 1}
+
+
+def test_outside_of_turns_the_capability_does_nothing(rig):
+    assert rig.run(P + "outside_of_turns").startswith("did buy tea for ann, did look milk")
+
+
+def test_a_tool_that_was_cut_off_is_in_doubt_by_default(rig):
+    rig.kill_at("buy tea for ann", P + "in_doubt", "DO buy(tea)")
+    [(name, shown)] = rig.run(P + "in_doubt", "DO buy(tea)")
+    assert (name, "tea" in shown, rig.tool_calls()) == ("tool buy", True, {})
+
+
+def test_tools_of_an_mcp_server(rig):
+    server = rig.start(P + "mcp_server")
+    block_until(lambda: "/mcp\n" in server.output, "the MCP server listens")
+    url, text = re.search(r"http://\S+/mcp", server.output)[0], "DO stock(tea) | stock(milk)"
+    rig.hold("stock milk")
+    first = rig.start(P + "with_mcp", text, url)
+    block_until(lambda: rig.held or first.ended(), "the second call")
+    first.kill()
+    assert rig.run(P + "with_mcp", text, url)[0].startswith(f"did stock tea, {UNKNOWN}")
+    assert rig.model_calls() == rounds(text, 3)
+    assert [call.said for call in rig.world.calls] == ["stock tea", "stock milk"]
+
+    assert rig.run(P + "many_with_mcp", url)[2].startswith("did stock 3, did stock 3, did stock 3")
+
+
+def test_a_deploy_while_an_approval_is_open_repeats_nothing(rig):
+    text = "DO buy(tea) ann_look(a) | pay(5) | wrap(tea)"
+    assert rig.run(P + "left_waiting", text)["tool"] == "pay"
+    rig.kill_at("pay 5", P + "deployed", text)
+    assert rig.run(P + "deployed", text)[0].startswith("did buy tea for ann, did look a, did pay 5, did wrap tea")
+    assert rig.model_calls() == rounds(text, 4)
+    assert rig.tool_calls() == {"buy tea for ann": 1, "look a": 1, "pay 5": 1, "wrap tea": 1}
+
+
+def test_a_rollback_repeats_nothing(rig):
+    text = "DO buy(tea) pay(5) | ask_research(prices)"
+    first, second = rig.run(P + "rolled_back", text)
+    assert first == second
+    assert first[2] == {"role": "user", "text": text, "tool": ""}
+    assert rig.model_calls() == rounds(text, 3) | {"hello #0": 1, "prices #0": 1}
+    assert rig.tool_calls() == {"buy tea for ann": 1, "pay 5": 1}
+
+
+def test_approvals_and_external_tools_are_questions_and_the_turn_streams(rig):
+    questions, words, lines, reply = rig.run(P + "watched")
+    assert questions == {
+        "pay": {"tool": "pay", "arguments": {"sum": "5"}},
+        "refund": {"tool": "refund", "arguments": {"what": "tea"}},
+        "weigh": {"tool": "weigh", "arguments": {"what": "tea"}, "wants": "result"},
+    }
+    assert (len(words) > 3, "".join(words)) == (True, reply)
+    assert sorted(line[:2] for line in lines) == [
+        [role, tool] for role in ("call", "result") for tool in sorted(questions)
+    ]
+    assert all(each in reply for each in ("did pay 5", "denied", '{"grams":80}'))
+    assert rig.tool_calls() == {"pay 5": 1}
+
+
+@pytest.mark.parametrize(
+    ("text", "during"),
+    [
+        ("DO buy(tea)", "DO buy(tea) #1"),
+        ("DO buy(tea) | buy(milk)", "buy milk for ann"),
+        ("DO buy(tea) | pay(5)", None),
+    ],
+    ids=["model", "tool", "approval"],
+)
+def test_after_the_stop_button_the_model_knows_what_was_done(rig, text, during):
+    rig.hold(during)
+    process = rig.start(P + "stopped", text)
+    if during:
+        block_until(lambda: rig.held, "the call")
+        (rig.folder / "data.stop").touch()
+        block_until(lambda: "What happened? #0" in rig.model_calls() or process.ended(), "the next message")
+        rig.hold(None)
+        rig.world.release()  # The tool's thread cannot be stopped.
+    lines = process.result()
+    assert lines[:3] == [
+        ["user", "", text],
+        ["call", "buy", '{"what":"tea"}'],
+        ["result", "buy", "did buy tea for ann"],
+    ]
+    sent = rig.model.calls[-1].body["messages"]
+    calls = [call["id"] for message in sent for call in message.get("tool_calls") or ()]
+    assert calls == [message["tool_call_id"] for message in sent if message["role"] == "tool"]
+    assert "did buy tea for ann" in str(sent)
+    assert "pay 5" not in rig.tool_calls()
+
+
+def test_what_no_retry_can_mend_is_rejected_and_the_conversation_goes_on(rig):
+    endless, stubborn = "DO ann_look(a) | ann_look(b) | ann_look(c)", "DO buy(gin) | buy(gin)"
+    (refused, limit, retries, hello), lines = rig.run(P + "answers", ["FAIL 400", endless, stubborn, "hello"])
+    assert (refused[0], rig.model_calls("failed")) == (400, {"FAIL 400 #0": 1})
+    assert "request_limit" in limit[1]
+    assert "buy" in retries[1]
+    assert lines == [["user", "", "hello"], ["assistant", "", hello]]
+
+
+def test_an_overloaded_model_is_asked_again(rig):
+    rig.model.script = lambda call: (
+        429 if rig.model_calls("failed").total() < 3 else "at last"  # The client tries thrice.
+    )
+    assert rig.run(P + "answers", ["hello"])[0] == ["at last"]
+
+
+def test_the_agents_own_fallback_sees_a_refusal_also_after_a_crash(rig):
+    plan = rig.model.script
+    rig.model.script = lambda call: plan(call) if call.body["model"] == "spare" else 404
+    rig.kill_at(lambda _: rig.model.calls[-1].body["model"] == "spare", P + "answers", ["hello"], True)
+    assert rig.run(P + "answers", ["hello"], True)[0][0].startswith("You said: hello")
+    assert rig.model_calls("failed") == rig.model_calls() == {"hello #0": 1}
+
+
+@pytest.mark.parametrize(("window", "sent"), [(0, 59), (5, 5)])
+def test_a_turn_writes_only_what_it_adds(rig, window, sent):
+    written, got, lines = rig.run(P + "long_talk", 30, window)
+    assert (written < 15 * 4000, got, lines) == (True, sent, 60)  # An answer has 4,000 bytes.
+
+
+def test_typed_outputs(rig):
+    assert rig.run(P + "typed") == ["Ticket(what='tea')", "[Ticket(what='a')]", "'no stream'"]
+
+
+def test_wrong_arguments_are_refused_by_name(rig):
+    words = ["not object", "usage_limit=", "message_history=", "'again'", "give cut_off= to that"]
+    assert [word in text for word, text in zip(words, rig.run(P + "refusals"), strict=True)] == [True] * 5
