@@ -20,6 +20,7 @@ GROUP: Final = "cleancut.commands"
 SUMMARIES: Final = {
     "bench": "Measure this machine: message path, stall of a cut, epoch duration, bytes written.",
     "demo": "A whole cluster on this machine: agents at work, a leader killed, every cut verified.",
+    "quickstart": "Start here: a team of agents is killed, without Cleancut and with it.",
     "simulate": "Run seeded clusters under injected failures; replay and shrink what fails.",
 }
 """One line each for the list, so that it needs none of their code."""
