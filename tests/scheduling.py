@@ -9,8 +9,10 @@ from xdist.scheduler import LoadFileScheduling
 
 COMPUTING = ("tests/simulation/", "tests/model/", "tests/property/")
 WAITING = ("tests/integration/with_servers/",)
-LONG_FILES = ("tests/e2e/", "tests/stores/", "tests/benchmarks/", "tests/typing/", "tests/smoke/")
+LONG_FILES = ("tests/e2e/", "tests/stores/", "tests/frameworks/", "tests/benchmarks/", "tests/typing/", "tests/smoke/")
 """They begin first: a long file that begins last leaves the other workers idle."""
+LONGEST = ("tests/e2e/test_chaos.py", "tests/stores/test_crashes.py")
+"""Files with more tests go first, which would put these last: they have few tests, and take minutes."""
 SPREAD = ("tests/simulation/test_sim_mutants.py", "tests/simulation/regress/", "tests/model/test_model.py")
 """Long files whose tests share nothing. Any other file stays on one worker, so that its tests can share a cluster."""
 
@@ -26,7 +28,13 @@ class ByKindOfWork(LoadFileScheduling):
         def rank(unit):
             # Single tests come last: they fill the gaps at the end.
             others = [not unit.startswith(kind) for kind in kinds]
-            return *others, unit.startswith(COMPUTING), "::" in unit, not unit.startswith(LONG_FILES)
+            return (
+                *others,
+                unit.startswith(COMPUTING),
+                "::" in unit,
+                not unit.startswith(LONG_FILES),
+                unit not in LONGEST,
+            )
 
         self.workqueue.move_to_end(min(self.workqueue, key=rank), last=False)
         super()._assign_work_unit(node)

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from tests.prerequisites import ROOT
-from tests.scheduling import COMPUTING, LONG_FILES, SPREAD, WAITING, ByKindOfWork
+from tests.scheduling import COMPUTING, LONG_FILES, LONGEST, SPREAD, WAITING, ByKindOfWork
 
 TESTS = [
     "tests/integration/with_servers/test_short.py::one",
@@ -19,12 +19,13 @@ TESTS = [
 class Worker:
     shutting_down = False
 
-    def __init__(self, name):
+    def __init__(self, name, tests=TESTS):
+        self.tests = tests
         self.gateway = SimpleNamespace(id=name)
         self.given = []
 
     def send_runtest_some(self, numbers):
-        self.given.append([TESTS[number] for number in numbers])
+        self.given.append([self.tests[number] for number in numbers])
 
     def shutdown(self):
         self.shutting_down = True
@@ -58,5 +59,16 @@ def test_a_fifth_worker_takes_the_files_that_wait_and_then_those_that_compute():
     assert fifth.given == [TESTS[:2], TESTS[6:], TESTS[4:5], TESTS[5:6], TESTS[2:4]]
 
 
+def test_the_longest_file_begins_first_though_it_has_few_tests():
+    tests = [*TESTS, f"{LONGEST[0]}::one"]
+    config = SimpleNamespace(getvalue=lambda _: ["2*popen"], option=SimpleNamespace(loadscopereorder=True))
+    scheduler = ByKindOfWork(config)
+    for number in range(2):
+        scheduler.add_node(worker := Worker(f"gw{number}", tests))
+        scheduler.add_node_collection(worker, tests)
+    scheduler.schedule()
+    assert worker.given[0] == tests[-1:]
+
+
 def test_what_the_schedule_names_is_there():
-    assert [path for path in (*COMPUTING, *LONG_FILES, *SPREAD, *WAITING) if not (ROOT / path).exists()] == []
+    assert [path for path in (*COMPUTING, *LONG_FILES, *LONGEST, *SPREAD, *WAITING) if not (ROOT / path).exists()] == []
