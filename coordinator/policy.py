@@ -3,7 +3,7 @@
 ``periodic`` starts one every `interval_ns`, counted from start to start, but never sooner than `pause_ns` after the end
 of the last one. So a pause follows even an epoch that takes longer than its interval. Missed starts are skipped, not
 caught up with. ``manual`` starts none. ``event`` and ``adaptive`` start none while nothing changes; see
-`coordinator.leader.schedule`.
+`coordinator.leader.schedule`. An epoch that a caller waits for has a shorter pause of its own, `earliest_for_caller`.
 
 **Tolerable failures.** The ledger counts the epochs that abort in a row. It leaves out aborts whose cause the next
 attempt will not meet: an operator's abort, a lost member, a rollback. Up to `tolerable_failures` aborts change nothing.
@@ -35,6 +35,8 @@ SLOWDOWN_MAX: Final = 32
 notices within about half an hour that the cause is gone."""
 UNCOUNTED_PHASES: Final = ("operator", "lost", "rollback")
 """Phases of aborts that are not counted, because they say nothing about the next attempt."""
+CALLER_EPOCH_NS: Final = 20 * MILLISECOND_NS
+"""Epochs for callers start at least this far apart. Callers that come meanwhile share the next one."""
 
 _Positive = Annotated[int, msgspec.Meta(ge=1, le=2**62)]
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
@@ -50,7 +52,7 @@ class PolicySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     interval_ns: _Positive = 10_000 * MILLISECOND_NS
     """From the start of one epoch to the start of the next. With ``event``: at most so long, if anything has changed."""
     pause_ns: _Count = 500 * MILLISECOND_NS
-    """At least this long from the end of one epoch to the start of the next, also if somebody asks for one."""
+    """At least this long from the end of one epoch to the start of the next, also if somebody asks for one. A caller that waits for a reply gets its epoch sooner."""
     deadline_ns: _Positive = EPOCH_DEADLINE_NS
     """An epoch that is not sealed after this long is aborted."""
     tolerable_failures: _Count = 0
@@ -183,7 +185,20 @@ def next_start(
 
 
 def earliest_start(policy: PolicySettings, *, last_ended: Instant | None) -> Instant:
-    """The end of the minimum pause: no epoch starts before it, whoever asks. 0 if none has ended yet."""
+    """The end of the minimum pause: only an epoch that somebody is held up by starts before it. 0 if none has ended yet."""
     if last_ended is None or policy.pause_ns == 0:
         return Instant(0)
     return Instant(last_ended + policy.pause_ns)
+
+
+def earliest_for_caller(policy: PolicySettings, *, last_started: Instant, last_ended: Instant | None) -> Instant:
+    """When an epoch that a caller waits for may start. That is never later than `earliest_start`.
+
+    A short epoch mostly waits for disks, so the next one may follow at once. What an epoch takes beyond `CALLER_EPOCH_NS` may
+    be work that the agents had to wait for, so half as much follows as a pause: 40 ms after an epoch of 100 ms.
+    """
+    ended = last_ended or 0
+    rest = max(0, ended - last_started - CALLER_EPOCH_NS) // 2
+    return Instant(
+        min(earliest_start(policy, last_ended=last_ended), max(last_started + CALLER_EPOCH_NS, ended + rest))
+    )

@@ -45,6 +45,8 @@ _SECOND: Final = 1_000_000_000
 _DELETED_AT_ONCE: Final = 32
 _REST_FACTOR: Final = 10
 """The collector rests so many times as long as it has marked."""
+UNCOLLECTED_MAX: Final = 1_000
+"""With more epochs than this since the last round, the store grows faster than it is cleared."""
 _BY_ITSELF: Final = CollectRequested(request="")
 
 
@@ -134,6 +136,12 @@ class Collector:
         if self._pace is None or state.retention_in_force.keep_all:
             return False
         return self._round is not None or state.ended_through - self._through >= max(self._pace.epochs, self._kept // 4)
+
+    @property
+    def swamped(self) -> bool:
+        """Whether epochs pile up in the store: rounds fail or do not keep up, or the rules keep all epochs."""
+        uncollected = self._context.ledger.state.ended_through - self._through
+        return bool(self.trouble) or uncollected > max(UNCOLLECTED_MAX, self._kept // 2)
 
     # --- events -------------------------------------------------------------------------------------------------------
 

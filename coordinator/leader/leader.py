@@ -85,10 +85,11 @@ from coordinator.ledger import (
 )
 from coordinator.ledger.commands import RetainCommand, sentence
 from coordinator.ledger.records import SEALED, STARTED
-from coordinator.policy import PolicySettings, earliest_start, is_struggling
+from coordinator.policy import PolicySettings, earliest_for_caller, earliest_start, is_struggling
 from coordinator.retention import Retention
 from protocol.control.alerts import MISSING_AGENT
 from protocol.control.messages import (
+    CALLER_WAITS,
     Activity,
     EpochFailed,
     EpochProgress,
@@ -180,6 +181,8 @@ class Leader:
         self.schedule = Schedule(self._context)
         self._requested: str | None = None
         """Reason of an epoch that was asked for and could not start yet."""
+        self._caller_waits = False
+        """A reply cannot leave before that epoch."""
         self._triggers: list[tuple[EpochTriggered, Instant]] = []
         """Operators' epochs that wait for their turn, and until when. They start before any other."""
         self._trigger_refused = False
@@ -360,7 +363,7 @@ class Leader:
         """This leader's `LeadCommand` is applied."""
         self._active = True
         self.schedule.begin(now)
-        self._requested = None
+        self._requested, self._caller_waits = None, False
         self._members.begin(now)
         self._epochs.begin()
         self._rollbacks.begin(now)
@@ -543,6 +546,7 @@ class Leader:
                 self._epochs.failed(lease, message, now)
             case EpochRequested():
                 self._requested = f"requested: {lease.participant}: {message.reason}"
+                self._caller_waits |= message.reason == CALLER_WAITS
             case Restored():
                 self._rollbacks.restoring.restored(lease, message)
             case RestoreFailed():
@@ -685,11 +689,13 @@ class Leader:
         return self._looked_at[1]
 
     def _earliest_start(self) -> Instant:
-        """When the pause after the last epoch is over. Stopped agents do not wait for it, unless epochs fail."""
-        last_ended = self._epochs.last_ended
-        if not self._leaving or last_ended is None:
-            return earliest_start(self._ledger.policy, last_ended=last_ended)
-        return Instant(last_ended + min(self._ledger.state.failures, 10) * _RETRY_PAUSE_NS)
+        """When the pause after the last epoch is over. Stopped agents and callers do not wait for it, unless epochs fail."""
+        last_ended, policy, failures = self._epochs.last_ended, self._ledger.policy, self._ledger.state.failures
+        if self._leaving and last_ended is not None:
+            return Instant(last_ended + min(failures, 10) * _RETRY_PAUSE_NS)
+        if self._caller_waits and not failures and not self.collector.swamped:
+            return earliest_for_caller(policy, last_started=self.schedule.last_started, last_ended=last_ended)
+        return earliest_start(policy, last_ended=last_ended)
 
     def _brief(self, session: int, now: Instant) -> None:
         """Tell a session that has registered what is going on."""
@@ -722,7 +728,7 @@ class Leader:
         return "", ""
 
     def _start(self, reason: str, *, request: str = "") -> None:
-        self._requested = None
+        self._requested, self._caller_waits = None, False
         self._context.propose(
             ("start",),
             StartCommand(

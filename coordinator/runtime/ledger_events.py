@@ -47,6 +47,7 @@ from coordinator.ledger.commands import (
     RetireCommand,
     SuspendCommand,
 )
+from protocol.control.messages import CALLER_WAITS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -102,9 +103,15 @@ class LedgerEvents:
         if result["ok"]:
             for kind, details in self._told_by(command, result):
                 self._events.record(kind, command.at // 1_000_000, **details)
-                level = logging.DEBUG if old else min(_LEVELS.get(kind, logging.INFO), self._level_max)
+                quiet = old or (kind == "epoch-committed" and self._was_for_caller(details["epoch"]))
+                level = logging.DEBUG if quiet else min(_LEVELS.get(kind, logging.INFO), self._level_max)
                 log.log(level, "%s %s", kind, " ".join(f"{name}={_shown(value)}" for name, value in details.items()))
         return command.id
+
+    def _was_for_caller(self, epoch: int) -> bool:
+        """Such epochs come by the dozen each second, and would fill the log."""
+        record = self._ledger.epochs.get(epoch)
+        return record is not None and record.reason.endswith(CALLER_WAITS)
 
     def _told_by(self, command: Command, result: Result) -> Iterator[tuple[str, dict[str, Any]]]:
         match command:

@@ -11,7 +11,7 @@ Source of the handshake: `Register` -> `Registered` -> `TopologyChanged` -> `Top
 
 from __future__ import annotations
 
-from typing import Literal, TypeAlias, TypeVar
+from typing import Final, Literal, TypeAlias, TypeVar
 
 import msgspec
 
@@ -174,6 +174,10 @@ class EpochFailed(Control, frozen=True, kw_only=True, tag="epoch-failed"):
     phase: str
     cause: str
     """A sentence with agent, key path, type or errno, whatever applies."""
+
+
+CALLER_WAITS: Final = "a caller waits for a reply"
+"""The reason of an `EpochRequested` whose epoch does not wait for the policy's pause."""
 
 
 class EpochRequested(Control, frozen=True, kw_only=True, tag="epoch-requested"):

@@ -58,7 +58,7 @@ def show(session: Session) -> None:
 @click.option("--overhead", type=_PERCENT, help="adaptive: share of the time for which an epoch may be open (1%).")
 @click.option("--min-interval", type=DURATION, help="adaptive: the shortest interval (1s).")
 @click.option("--max-interval", type=DURATION, help="adaptive: the longest interval (5m).")
-@click.option("--pause", type=DURATION, help="At least this long between two epochs (500ms).")
+@click.option("--pause", type=DURATION, help="At least this long between two epochs, unless a caller waits (500ms).")
 @click.option("--deadline", type=DURATION, help="An epoch that takes longer is aborted (1m).")
 @click.option("--tolerable-failures", type=click.IntRange(min=0), help="Aborted epochs in a row; 0: no limit.")
 @click.option("--max-concurrent", type=click.IntRange(1, CONCURRENT_EPOCHS_MAX), help="Open epochs at one time.")

@@ -23,7 +23,7 @@ from participant.runtime.outside.reply_json import document_of
 from participant.runtime.outside.stored_replies import StoredReplies
 from protocol.calls import ANSWERED, CANCELLED, ELSEWHERE, FAILED, NO_REPLY, NO_REPLY_REASON, PENDING, REJECTED
 from protocol.control.answered import AnsweredCall, AnsweredCalls, undone_lines
-from protocol.control.messages import Consulted
+from protocol.control.messages import CALLER_WAITS, Consulted
 from protocol.envelope import OUTSIDE
 from protocol.errors import SnapshotError
 from protocol.limits import ANSWERED_CALLS_MAX, FORGOTTEN_REPLY_NS, REPLIES_BYTES_MAX, REPLIES_MAX
@@ -222,7 +222,7 @@ class Replies(Part):
         number, now = self._unsaved.get(request, 0), asyncio.get_running_loop().time()
         if number > max(self._cuts.values(), default=0) and now >= self._ask_at:
             self._ask_at = now + _ASK_AGAIN_SECONDS
-            self._core.feed(EpochWanted(reason="a caller waits for a reply"))
+            self._core.feed(EpochWanted(reason=CALLER_WAITS))
         return not number
 
     def _note_answered(self, agent: str, request: bytes, token: str) -> None:
