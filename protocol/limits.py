@@ -40,8 +40,9 @@ HTTP_HEAD_BYTES_MAX: Final = 64 * KIB
 """The request or response that opens a participant's WebSocket, with room for the headers of proxies."""
 REDIRECTS_MAX: Final = 10
 """Redirects on the way to one WebSocket. So many mean a circle."""
-CONTROL_WAITING_MAX: Final = 1_024
-"""Control messages that wait to be sent on one connection: heartbeats and reports make a handful a second."""
+CONTROL_WAITING_MAX: Final = 4_096
+"""Control messages that wait to be sent on one connection: the answers to all that a coordinator may ask at once, and room for
+heartbeats and reports."""
 EVENTS_WAITING_MAX: Final = 1_000
 """Events that wait for one slow iteration over a participant's events; the oldest go first."""
 STRANGERS_REMEMBERED_MAX: Final = 1_000

@@ -15,23 +15,29 @@ REFUSALS_A_MINUTE_MAX = 60
 
 
 class Throttle(logging.Filter):
-    """Lets `REFUSALS_A_MINUTE_MAX` lines a minute through, and says so in the last one."""
+    """Lets so many lines a minute through, and says so in the last one."""
 
-    _minute = 0.0
-    _count = 0
+    def __init__(self, lines: int = REFUSALS_A_MINUTE_MAX) -> None:
+        super().__init__()
+        self._lines = lines
+        self._minute = 0.0
+        self._count = 0
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Whether the line is written."""
         minute = record.created // 60
         self._minute, self._count = minute, self._count + 1 if minute == self._minute else 1
-        if self._count == REFUSALS_A_MINUTE_MAX:
+        if self._count == self._lines:
             record.msg = f"{record.msg} (further refusals of this minute are not logged)"
-        return self._count <= REFUSALS_A_MINUTE_MAX
+        return self._count <= self._lines
 
 
 refusals = logging.getLogger("cleancut.refusals")
 """For what strangers and programs can cause at any rate: they must not fill the disk."""
 refusals.addFilter(Throttle())
+overloads = logging.getLogger("cleancut.refusals.overload")
+"""For input that is refused because something is full. It comes in thousands, and must not use up the lines of other refusals."""
+overloads.addFilter(Throttle(1))
 
 
 class LineFormatter(logging.Formatter):

@@ -6,7 +6,7 @@ import pytest
 
 from coordinator.config import COORDINATORS_MAX
 from coordinator.policy import PolicySettings
-from coordinator.runtime.participants.inputs import PER_SECOND
+from coordinator.runtime.participants.inputs import WAITING_BYTES_MAX, WAITING_MAX
 from participant.agents.context import OUTPUTS_MAX, SENDS_MAX
 from participant.agents.failures.deaths import DEATHS_MAX, KILLS_MAX
 from participant.logs.inputs import MARKS_KEPT, TOKEN_BLOCKS_MAX, TOKEN_CHARS_MAX, TOKENS_KEPT, TOKENS_PER_BLOCK
@@ -57,7 +57,7 @@ NAMED = [
     ("reference/epochs.md", f"`--takeover-after 5s` ({POLICY.takeover_after_ns // SECOND} s)"),
     ("reference/input.md", f"{limits.IN_FLIGHT_BYTES_MAX // MIB} MiB in mailboxes"),
     ("reference/input.md", f"{limits.INPUT_LOG_BYTES_MAX // MIB} MiB of input"),
-    ("reference/input.md", f"- {PER_SECOND} requests a second"),
+    ("reference/input.md", f"up to {WAITING_MAX:,} inputs with {WAITING_BYTES_MAX // MIB} MiB"),
     ("reference/input.md", f"up to {TOKEN_CHARS_MAX} characters"),
     (
         "reference/input.md",

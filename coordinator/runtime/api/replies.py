@@ -32,9 +32,6 @@ ASK_SECONDS: Final = 10.0
 """A participant is asked to wait at most this long. So it soon forgets a client that has gone."""
 GRACE_SECONDS: Final = 3.0
 PAUSE_SECONDS: Final = 0.2
-PER_SECOND: Final = 200
-"""Questions for one participant. With inputs and heartbeats, its answers stay below the limit of its connection."""
-_BURST_SECONDS: Final = 1.0
 
 
 def wait_wanted(request: web.Request) -> float | None:
@@ -61,8 +58,6 @@ class ReplyRequests:
         self._version = -1
         self._sessions: dict[str, int] = {}
         """Agent -> session of its host, in that version of the topology."""
-        self._free_at: dict[int, float] = {}
-        """Session -> when it may be asked next."""
 
     @contextmanager
     def room(self) -> Iterator[None]:
@@ -204,16 +199,14 @@ class ReplyRequests:
         """The session of an agent's host; 0: it has none."""
         topology = self._service.ledger.state.topology
         if self._version != topology.version:
-            self._version, self._free_at = topology.version, {}
+            self._version = topology.version
             self._sessions = {each: member.session for member in topology.members for each in member.agents}
         by_shard = (member.session for member in topology.members if agent in member.shards)
         return self._sessions.get(agent) or next(by_shard, 0)
 
     async def _ask(self, session: int, what: ReadReply) -> dict[str, Any]:
         """Ask one participant. Without an answer the call counts as pending."""
-        hub, now = self._service.driver.hub, asyncio.get_running_loop().time()
-        at = self._free_at[session] = max(self._free_at.get(session, 0.0), now - _BURST_SECONDS) + 1 / PER_SECOND
-        await asyncio.sleep(at - now)
+        hub = self._service.driver.hub
         try:
             answer = await hub.asks.ask(
                 hub,

@@ -13,7 +13,7 @@ from aiohttp import web
 
 from coordinator.runtime.http.access import INPUT, PARTICIPANT_KEY, ROLE_KEY, allowed_roles
 from coordinator.runtime.http.leader_client import FORWARDED
-from coordinator.runtime.logs import refusals
+from coordinator.runtime.logs import overloads, refusals
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -56,7 +56,8 @@ async def _log(request: web.Request, response: web.StreamResponse | None) -> Non
         who += f" through {request.headers[FORWARDED][:64]}"
     outcome = _outcome(response, in_words=denied or not with_data)
     level = logging.INFO if 0 < status < 400 else logging.WARNING
-    (log if is_order else refusals).log(level, "%s by %s: %s", what, who, outcome)
+    logger = log if is_order else overloads if status == 429 else refusals
+    logger.log(level, "%s by %s: %s", what, who, outcome)
 
 
 def _outcome(response: web.StreamResponse | None, *, in_words: bool) -> str:

@@ -74,7 +74,7 @@ WRITE_SECONDS_MAX: Final = 20.0
 WAITING_BYTES_MAX: Final = 96 * MIB
 """Bytes of orders that wait for a slow peer: all posted input that may wait, and topologies."""
 MESSAGES_PER_SECOND: Final = 500
-"""Messages a second from one participant, sustained. Heartbeats are two, an epoch takes about ten."""
+"""Messages a second from one participant, sustained. Heartbeats are two, an epoch takes about ten. Answers to questions do not count."""
 MESSAGES_BURST: Final = 2_000
 
 CLOSE_MALFORMED: Final = 4000
@@ -96,7 +96,7 @@ class Connection:
 
     __slots__ = (
         "_allowance", "_closing", "_last", "_news", "_waiting", "alerts", "bound_to", "ending", "id", "participant", "restart",
-        "session", "silence", "waiting_bytes",
+        "session", "silence", "unanswered", "waiting_bytes",
     )  # fmt: skip
 
     def __init__(self, number: int, now: float, *, bound_to: str = "") -> None:
@@ -116,6 +116,8 @@ class Connection:
         self.silence: asyncio.Timeout | None = None
         """The time limit for its next message, while that is waited for."""
         self.waiting_bytes = 0
+        self.unanswered = 0
+        """Questions that were sent here and have no answer yet, also those for which nobody waits any more."""
         self._waiting: deque[bytes] = deque()
         self._news = asyncio.Event()
         self._closing: tuple[int, str] | None = None
@@ -157,6 +159,7 @@ class Connection:
     def was_asked_for(self) -> None:
         """The last message does not count towards the rate: whoever asks sets the pace."""
         self._allowance += 1
+        self.unanswered = max(0, self.unanswered - 1)
 
     async def next_order(self) -> bytes | None:
         """The next message to send; None: close now."""
@@ -213,7 +216,7 @@ class ParticipantHub:
         self._orders = OrderEncoder()
         self.asks = ParticipantRequests()
         """Questions to participants that are no orders."""
-        self.ingests = Inputs(self.asks, clock)
+        self.ingests = Inputs(self.asks)
         """Outside input on its way to participants."""
         self.waiting = WaitingAgents()
         """Agents that wait for somebody's decision."""
@@ -277,6 +280,7 @@ class ParticipantHub:
         found = self._by_session.get(session)
         if found is None or found.closing is not None:
             return False
+        found.unanswered += 1
         found.put(encode_control(message))
         return True
 
@@ -445,7 +449,6 @@ class ParticipantHub:
         if self._by_session.get(connection.session) is connection:
             del self._by_session[connection.session]
             self.asks.session_lost(connection.session)
-            self.ingests.session_lost(connection.session)
         self._listener.connection_lost(connection.id, (connection.closing or (0, ""))[1] or "closed by the peer")
 
     async def _write(self, socket: Socket, connection: Connection) -> None:
@@ -513,7 +516,7 @@ class ParticipantHub:
         if message.session != connection.session:
             return self._foreign(connection, message.session)
         if isinstance(message, Ingested | Inspected | Consulted):
-            if self.asks.answered(message):
+            if self.asks.answered(message) or connection.unanswered:
                 connection.was_asked_for()
             return True
         if isinstance(message, Heartbeat):

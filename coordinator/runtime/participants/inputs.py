@@ -1,4 +1,4 @@
-"""Outside input on its way to participants, within bounds."""
+"""Outside input on its way to participants. What waits is limited, and the rate is not."""
 
 from __future__ import annotations
 
@@ -20,27 +20,17 @@ ANSWER_SECONDS_MAX: Final = 15.0
 WAITING_MAX: Final = 1_024
 """Inputs that wait for their participant's answer."""
 WAITING_BYTES_MAX: Final = 64 * MIB
-PER_SECOND: Final = 200
-"""Inputs a second for one participant, sustained. A control connection carries much more, but heartbeats and reports share it."""
-BURST: Final = 400
 TRY_AGAIN: Final = "try again later, with the same token"
 
 
 class Inputs:
     """Counts them, and hands them over."""
 
-    def __init__(self, asks: ParticipantRequests, clock: Callable[[], float]) -> None:
+    def __init__(self, asks: ParticipantRequests) -> None:
         self._asks = asks
-        self._clock = clock
         self._waiting = 0
         self._waiting_bytes = 0
-        self._allowances: dict[int, tuple[float, float]] = {}
-        """Session -> inputs that it may still be given now, and when that was computed."""
         self.counts: dict[str, int] = {"taken": 0, "refused": 0, "unanswered": 0}
-
-    def session_lost(self, session: int) -> None:
-        """Its connection is gone."""
-        self._allowances.pop(session, None)
 
     async def hand_over(self, hub: Connections, session: int, make: Callable[[int], Ingest], size: int) -> Ingested:
         """Give an input to a session, and wait for its answer.
@@ -54,10 +44,12 @@ class Inputs:
         Raises:
             ApiError: It could not be asked, or did not answer.
         """
-        if self._waiting >= WAITING_MAX or self._waiting_bytes + size > WAITING_BYTES_MAX:
-            raise self._overloaded("too many inputs wait for their participants")
-        if not self._may_ask(session):
-            raise self._overloaded(f"more than {PER_SECOND} inputs a second for one participant")
+        if self._waiting >= WAITING_MAX:
+            raise self._overloaded(f"too many inputs wait for their participants: the limit is {WAITING_MAX}")
+        if self._waiting_bytes + size > WAITING_BYTES_MAX:
+            raise self._overloaded(
+                f"too many inputs wait for their participants: the limit is {WAITING_BYTES_MAX // MIB} MiB"
+            )
         self._waiting += 1
         self._waiting_bytes += size
         try:
@@ -72,13 +64,6 @@ class Inputs:
             raise Unanswered("it answered something else")
         self.counts["refused" if answer.code else "taken"] += 1
         return answer
-
-    def _may_ask(self, session: int) -> bool:
-        now = self._clock()
-        allowance, last = self._allowances.get(session, (float(BURST), now))
-        allowance = min(BURST, allowance + (now - last) * PER_SECOND)
-        self._allowances[session] = (max(0.0, allowance - 1), now)
-        return allowance >= 1
 
     def _overloaded(self, message: str) -> ApiError:
         self.counts["refused"] += 1

@@ -18,6 +18,8 @@ from coordinator.runtime.participants.connections import ParticipantHub
 from protocol.control.messages import (
     AbortEpoch,
     Heartbeat,
+    Ingest,
+    Ingested,
     Register,
     Registered,
     RegisterRefused,
@@ -213,6 +215,21 @@ async def test_a_flood_closes_only_the_connection_that_makes_it(monkeypatch):
             await socket.send_bytes(encode_control(Heartbeat(session=session)))
         assert (await close_code(socket))[0] == connections.CLOSE_FLOOD
         assert hub.connected(quiet.session)
+
+
+async def test_answers_for_clients_that_have_gone_are_no_flood_but_answers_without_a_question_are(monkeypatch):
+    monkeypatch.setattr(connections, "MESSAGES_BURST", 20)
+    monkeypatch.setattr(connections, "MESSAGES_PER_SECOND", 0)
+    async with a_hub() as (hub, _sink, url), a_socket(url) as socket:
+        session = (await registered(socket)).session
+        for number in range(100):
+            assert hub.ask(session, Ingest(session=session, request=number, agent="a/b", name="order", body=b"{}"))
+            assert (await socket.receive()).type is WSMsgType.BINARY
+            await socket.send_bytes(encode_control(Ingested(session=session, request=number)))
+        assert hub.counts["flood"] == 0
+        for _ in range(20):
+            await socket.send_bytes(encode_control(Ingested(session=session, request=0)))
+        assert (await close_code(socket))[0] == connections.CLOSE_FLOOD
 
 
 async def test_too_many_connections_without_a_session_are_turned_away(monkeypatch):

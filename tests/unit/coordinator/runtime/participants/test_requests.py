@@ -8,9 +8,11 @@ import pytest
 
 from coordinator.runtime.http.errors import ApiError
 from coordinator.runtime.participants import inputs as ingests_module
-from coordinator.runtime.participants.inputs import BURST, PER_SECOND, Inputs
+from coordinator.runtime.participants import requests
+from coordinator.runtime.participants.inputs import WAITING_MAX, Inputs
 from coordinator.runtime.participants.requests import NotAsked, ParticipantRequests, Unanswered
 from protocol.control.messages import Ingest, Ingested
+from protocol.limits import CONTROL_WAITING_MAX
 
 
 class Hub:
@@ -71,42 +73,28 @@ async def test_a_session_without_a_connection_was_not_asked_and_one_that_loses_i
     assert asks.waiting == 0
 
 
-async def test_one_participant_is_handed_a_burst_and_then_so_many_a_second_and_others_are_not_held_up():
-    now = [100.0]
+async def test_input_is_refused_only_while_too_much_waits_and_its_answers_fit_the_participants_queue():
     asks = ParticipantRequests()
-    inputs = Inputs(asks, lambda: now[0])
-    hub = Hub(asks)
-    refusals = set()
-
-    async def taken(session: int) -> bool:
-        try:
-            await inputs.hand_over(hub, session, question, 10)
-        except ApiError as error:
-            refusals.add((error.status, error.code, error.message))
-            return False
-        return True
-
-    def at(session: int):
-        def make(number: int) -> Ingest:
-            return Ingest(session=session, request=number, agent="a/b", name="order", body=b"{}")
-
-        return make
-
-    assert [await taken(3) for _ in range(BURST + 5)] == [True] * BURST + [False] * 5
-    await inputs.hand_over(hub, 4, at(4), 10)
-    now[0] += 0.1
-    again = [await taken(3) for _ in range(PER_SECOND)]
-    assert again.count(True) == pytest.approx(PER_SECOND // 10, abs=1)
-    assert refusals == {(429, "overloaded", f"more than {PER_SECOND} inputs a second for one participant")}
-    inputs.session_lost(3)
-    assert await taken(3)
-    assert inputs.counts["taken"] == BURST + 1 + again.count(True) + 1
+    inputs = Inputs(asks)
+    hub = Hub(asks, answers=False)
+    waiting = [asyncio.ensure_future(inputs.hand_over(hub, 3, question, 10)) for _ in range(WAITING_MAX)]
+    await asyncio.sleep(0)
+    with pytest.raises(ApiError, match=f"429 overloaded: too many inputs wait .* {WAITING_MAX}") as refused:
+        await inputs.hand_over(hub, 3, question, 10)
+    assert refused.value.headers == {"Retry-After": "1"}
+    for message in hub.asked:
+        asks.answered(Ingested(session=3, request=message.request))
+    await asyncio.gather(*waiting)
+    hub.answers = True
+    await inputs.hand_over(hub, 3, question, 10)
+    assert inputs.counts == {"taken": WAITING_MAX + 1, "refused": 1, "unanswered": 0}
+    assert requests.WAITING_MAX < CONTROL_WAITING_MAX
 
 
 async def test_inputs_that_wait_are_bounded_in_bytes(monkeypatch):
     monkeypatch.setattr(ingests_module, "WAITING_BYTES_MAX", 100)
     asks = ParticipantRequests()
-    inputs = Inputs(asks, lambda: 0.0)
+    inputs = Inputs(asks)
     hub = Hub(asks, answers=False)
     waiting = asyncio.ensure_future(inputs.hand_over(hub, 3, question, 80))
     await asyncio.sleep(0)
@@ -120,7 +108,7 @@ async def test_inputs_that_wait_are_bounded_in_bytes(monkeypatch):
 
 async def test_a_refusal_is_counted_apart():
     asks = ParticipantRequests()
-    inputs = Inputs(asks, lambda: 0.0)
+    inputs = Inputs(asks)
     answer = await inputs.hand_over(Hub(asks, code="overloaded"), 3, question, 1)
     assert answer.code == "overloaded"
     assert inputs.counts == {"taken": 0, "refused": 1, "unanswered": 0}
