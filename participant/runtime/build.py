@@ -206,6 +206,7 @@ def effect_backend(
             identity=identity,
             origin=fork.origin_cluster,
             origin_identity=ClusterIdentity(fork.origin_identity or fork.origin_cluster),
+            do_repeatable=fork.do_repeatable is True,
             original=None if config.local is None else Path(config.local) / participant,
         )
     return make_backend(

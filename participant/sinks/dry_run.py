@@ -7,6 +7,7 @@ program, started on the fork's store, charges nobody.
       running), or from the effect ledger of the fork or of the original cluster, at the same position. Every other step
       is refused with `DryRun`, before its claim. A handler may catch it and go on; else the agent's failure policy
       applies.
+    * A fork that was made with ``--do-repeatable`` does `repeatable` steps without a known result, such as a model's calls.
     * Questions are asked and answered as in any cluster.
     * Outputs go into ``<local>/<participant>/dry-run/<sink>.jsonl``, each once. Without a folder for local files, the
       newest are kept in memory. The sinks themselves are not opened.
@@ -19,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 
+from participant.agents.trail import decode_traits
 from participant.effects.entries import Kind, State, effect_token
 from participant.effects.ledger import Known
 from participant.machine.outbox import DELIVERED
@@ -55,23 +57,36 @@ class KnownEffects(Protocol):
 
 
 class DryRunEffects:
-    """An effect ledger in which no step is ever claimed.
+    """An effect ledger in which no step is ever claimed, unless it is `repeatable` and the fork does those.
 
     Args:
         inner: The fork's effect ledger. It keeps questions, and may know results.
         origin: Name of the original cluster.
         identity: Identity of the original cluster.
         known: The original cluster's effect ledger, which is only read. None: only `inner` is asked.
+        do_repeatable: Whether `repeatable` steps are done.
     """
 
     def __init__(
-        self, inner: EffectBackend, *, origin: str, identity: ClusterIdentity, known: KnownEffects | None = None
+        self,
+        inner: EffectBackend,
+        *,
+        origin: str,
+        identity: ClusterIdentity,
+        known: KnownEffects | None = None,
+        do_repeatable: bool = False,
     ) -> None:
         self._inner = inner
         self._identity = identity
         self._origin = origin
         self._known = inner if known is None else known
+        self._do_repeatable = do_repeatable
         self.shared = inner.shared
+
+    def _is_done(self, entry: Entry | None) -> bool:
+        if not self._do_repeatable or entry is None or not entry.traits:
+            return False
+        return decode_traits(entry.traits).repeatable
 
     async def open(self, fence: FencingToken) -> None:
         """See `EffectBackend.open`."""
@@ -93,6 +108,8 @@ class DryRunEffects:
             found = await self._known.entry(place)
         if found is not None and found.ended:
             return Known(found)
+        if self._is_done(entry):
+            return await self._inner.claim(entry, fence)
         raise DryRun(
             f"step {entry.name} of {entry.agent} was not done: this cluster is a fork of {self._origin} in dry-run, and no result "
             "of it is known"
@@ -102,8 +119,10 @@ class DryRunEffects:
         """See `EffectBackend.take`. A dry run continues no step that somebody else began.
 
         Raises:
-            DryRun: Always.
+            DryRun: Unless the fork does such steps.
         """
+        if self._do_repeatable and self._is_done(await self._inner.entry(token)):
+            return await self._inner.take(token, fence, claim_id, before=before)
         raise DryRun(f"step {token[:64]!a} is not gone on with: this cluster is a fork of {self._origin} in dry-run")
 
     async def end(

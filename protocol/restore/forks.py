@@ -74,6 +74,8 @@ class Fork(msgspec.Struct, frozen=True, kw_only=True):
     """Keyed BLAKE3 with the fork's secret over the canonical bytes with this field empty."""
     origin_identity: Text | msgspec.UnsetType = msgspec.UNSET
     """The original's identity, by which results of its steps are found. Unset: it has none but its name."""
+    do_repeatable: bool | msgspec.UnsetType = msgspec.UNSET
+    """True: in spite of `dry_run`, `repeatable` steps are done, such as a model's calls."""
 
 
 class ForkReport(NamedTuple):
@@ -120,6 +122,7 @@ def make_fork(
     *,
     identity: str,
     dry_run: bool = True,
+    do_repeatable: bool = False,
     imported: bool = False,
     progress: Callable[[int, int], None] = lambda done, of: None,
 ) -> ForkReport:
@@ -134,6 +137,7 @@ def make_fork(
         keys: Of the fork.
         identity: Of the fork: its store's.
         dry_run: As in `Fork`.
+        do_repeatable: As in `Fork`.
         imported: The source is a file, so the name may stay. Without `dry_run`, the original has ended with this epoch.
         progress: Called with objects done and objects in all.
 
@@ -195,6 +199,7 @@ def make_fork(
         origin_manifest=digest(data),
         dry_run=dry_run,
         origin_identity=manifest.identity,
+        do_repeatable=do_repeatable or msgspec.UNSET,
     )
     fork = msgspec.structs.replace(fork, signature=keys.sign_manifest(_signed_bytes(fork)))
     tally.put(FORK_KEY, canonical_json(fork))

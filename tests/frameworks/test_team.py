@@ -146,3 +146,13 @@ def test_an_epoch_of_the_whole_team_is_looked_into_gone_back_to_and_forked(rig, 
     assert team.histories() == said
     assert answered(rig) == dict.fromkeys(MAKER, 1)
     assert rig.model_calls("cut") + rig.tool_calls("cut") == {"note #0": 1}
+
+    # This one begins in the middle of the turns, and may ask the model.
+    rig.kill(*fork.members.values())
+    live = Team(rig, stack, "live", "turn")
+    team.says("epoch", "fork", "middle", "--into", str(live.cluster.folder), "--do-repeatable")
+    live.begin()
+    block_until(lambda: live.runs() and len(live.histories()["desk/ann"]) == len(said["desk/ann"]), "the turns end")
+    assert live.client.call("desk/ann", "And now?") == live.histories()["desk/ann"][-1].text
+    assert answered(rig)["And now? #0"] == 1
+    assert team.histories() == said

@@ -333,6 +333,7 @@ def restore(
 )
 @click.option("--from-store", metavar="STORE", help="The original's store, if neither --dir nor CLEANCUT_DIR names it.")
 @click.option("--from-cluster", metavar="NAME", help="Its name there; not needed where the store holds only one.")
+@click.option("--do-repeatable", is_flag=True, help="Do steps with repeatable=True for real, such as a model's calls.")
 @looks_at_cluster
 def fork(
     session: Session,
@@ -344,6 +345,7 @@ def fork(
     into: Path | None,
     from_store: str | None,
     from_cluster: str | None,
+    do_repeatable: bool,
 ) -> None:
     """Make an epoch the beginning of another cluster, with its own name, secret and incarnations.
 
@@ -360,7 +362,7 @@ def fork(
     from coordinator.cli.commands import fork as forking
 
     place = forking.place_of(cluster, store, fork_secret_file, into)
-    forking.fork(session, number, place, from_store=from_store, from_cluster=from_cluster)
+    forking.fork(session, number, place, from_store=from_store, from_cluster=from_cluster, do_repeatable=do_repeatable)
 
 
 @epoch.command(short_help="What an epoch waited for, in words.")

@@ -35,7 +35,13 @@ class Place(NamedTuple):
 
 
 def fork(
-    session: Session, number: int | str, place: Place, *, from_store: str | None, from_cluster: str | None
+    session: Session,
+    number: int | str,
+    place: Place,
+    *,
+    from_store: str | None,
+    from_cluster: str | None,
+    do_repeatable: bool = False,
 ) -> None:
     """Make a fork, and say what to do next.
 
@@ -45,6 +51,7 @@ def fork(
         place: Of the fork.
         from_store: The original's store; None: as the session says.
         from_cluster: Its name in there; None: as the session says, or the only one.
+        do_repeatable: The fork does `repeatable` steps.
 
     Raises:
         Failure: There is no such epoch.
@@ -67,13 +74,24 @@ def fork(
     made_secret = _secret_of(place.secret_file, session.secret_file)
     _, target, keys, identity = open_target(place, encrypt=getattr(source, "encrypted", False))
     with holding(session, source, epoch, "fork"):
-        report = make_fork(source, epoch, source_keys, target, name, keys, identity=identity, progress=_bar(session))
+        report = make_fork(
+            source,
+            epoch,
+            source_keys,
+            target,
+            name,
+            keys,
+            identity=identity,
+            do_repeatable=do_repeatable,
+            progress=_bar(session),
+        )
     document: dict[str, Any] = {
         "cluster": str(name),
         "epoch": epoch,
         "manifest": report.fork.manifest,
         "origin": {"cluster": report.fork.origin_cluster, "manifest": report.fork.origin_manifest},
         "dry_run": report.fork.dry_run,
+        **({"do_repeatable": True} if do_repeatable else {}),
         "store": place.store,
         "secret_file": str(place.secret_file),
         "secret_made": made_secret,
@@ -89,7 +107,8 @@ def fork(
         f"{report.copied} objects copied ({size(report.bytes)})"
         + (f", {report.present} were there already" if report.present else "")
     )
-    say("dry-run: its participants do no effect and write to no sink; the original is untouched")
+    steps = "only repeatable steps," if do_repeatable else "no effect"
+    say(f"dry-run: its participants do {steps} and write to no sink; the original is untouched")
     note(f"the fork's secret is {place.secret_file}" + (" (new)" if made_secret else ""))
     note(
         f"check it: cleancut epoch verify {epoch} --store {place.store} --cluster {name} --secret-file {place.secret_file}"

@@ -130,6 +130,7 @@ def dry_run_backend(
     identity: Callable[[], ClusterIdentity],
     origin: str,
     origin_identity: ClusterIdentity,
+    do_repeatable: bool = False,
     original: Path | None = None,
 ) -> EffectBackend:
     """The effect ledger for a participant of a fork in dry-run. The original cluster's ledger is only read.
@@ -142,6 +143,7 @@ def dry_run_backend(
         identity: As for `make_backend`.
         origin: Name of the original cluster.
         origin_identity: Identity of the original cluster.
+        do_repeatable: As for `DryRunEffects`.
         original: This participant's folder in the original cluster. It has the original's effect ledger, if it ran on
             this computer.
 
@@ -160,12 +162,13 @@ def dry_run_backend(
             origin=origin,
             identity=origin_identity,
             known=RedisEffects(effects, cluster=origin, identity=lambda: origin_identity),
+            do_repeatable=do_repeatable,
         )
     own = make_backend("", folder, cluster=cluster, participant=participant) or MemoryEffects()
     known: KnownEffects | None = None if isinstance(effects, str) else effects
     if known is None and original is not None:
         known = FolderEffects(original)
-    return DryRunEffects(own, origin=origin, identity=origin_identity, known=known)
+    return DryRunEffects(own, origin=origin, identity=origin_identity, known=known, do_repeatable=do_repeatable)
 
 
 class FolderEffects:

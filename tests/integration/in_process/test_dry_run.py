@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, ClassVar
 import msgspec
 import pytest
 
-from participant import Agent, Context, handler, value
+from participant import Agent, Backoff, Context, Retry, handler, value
 from participant.effects.backend import MemoryEffects
 from participant.effects.entries import Entry, Kind, State, effect_token
 from participant.logs.inputs import process_message_id
@@ -182,3 +182,36 @@ async def test_a_store_whose_fork_document_is_wrong_is_not_used(tmp_path: Path) 
     async with Fleet("memory", tmp_path, store=broken) as fleet:
         with pytest.raises(ObjectCorrupt, match=r"fork\.json"):
             await fleet.join("p1", Teller("main"))
+
+
+@pytest.mark.parametrize("do_repeatable", [False, True])
+async def test_a_fork_may_do_repeatable_steps_and_never_does_others(tmp_path: Path, do_repeatable: bool) -> None:
+    done, refused = [], []
+
+    async def act(what: str) -> None:
+        done.append(what)
+        if done == ["repeatable"]:
+            raise ConnectionError("the step is tried again")
+
+    class Asker(Agent, kind="asker"):
+        @handler
+        async def on_charge(self, ctx: Context, charge: Charge) -> None:
+            retry = Retry(attempts=2, backoff=Backoff(first=0))
+            for what, how in {
+                "repeatable": {"repeatable": True, "retry": retry},
+                "idempotent": {"idempotent": True},
+                "plain": {},
+            }.items():
+                try:
+                    await ctx.step(act, what, **how)
+                except DryRun:
+                    refused.append(what)
+
+    store = fork_store(do_repeatable=True) if do_repeatable else fork_store()
+    async with Fleet("memory", tmp_path, store=store) as fleet:
+        one = await fleet.join("p1", Asker("main"), local=str(tmp_path / "local"))
+        await one.wait_member()
+        await one.ingest("asker/main", Charge(5))
+        await until(lambda: "plain" in refused)
+    assert done == ["repeatable", "repeatable"] * do_repeatable
+    assert refused == ["repeatable"] * (not do_repeatable) + ["idempotent", "plain"]
