@@ -26,9 +26,11 @@ from cleancut.adapters import (
     in_turn,
     model_step,
     refusal,
+    tool_failure,
     tool_step,
     tried_with,
 )
+from cleancut.adapters.conversation import KeepsCalls
 from cleancut.adapters.turns import awaited
 from cleancut.adapters.values import Changes
 from participant import Agent, Context, Rejected, current, handler, keyed, value
@@ -45,6 +47,7 @@ with tried_with(**_TRIED):
         RunContext,
         ToolCallPart,
         ToolOutput,
+        capture_run_messages,
         exceptions,
         messages,
     )
@@ -353,7 +356,7 @@ def kind(
         raise TypeError(f"kind {name}: the agent has the capability Cleancut, so give {min(settings)}= to that")
     run["capabilities"] = [*run.get("capabilities", ()), *([] if own else [Cleancut(**settings)])]
 
-    class Conversation(Agent, kind=name):
+    class Conversation(KeepsCalls, kind=name):
         lines = value(list[Line], default=[])
         messages = value(list[str], default=[])
         """What the model gets, as pydantic-ai writes it. A history processor may have shortened it."""
@@ -362,6 +365,7 @@ def kind(
 
         @handler
         async def on_say(self, ctx: Context, say: Say) -> Any:
+            self.reject_again(ctx)
             made = deps(ctx) if inspect.isroutine(deps) or isinstance(deps, partial) else deps
             made = await made if inspect.iscoroutine(made) else made
             _SHARED.set(deps)
@@ -369,29 +373,34 @@ def kind(
             Changes.apply(dict(self.changed.items()), private)
             watch = Changes(private)
             past = [message for each in self.messages for message in ModelMessagesTypeAdapter.validate_json(each)]
+            so_far: list[Any] = []
             try:
-                result = await agent.run(say.text, message_history=past, deps=made, **run)
+                with capture_run_messages() as so_far:
+                    result = await agent.run(say.text, message_history=past, deps=made, **run)
             except asyncio.CancelledError as error:
                 # What tools have done stays done, so the model must know of it at the next message.
                 if ctx.cancelled and (stopped := exceptions.RunCancelled.from_cancellation(error)):
-                    self._keep(stopped, watch)
+                    self._keep(stopped.all_messages(), stopped.new_messages(), watch)
                     await ctx.commit()
                 raise
             except _LASTING as error:
                 raise Rejected(f"{type(error).__name__}: {error}") from error
-            self._keep(result, watch)
+            except Exception as error:
+                if (failed := tool_failure(error)) is None:
+                    raise
+                self._keep(so_far, [each for each in so_far if each.run_id == so_far[-1].run_id], watch)
+                await self.commit_and_reject(ctx, failed)
+            self._keep(result.all_messages(), result.new_messages(), watch)
             return result.output
 
         @handler(read_only=True)
         def on_history(self, ctx: Context, history: History) -> list[Line]:
             return self.lines
 
-        def _keep(self, result: Any, watch: Changes) -> None:
+        def _keep(self, whole: Sequence[Any], new: Sequence[Any], watch: Changes) -> None:
             self.changed.update(watch.found())
-            self.messages = [
-                ModelMessagesTypeAdapter.dump_json([message]).decode() for message in result.all_messages()
-            ]
-            self.lines.extend(line for message in result.new_messages() for line in _lines(message.parts))
+            self.messages = [ModelMessagesTypeAdapter.dump_json([message]).decode() for message in whole]
+            self.lines.extend(line for message in new for line in _lines(message.parts))
 
     # A caller that has imported this class finds the classes of typed outputs here.
     Conversation.on_say.__annotations__["return"] = _returned(run.get("output_type") or agent.output_type)

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
         approved as approved,
         as_tool as as_tool,
         once as once,
+        tool_failure as tool_failure,
         tool_step as tool_step,
         tool_step_blocking as tool_step_blocking,
     )
@@ -46,6 +47,7 @@ else:
                 "approved",
                 "as_tool",
                 "once",
+                "tool_failure",
                 "tool_step",
                 "tool_step_blocking",
             ),

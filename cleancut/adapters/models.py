@@ -22,7 +22,8 @@ _BROKEN: Final = frozenset({"OSError", "TransportError", "APIConnectionError", "
 """Classes of Python, httpx, the models' clients and aiohttp. They are known by name, so none has to be imported."""
 
 
-def _with_causes(error: BaseException | None) -> Iterator[BaseException]:
+def with_causes(error: BaseException | None) -> Iterator[BaseException]:
+    """The error, and those that frameworks have wrapped in it."""
     for _ in range(_CAUSES_MAX):
         if error is None:
             return
@@ -32,7 +33,7 @@ def _with_causes(error: BaseException | None) -> Iterator[BaseException]:
 
 def _status(error: BaseException) -> int:
     """The HTTP status behind the error of any client; 0: there is none."""
-    holders = (holder for each in _with_causes(error) for holder in (each, getattr(each, "response", None)))
+    holders = (holder for each in with_causes(error) for holder in (each, getattr(each, "response", None)))
     found = (getattr(holder, name, None) for holder in holders for name in ("status_code", "status"))
     return next((each for each in found if isinstance(each, int) and 400 <= each < 600), 0)
 
@@ -67,7 +68,7 @@ class _Request(Work):
         except Exception as error:
             if (refused := refusal(error)) is not None:
                 raise refused from error
-            classes = {cls.__name__ for each in _with_causes(error) for cls in type(each).__mro__}
+            classes = {cls.__name__ for each in with_causes(error) for cls in type(each).__mro__}
             if not _status(error) and not classes & _BROKEN:
                 msgspec.structs.force_setattr(self.retry, "attempts", 1)
             raise

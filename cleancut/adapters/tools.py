@@ -6,19 +6,25 @@ from __future__ import annotations
 
 import functools
 import inspect
+import logging
 import re
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, Final, Literal, TypeAlias, TypeVar, cast, get_args, overload
 
 import msgspec
 
 from cleancut.adapters.messages import Say
+from cleancut.adapters.models import with_causes
 from cleancut.adapters.turns import Work, awaited, in_turn
-from participant import CallFailed, CallTimeout, Codec, Rejected, current
+from participant import CallFailed, CallTimeout, Codec, NotDone, Rejected, current
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
 from protocol import LocalProtocolError
+from protocol.errors import describe
 from protocol.ids import agent_id
+
+log = logging.getLogger("cleancut.adapters")
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -29,6 +35,7 @@ the model gets `UNKNOWN` as the result. ``repeat``: the call is made again. Only
 and ask questions, and only such a tool is stopped when its turn is cancelled."""
 UNKNOWN: Final = "The call was interrupted. It may or may not have taken effect: check before you repeat it."
 """What the model is told of a tool call that was cut off."""
+_RAISED_BY: Final = "raised by the tool "
 _MADE_OF_STEPS: Final = "__cleancut_made_of_steps__"
 
 
@@ -69,6 +76,34 @@ def _settings(name: str, cut_off: CutOff, unknown: object, codec: Codec | None) 
     return {"name": f"tool {ascii(name)[1:-1][:100]}", "codec": codec, **rules[_checked(cut_off)]}
 
 
+@contextmanager
+def _noting_errors(name: str, cut_off: CutOff) -> Iterator[None]:
+    try:
+        yield
+    except (NotDone, Rejected):
+        raise
+    except Exception as error:
+        if cut_off == "doubt":
+            error.add_note(_RAISED_BY + name)
+        raise
+
+
+def tool_failure(error: BaseException) -> Rejected | None:
+    """What to raise if the framework's run has ended with the error of a tool under the rule ``doubt``. It has ``tool``.
+
+    A further attempt could not call that tool again. It would wait for a person, and hold up the whole conversation.
+    """
+    for each in with_causes(error):
+        for note in getattr(each, "__notes__", ()):
+            if note.startswith(_RAISED_BY):
+                tool = note.removeprefix(_RAISED_BY)
+                log.warning(
+                    "agent %s: tool %a has failed, so the message is rejected", current().self_id, tool, exc_info=each
+                )
+                return Rejected(f"tool {tool} has failed with {describe(each)}", tool=tool)
+    return None
+
+
 async def tool_step(
     name: str,
     call_id: str,
@@ -91,7 +126,7 @@ async def tool_step(
         codec: For a result that cannot be saved as it is.
     """
     ctx, settings = current(), _settings(name, cut_off, unknown, codec)
-    with ctx.lane(call_id):
+    with ctx.lane(call_id), _noting_errors(name, cut_off):
         return cast("T", await awaited(ctx.step, Work(run).awaiting, arguments, call_id, **settings))
 
 
@@ -107,7 +142,7 @@ def tool_step_blocking(
 ) -> T:
     """`tool_step` for a thread and a plain function."""
     ctx, settings = current().blocking, _settings(name, cut_off, unknown, codec)
-    with ctx.lane(call_id):
+    with ctx.lane(call_id), _noting_errors(name, cut_off):
         return cast("T", ctx.step(Work(run).blocking, arguments, call_id, **settings))
 
 

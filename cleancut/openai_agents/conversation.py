@@ -13,7 +13,8 @@ from typing import Any, Final, Union, cast
 
 import agents
 
-from cleancut.adapters import CutOff, History, Line, Say, ToolRules, approved, in_turn
+from cleancut.adapters import CutOff, History, Line, Say, ToolRules, approved, in_turn, tool_failure
+from cleancut.adapters.conversation import KeepsCalls
 from cleancut.adapters.values import Changes
 from cleancut.openai_agents.steps import RUN, Run, check_tools
 from participant import Agent, Context, Rejected, current, handler, keyed, value
@@ -167,7 +168,7 @@ def kind(
     if twice := [each for each in names if names.count(each) > 1]:
         raise agents.UserError(f"two agents are called {twice[0]!r}, so the next message could go to the wrong one")
 
-    class Conversation(Agent, kind=name):
+    class Conversation(KeepsCalls, kind=name):
         lines = value(list[Line], default=[])
         items = value(list[dict[str, Any]], default=[])
         """What the model gets. A handoff's filter may leave out what `lines` has."""
@@ -177,6 +178,7 @@ def kind(
 
         @handler
         async def on_say(self, ctx: Context, say: Say) -> Any:
+            self.reject_again(ctx)
             speaker, durable, settings = self._speaker(), Run(rules), dict(options)
             if speaker is not agent and agent.input_guardrails:
                 # The runner asks only the guardrails of the agent that it starts with.
@@ -190,6 +192,10 @@ def kind(
             try:
                 result = await _finish(speaker, [*self.items, said], durable, settings, stream=stream)
             except agents.AgentsException as error:
+                if (failed := tool_failure(error)) is not None:
+                    self.changed.update(watch.found())
+                    self._keep_calls(say.text, durable)
+                    await self.commit_and_reject(ctx, failed)
                 if (rejection := _rejection(error)) is None:
                     raise
                 raise rejection from error
@@ -220,7 +226,7 @@ def kind(
             return found or agent
 
         def _keep_calls(self, text: str, durable: Run) -> None:
-            """The stop button does not undo what tools have done, so the model must go on knowing of it."""
+            """Neither the stop button nor an error undoes what tools have done, so the model must go on knowing of it."""
             self.items.append({"role": "user", "content": text})
             self.lines.append(Line("user", text))
             for call_id, (call, result) in durable.calls.items():
