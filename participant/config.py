@@ -76,7 +76,8 @@ class ParticipantConfig:
     participants may share it. Without one, outside input is lost when the work that it caused is rolled back."""
     durability: str = "epoch"
     """What a crash costs. ``epoch``: everybody goes back to the newest epoch. ``turn``: this participant continues from the log of its
-    turns, for which it needs `local`, and the others notice nothing. The same as the cluster's policy says."""
+    turns, for which it needs `local`, and the others notice nothing. Without it: the cluster's, which the participant asks
+    the coordinators for when it starts."""
     effects: str | EffectBackend = field(default="", repr=False)
     """Where steps and questions are recorded: ``redis://[user:password@]host:port`` (``rediss://``), or without it a log in `local`.
     Redis is for agents that go to other participants: with a log of its own, a participant does not know what an agent has done

@@ -33,12 +33,12 @@ class Team:
         self.environment["CLEANCUT_DIR"] = str(folder)
         with socket.create_server(("127.0.0.1", 0)) as raft, socket.create_server(("127.0.0.1", 0)) as http:
             self.port = http.getsockname()[1]
-            self.cleancut("keys", "init", folder, "--coordinators", f"c1=127.0.0.1:{raft.getsockname()[1]}:{self.port}")
+            coordinator = f"c1=127.0.0.1:{raft.getsockname()[1]}:{self.port}"
+            self.cleancut("keys", "init", folder, "--durability", "turn", "--coordinators", coordinator)
             self.token = self.cleancut("keys", "token", "operator")
         self.start("coordinator", *CLEANCUT, "coordinator", "--config", folder / "c1.toml")
         self.until("the coordinator is ready", lambda: "ready at" in self.log("coordinator"))
         self.host(*TEAM)
-        self.cleancut("policy", "set", "--interval", "1s")
 
     def cleancut(self, *words: str | Path) -> str:
         return subprocess.check_output([*CLEANCUT, *words], env=self.environment, text=True).strip()

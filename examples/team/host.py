@@ -26,5 +26,7 @@ if __name__ == "__main__":
     parser.add_argument("kind", choices=TEAM)
     kind = parser.parse_args().kind
     if not settings.FOLDER.exists():
-        parser.error(f"first: cleancut keys init {settings.FOLDER} --coordinators c1=127.0.0.1:7500:7400")
+        parser.error(
+            f"first: cleancut keys init {settings.FOLDER} --durability turn --coordinators c1=127.0.0.1:7500:7400"
+        )
     asyncio.run(main(kind))

@@ -8,6 +8,7 @@ import os
 import secrets
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing, nullcontext
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, Never, Self, TypeVar, overload
@@ -26,6 +27,7 @@ from participant.runtime.base.clock import Clock
 from participant.runtime.base.plain_log import keep_logs_plain
 from participant.runtime.build import open_resources
 from participant.runtime.control.connection import Control
+from participant.runtime.control.durability import clusters_durability
 from participant.runtime.disk.folder import LocalFolder
 from participant.runtime.disk.processes import NOTED
 from participant.runtime.driver import Driver
@@ -111,7 +113,8 @@ class Participant:
         local: Folder on this machine's own disk for what a participant must remember over restarts: its logs of input,
             steps and turns.
         durability: What a crash costs. ``epoch``: everybody goes back to the newest epoch. ``turn``: this participant
-            continues from the log of its turns, for which it needs `local`, and the others notice nothing.
+            continues from the log of its turns, for which it needs `local`, and the others notice nothing. Without
+            it: the cluster's, which the participant asks the coordinators for when it starts.
         effects: Where steps and questions are recorded: ``redis://[user:password@]host:port`` (``rediss://``), or
             without it a log in `local`.
         settled_ledgers: Effect ledgers of lost disks and former hosts that need not be asked for any more, by the names
@@ -235,6 +238,7 @@ class Participant:
         if port is not None and not (self._open_folder is not None and self._open_folder.alone):
             raise ConfigError("http", "is for a program that runs alone; in a cluster the coordinators offer the API")
         self.config = ParticipantConfig(**settings | {"durability": settings["durability"] or "epoch"})
+        self._names_durability = bool(durability)
         self.id: ParticipantId = self.config.participant_id
         self._program = Program(
             agents,
@@ -312,6 +316,9 @@ class Participant:
             identity=lambda: self._running().core.cluster_identity(),  # noqa: PLW0108 - made below
         )
         resources = await start_with_room(asyncio.sleep, opening, self._given_up)
+        if not self._names_durability and self._is_real:
+            told = await clusters_durability(self.config, resources, self._given_up)
+            self.config = self.config if told == self.config.durability else replace(self.config, durability=told)
         self._driver = Driver(
             self.config,
             self._program,

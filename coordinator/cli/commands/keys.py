@@ -78,6 +78,11 @@ keys.add_command(add_coordinator)
     help="Who may use the store's folder: this user, or also the folder's group.",
 )
 @click.option(
+    "--durability",
+    type=click.Choice(["epoch", "turn"]),
+    help="What a crash costs. With turn, a crashed participant goes on from its log, and replies need no epoch [epoch].",
+)
+@click.option(
     "--https/--http",
     "https",
     default=None,
@@ -92,6 +97,7 @@ def init(
     name: str,
     store: str,
     store_mode: str,
+    durability: str | None,
     https: bool | None,
     as_json: bool,
 ) -> None:
@@ -103,7 +109,7 @@ def init(
 
     \b
     One coordinator, to try it:
-      cleancut keys init ./shop --coordinators c1=127.0.0.1:7500:7400
+      cleancut keys init ./shop --durability turn --coordinators c1=127.0.0.1:7500:7400
     Three on one machine:
       cleancut keys init ./shop --cluster shop --coordinators \\
         c1=127.0.0.1:7501:7401,c2=127.0.0.1:7502:7402,c3=127.0.0.1:7503:7403
@@ -116,6 +122,8 @@ def init(
 
     context = click.get_current_context()
     growth = None
+    if source is not None and durability:
+        raise click.UsageError("with --from the cluster keeps the folder's durability: leave --durability out")
     if source is not None:
         from coordinator.runtime.embedded.growth import Growth
 
@@ -142,8 +150,10 @@ def init(
         "secret_file": SECRET_NAME,
         "store": store,
         **({"ca": f"{TLS_NAME}/ca.pem"} if tls else {}),
+        **({"durability": durability} if durability else {}),
         **({} if growth is None else growth.description),
     }
+    policy = f'\n[policy]\ndurability = "{durability}"\n' if durability else ""
     # All files or none: half of them would be in the way of a second attempt.
     folder.parent.mkdir(parents=True, exist_ok=True)
     building = Path(tempfile.mkdtemp(prefix=f".{folder.name}.", dir=folder.parent))
@@ -159,7 +169,7 @@ def init(
                 cluster=cluster,
             )
         for each in sorted(peers):
-            _write(building / f"{each}.toml", settings_text(each, cluster, store, peers, https=tls))
+            _write(building / f"{each}.toml", settings_text(each, cluster, store, peers, https=tls) + policy)
         _write(building / DESCRIPTION_NAME, json.dumps(description, indent=2) + "\n")
         if ":" not in store:
             (building / store).mkdir(mode=0o700, parents=True, exist_ok=True)

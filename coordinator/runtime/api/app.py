@@ -350,6 +350,14 @@ def build_app(service: RunningCoordinator) -> web.Application:
         response.headers.setdefault(LEADER, "1" if service.leads else "0")
         response.headers.setdefault("X-Content-Type-Options", "nosniff")
 
+    async def serve_participant(request: web.Request) -> web.StreamResponse:
+        """The control connection, or only the durability for a participant that has yet to start."""
+        if request.query.get("only") != "durability":
+            return await service.driver.hub.serve(request)
+        policy = service.ledger.state.policy if service.caught_up else None
+        told = "unknown" if policy is None else policy.durability
+        return web.Response(status=204, headers={"Cleancut-Durability": told, "Cache-Control": "no-store"})
+
     hosts = {service.config.http.host, *service.config.hosts}
     hosts |= {service.config.member(name).http.host for name in service.config.members}
     service.access = AccessCounts()
@@ -377,7 +385,7 @@ def build_app(service: RunningCoordinator) -> web.Application:
     app.router.add_get("/v1/policy", api.policy)
     app.router.add_get("/v1/doctor", api.doctor)
     app.router.add_get("/v1/events", api.events)
-    app.router.add_get("/v1/participant", service.driver.hub.serve)
+    app.router.add_get("/v1/participant", serve_participant)
     add_watchdog_route(app, service)
     app.router.add_post("/v1/store/gc", StoreCollection(service).collect)
     add_stored_routes(app, service, reader)

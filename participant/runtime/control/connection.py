@@ -469,6 +469,9 @@ class ControlClient:
                 raise ConnectionRefusedError(answer.sentence)
             case "wrong-version" if WAY_OUT not in answer.sentence:  # a coordinator of version 1 names no way out
                 raise Refused(answer.code, f"this participant speaks {answer.sentence}: {WAY_OUT}")
+            case "durability":
+                way = "give it local= and no durability, and start it while a coordinator runs; or name the cluster's"
+                raise Refused(answer.code, f"{answer.sentence}: {way}")
             case "fenced":
                 raise FencedError(answer.sentence)
             case "id-taken":

@@ -10,6 +10,7 @@ from cryptography import x509
 from cryptography.x509.oid import NameOID
 
 from coordinator.config import load_config
+from participant import Participant
 from protocol.ids import participant_id
 from protocol.keys import ClusterKeys, read_secret
 from tests.unit.coordinator.cli.fake_api import Cli
@@ -32,6 +33,13 @@ def test_every_coordinator_can_start_from_what_was_made(cli: Cli, tmp_path: Path
         assert config.tls.key.is_file()
         ClusterKeys.from_secret(read_secret(config.secret_file))
         assert Path(config.store) == folder / "store"
+
+
+@pytest.mark.parametrize(("options", "durability"), [((), "epoch"), (("--durability", "turn"), "turn")])
+def test_coordinators_and_participants_get_the_same_durability(cli: Cli, tmp_path: Path, options, durability) -> None:
+    assert cli("keys", "init", tmp_path / "k", "--coordinators", THREE, *options).code == 0
+    assert load_config(tmp_path / "k" / "c2.toml").policy.durability == durability
+    assert Participant(folder=tmp_path / "k").config.durability == durability
 
 
 def test_certificates_carry_the_coordinators_id_and_hosts(cli: Cli, tmp_path: Path) -> None:

@@ -1,0 +1,57 @@
+"""A participant that names no durability takes its cluster's."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import socket
+
+import pytest
+
+from participant import Participant
+from protocol.errors import Refused
+from tests.integration.in_process.test_calls import Price, Pricer, Quote
+from tests.operator_world import shop
+from tests.waiting import until
+
+
+@pytest.fixture(autouse=True)
+def patient(monkeypatch):
+    """On a busy machine, a coordinator may take long to answer."""
+    monkeypatch.setattr("participant.runtime.control.durability.CONNECT_SECONDS", 60)
+
+
+async def test_it_goes_on_from_its_log_also_if_it_starts_again_before_the_coordinator(tmp_path, caplog):
+    async with shop(tmp_path, durability="turn", kind="manual", recovery="auto") as world:
+        one = await world.join("one", Pricer("main"))
+        assert (one.config.durability, await one.call("pricer/main", Price("a"))) == ("turn", Quote("a", 1))
+        await world.crash("one")
+        await world.made.c1.end(signal.SIGKILL)
+        joining = asyncio.ensure_future(world.join("one", Pricer("main")))
+        await until(lambda: "one has a log of turns, and waits" in caplog.text, "it says what it waits for")
+        await world.made.c1.start()
+        one = await joining
+        assert await one.call("pricer/main", Price("b")) == Quote("b", 2)
+
+
+async def test_it_follows_a_change_of_the_policy_and_a_named_durability_is_never_replaced(tmp_path):
+    async with shop(tmp_path, durability="turn") as world:
+        await world.made.leader()
+        with pytest.raises(Refused, match="started with durability 'epoch', the cluster's is 'turn'"):
+            await world.join("named", durability="epoch")
+        with pytest.raises(Refused, match="give it local="):
+            await world.join("diskless", local=None)
+        for name in ("named", "diskless"):
+            with pytest.raises(Refused):
+                await world.stacks.pop(name).aclose()
+        assert (await world.call("PUT", "/v1/policy", {"durability": "epoch"}))[0] == 200
+        assert (await world.join("one", Pricer("main"))).config.durability == "epoch"
+
+
+async def test_without_a_log_of_turns_it_does_not_wait_for_coordinators(tmp_path):
+    with socket.socket() as nobody:
+        nobody.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{nobody.getsockname()[1]}"
+        place = {"cluster": "shop", "coordinators": [address], "store": str(tmp_path), "secret": bytes(range(32))}
+        async with Participant(id="early", local=str(tmp_path / "local"), **place) as early:
+            assert (early.config.durability, early.session) == ("epoch", 0)
