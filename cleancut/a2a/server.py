@@ -48,7 +48,7 @@ _NAME_MAX: Final = 190
 _LOOK_SECONDS: Final = (0.05, 1.0)
 """Who waits for a task looks for its question after pauses that grow from the first to the second."""
 _LOOKS_PER_SECOND: Final = 50
-"""Of all who wait in this process. A participant answers only 200 requests a second."""
+"""Of all who wait in this process. Each look is a request to the leading coordinator."""
 _RESTART_SECONDS: Final = 30
 _WORDS: Final = {"yes": True, "no": False, "true": True, "false": False}
 _listening: set[asyncio.Task[None]] = set()
