@@ -18,7 +18,7 @@ from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMe
 from langchain_core.runnables import RunnableConfig
 from langgraph._internal._config import merge_configs
 from langgraph._internal._constants import CONFIG_KEY_CHECKPOINTER
-from langgraph.channels import DeltaChannel
+from langgraph.channels import DeltaChannel, UntrackedValue
 from langgraph.constants import TAG_NOSTREAM
 from langgraph.errors import EmptyInputError, GraphRecursionError, InvalidUpdateError
 from langgraph.pregel import Pregel
@@ -26,9 +26,9 @@ from langgraph.store.memory import InMemoryStore
 
 from cleancut.adapters import UNKNOWN, CutOff, History, Line, Say, ToolRules, tried_with
 from cleancut.langgraph.saver import Local
-from cleancut.langgraph.steps import RUNNING, Running, install, plain
+from cleancut.langgraph.steps import RUNNING, Running, as_json, install, plain
 from cleancut.langgraph.threads import Key, Saved, Thread, Write
-from cleancut.langgraph.values import reach, ref_of
+from cleancut.langgraph.values import Values, ref_of
 from participant import Agent, Context, Rejected, current, handler, keyed, message, value
 
 log = logging.getLogger("cleancut.langgraph")
@@ -75,7 +75,7 @@ class _Words(BaseCallbackHandler):
 
 
 def _messages(items: Any) -> Iterator[BaseMessage]:
-    for item in items if isinstance(items, list) else ():
+    for item in items:
         if isinstance(item, BaseMessage):
             yield item
             continue
@@ -100,14 +100,18 @@ class _Commits(Local):
         super().__init__(serde, Thread(agent.checkpoints, agent.writes, agent.blobs))
         self.serde = agent.graph._apply_checkpointer_allowlist(self).serde  # type: ignore[union-attr]  # noqa: SLF001
         self.agent, self.ctx, self.run = agent, ctx, Running(agent.graph, self.serde, ToolRules(agent.cut_off))
+        self.run.blobs = self.known(agent.id.partition("/")[2])
+
+    def tidy(self, *also: Key) -> None:
+        """Delete all checkpoints but the newest and these."""
+        self.run.blobs.clear()
+        self.run.blobs.update(self.thread.keep_only({*self.thread.newest(), *(self.thread.checkpoints.keys() & also)}))
 
     def begin_superstep(self) -> None:
-        refs = [pair for key in self.thread.newest() for pair in sorted(self.thread.checkpoints[key].values.items())]
-        self.run.state = ref_of(msgspec.msgpack.encode([self.agent.runs_digest, refs])).hex()
-        known = self.known(self.agent.id.partition("/")[2])
-        self.run.blobs, _ = reach((ref for _, ref in refs), known or self.thread.blobs)
-        known.clear()
-        known.update(self.run.blobs)
+        self.run.refs = dict(
+            pair for key in self.thread.newest() for pair in self.thread.checkpoints[key].values.items()
+        )
+        self.run.state = ref_of(msgspec.msgpack.encode([self.agent.runs_digest, sorted(self.run.refs.items())])).hex()
 
     async def aput_writes(self, config: RunnableConfig, writes: Any, task_id: str, task_path: str = "") -> None:
         if deltas := [each for each in writes if isinstance(self.agent.graph.channels.get(each[0]), DeltaChannel)]:
@@ -116,33 +120,42 @@ class _Commits(Local):
     async def aput(self, config: RunnableConfig, checkpoint: Any, metadata: Any, new_versions: Any) -> RunnableConfig:
         saved = await super().aput(config, checkpoint, metadata, new_versions)
         if metadata["source"] != "input":  # the first superstep does not wait for that one
+            before = self._said()
             self.begin_superstep()
+            self._show(len(before) if before == self._said()[: len(before)] else 0)
             if self.ctx.committed % _PRUNE_EVERY == _PRUNE_EVERY - 1:
-                self.thread.keep_only(self.thread.newest())
-            self._show()
+                self.tidy()
             await self.ctx.commit()
         return saved
 
-    def _show(self) -> None:
-        agent, channels, lines = self.agent, self.run.channels, []
-        calls: dict[str, str] = {}
-        state = {name: channels[name].get() for name in agent.graph.stream_channels_list if name in channels and channels[name].is_available()}  # fmt: skip
-        for each in _messages(state.pop("messages", None) or state.get("__root__")):
-            text = each.content if isinstance(each.content, str) else str(each.text)
+    def _said(self) -> list[bytes]:
+        return Values(self.serde, self.run.blobs).items(self.run.refs.get("messages", b"v"))
+
+    def _show(self, same: int) -> None:
+        """`same`: so many messages are as they were when this was called last."""
+        agent, names = self.agent, self.agent.graph.stream_channels_list
+        saved = {name: each for name, each in self.run.channels.items() if not isinstance(each, UntrackedValue)}
+        state = {name: each.get() for name, each in saved.items() if name in names and each.is_available()}
+        messages = state.pop("messages", None) or state.get("__root__")
+        calls, lines = dict(agent.open_calls) if same else {}, []
+        for each in _messages(messages[same:] if isinstance(messages, list) else ()):
             if isinstance(each, ToolMessage):
-                lines.append(Line("result", text, each.name or calls.get(each.tool_call_id, "")))
-                calls.pop(each.tool_call_id, None)
-            elif isinstance(each, AIMessage):
-                lines += [Line("assistant", text)] if text else []
-                lines += [Line("call", msgspec.json.encode(c["args"], enc_hook=repr).decode(), c["name"]) for c in each.tool_calls]  # fmt: skip
-                calls = {call["id"]: call["name"] for call in each.tool_calls if call["id"]}
+                lines.append(Line("result", str(each.text), calls.pop(each.tool_call_id, "") or each.name or ""))
             elif isinstance(each, HumanMessage):
-                lines.append(Line("user", text))
+                lines.append(Line("user", str(each.text)))
                 calls = {}
-        same = next((at for at, (old, new) in enumerate(zip(agent.lines, lines, strict=False)) if old != new), None)
-        same = min(len(agent.lines), len(lines)) if same is None else same
-        agent.lines[same:] = lines[same:]
+            elif isinstance(each, AIMessage):
+                lines += [Line("assistant", str(each.text))] if each.text else []
+                lines += [Line("call", as_json(call["args"]), call["name"]) for call in each.tool_calls]
+                calls = {call["id"] or "": call["name"] for call in each.tool_calls}
+        _put_lines(agent, len(agent.lines) if same else 0, lines)
         agent.open_calls, agent.shown = calls, {name: _SHORT.repr(each) for name, each in state.items()}
+
+
+def _put_lines(agent: GraphAgent, start: int, lines: list[Line]) -> None:
+    for number in range(start + len(lines), len(agent.lines)):
+        del agent.lines[number]
+    agent.lines.update({number: line for number, line in enumerate(lines, start) if agent.lines.get(number) != line})
 
 
 class GraphAgent(Agent):
@@ -152,9 +165,6 @@ class GraphAgent(Agent):
     cut_off: ClassVar[CutOff | Mapping[str, CutOff]] = "doubt"
     _app: ClassVar[Pregel[Any, Any, Any, Any]]
 
-    lines = value(list[Line], default=[])
-    """This and the next are for people: the graph's ``messages``, and its other values in short."""
-    shown = value(dict[str, str], default={})
     open_calls = value(dict[str, str], default={})
     """Tool calls without a result at the conversation's end: id and name."""
     begun = value(Begun | None, default=None)
@@ -162,6 +172,9 @@ class GraphAgent(Agent):
     checkpoints = keyed(tuple[str, str], Saved)
     writes = keyed(tuple[str, str, str, int], Write)
     blobs = keyed(bytes, bytes)
+    shown = value(dict[str, str], default={})
+    """For people: the graph's values in short, and next its ``messages``. They come last, where a listing ends."""
+    lines = keyed(int, Line)
 
     def __init_subclass__(cls, **settings: Any) -> None:
         super().__init_subclass__(**settings)
@@ -200,10 +213,11 @@ class GraphAgent(Agent):
         if not goes_on:
             more["run_id"] = str(ctx.uuid())  # LangGraph makes the ids of the input's messages of it
             self.runs_digest = ref_of(self.runs_digest + more["run_id"].encode())
-            saver.thread.keep_only(newest := saver.thread.newest())
+            newest = saver.thread.newest()
             self.begun = Begun(ctx.message_id.hex(), ctx.committed, newest, len(self.lines), dict(self.open_calls))
         if (begun := self.begun).rejected:
             raise Rejected(begun.rejected)
+        saver.tidy(*begun.checkpoint)
         saver.begin_superstep()
         token = RUNNING.set(saver.run)
         try:
@@ -220,18 +234,15 @@ class GraphAgent(Agent):
             lasts = isinstance(error, Rejected | GraphRecursionError | InvalidUpdateError | EmptyInputError)
             if not lasts and not any(note.startswith("Before task") for note in getattr(error, "__notes__", ())):
                 raise
-            roles = {line.role for line in self.lines[begun.lines :]}
+            roles = {self.lines[number].role for number in range(begun.lines, len(self.lines))}
             unanswered = "user" in roles and not roles & {"assistant", "call"}
             if (unanswered or ctx.committed <= begun.committed + 1) and all(
                 k in self.checkpoints for k in begun.checkpoint
             ):
                 # If the input stayed in the state, all that follows it would be refused, too.
                 saver.thread.keep_only(begun.checkpoint)
-                self.lines, self.open_calls, begun.rejected = (
-                    self.lines[: begun.lines],
-                    dict(begun.open_calls),
-                    str(error),
-                )
+                _put_lines(self, begun.lines, [])
+                self.open_calls, begun.rejected = dict(begun.open_calls), str(error)
                 await ctx.commit()
             if isinstance(error, Rejected):
                 raise
@@ -244,7 +255,7 @@ class GraphAgent(Agent):
 
     @handler(read_only=True)
     def _on_history(self, ctx: Context, history: History) -> list[Line]:
-        return self.lines
+        return [self.lines[number] for number in range(len(self.lines))]
 
     @handler(read_only=True)
     async def _on_get_state(self, ctx: Context, get: GetState) -> Any:

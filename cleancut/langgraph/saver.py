@@ -79,6 +79,8 @@ class Checkpointer(base.BaseCheckpointSaver[int]):
         super().__init__(serde=serde)
         self.known: Callable[[str], dict[bytes, bytes]] = functools.lru_cache(_THREADS_CACHED)(lambda _: {})
         """The blobs that a thread is believed to have. The thread checks that."""
+        self._last: Callable[[str], list[Saved]] = functools.lru_cache(_THREADS_CACHED)(lambda _: [])
+        """The checkpoint of a thread that was read or written last."""
 
     async def ask(self, thread: str, message: Any) -> Any:
         """Give a thread a message. If `blocks` is set, do not yield."""
@@ -90,8 +92,10 @@ class Checkpointer(base.BaseCheckpointSaver[int]):
         return twin
 
     async def _add(self, thread: str, rows: Rows, new: dict[bytes, bytes], known: dict[bytes, bytes]) -> None:
-        while not await self._send(thread, rows, new):  # another worker has pruned the thread, or it was rolled back
+        if not await self._send(thread, rows, new):  # another worker has pruned the thread, or it was rolled back
             new, _ = reach(rows.refs(), ChainMap(new, known))
+            if not await self._send(thread, rows, new):
+                raise LookupError(f"thread {thread!r} is being pruned or deleted, so this was not saved; try it again")
         known.update(new)
 
     async def _send(self, thread: str, rows: Rows, blobs: dict[bytes, bytes]) -> bool:
@@ -134,16 +138,24 @@ class Checkpointer(base.BaseCheckpointSaver[int]):
     async def aget_tuple(self, config: RunnableConfig) -> base.CheckpointTuple | None:
         thread, ns, identity = _where(config)
         rows = await self._find(thread, Find(ns, identity))
+        self._last(thread)[:] = rows.checkpoints
         return self._tuple(thread, rows.checkpoints[0], rows) if rows.checkpoints else None
 
     async def aput(self, config: RunnableConfig, checkpoint: Any, metadata: Any, new_versions: Any) -> RunnableConfig:
         thread, ns, parent = _where(config)
         values, about = Values(self.serde, known := self.known(thread)), base.get_checkpoint_metadata(config, metadata)
-        refs = {channel: values.keep(value) for channel, value in checkpoint["channel_values"].items()}
+        before = next((each.values for each in self._last(thread) if each.key == (parent, ns)), {})
+        refs = {
+            channel: before[channel]
+            if channel not in new_versions and before.get(channel) in known
+            else values.keep(value)
+            for channel, value in checkpoint["channel_values"].items()
+        }
         deltas = [channel for channel in about.get("counters_since_delta_snapshot") or () if channel not in refs]
         head = values.dump([{**checkpoint, "channel_values": None}, about])
         saved = Saved((checkpoint["id"], ns), parent or "", str(about.get("run_id") or ""), head, refs, deltas)
         await self._add(thread, Rows([saved]), values.new, known)
+        self._last(thread)[:] = [saved]
         return _config(thread, saved.key)
 
     async def aput_writes(self, config: RunnableConfig, writes: Any, task_id: str, task_path: str = "") -> None:

@@ -16,7 +16,7 @@ import itertools
 import logging
 import re
 from collections import ChainMap
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextvars import ContextVar
 from typing import Any, Final
 
@@ -51,12 +51,13 @@ from cleancut.adapters import (
 from cleancut.adapters.turns import Work
 from cleancut.langgraph.saver import Local, at_once, running_loop
 from cleancut.langgraph.threads import Thread
-from cleancut.langgraph.values import Values, ref_of
+from cleancut.langgraph.values import Values, reach, ref_of
 from participant import Rejected, current
 from participant.state.warn_once import warn_once
 
 log = logging.getLogger("cleancut.langgraph")
 _PAD: Final = keys.CONFIG_KEY_SCRATCHPAD
+_FEW: Final = 4
 _OUTCOME: Final = "langgraph outcome"
 
 
@@ -70,8 +71,10 @@ class Running:
     loop: object = dataclasses.field(default_factory=running_loop)
     state: str = ""
     """A digest of the state with which this superstep began."""
+    refs: Mapping[str, bytes] = dataclasses.field(default_factory=dict)
+    """Of that state's values."""
     blobs: dict[bytes, bytes] = dataclasses.field(default_factory=dict)
-    """Of that state."""
+    """Of that state, and of earlier ones."""
     channels: Any = None
     """Of the outermost graph, once a node has begun."""
     sends: tuple[list[Any], list[Any]] | None = None
@@ -85,6 +88,11 @@ def plain(value: Any) -> Any:
     """A value as plain data. What has no such form is shown as text."""
     hook = lambda each: each.model_dump() if hasattr(each, "model_dump") else repr(each)  # noqa: E731
     return msgspec.to_builtins(value, enc_hook=hook, builtin_types=(bytes,))
+
+
+def as_json(arguments: Any) -> str:
+    """A tool's arguments, for people."""
+    return msgspec.json.encode(plain(arguments)).decode()
 
 
 class _Way:
@@ -188,7 +196,9 @@ async def _node(way: _Way, inner: Callable[..., Any], task: Any, *more: Any, **s
 
         how, what = await _answering(way, task.config, attempt)
         ensure_message_ids(channels, task.writes)
-        values = Values(run.serde, run.blobs)  # a subgraph writes the whole conversation, most of which the state has
+        # A subgraph writes the whole conversation. The result need not repeat what the state has.
+        long = any(isinstance(each, list | dict) and len(each) > _FEW for _, each in task.writes)
+        values = Values(run.serde, reach(run.refs.values(), run.blobs)[0] if long else {})
         writes = [
             [name, values.keep(sanitize_untracked_values_in_send(each, channels) if isinstance(each, Send) else each)]
             for name, each in task.writes
@@ -245,7 +255,7 @@ async def _tool(way: _Way, inner: Callable[..., Any], tool: Any, tool_input: Any
         way.release(result["sends"])
         return way.whole.load(result[_OUTCOME])
 
-    current().stream(Line("call", msgspec.json.encode(arguments).decode(), tool.name))
+    current().stream(Line("call", as_json(arguments), tool.name))
     with way.ctx.lane(lane):
         how, what = await _answering(way, config, attempt)
     if how == "parent":

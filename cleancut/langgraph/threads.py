@@ -142,8 +142,8 @@ class Thread:
         """The newest checkpoint of each namespace."""
         return list({key[1]: key for key in sorted(self.checkpoints)}.values())
 
-    def keep_only(self, wanted: Collection[Key]) -> None:
-        """Delete all but these checkpoints and what they rest on."""
+    def keep_only(self, wanted: Collection[Key]) -> dict[bytes, bytes]:
+        """Delete all but these checkpoints and what they rest on. Returns the blobs that stay."""
         kept: dict[Key, Saved] = {}
         for key in sorted(wanted):
             saved = kept[key] = self.checkpoints[key]
@@ -156,6 +156,7 @@ class Thread:
         for rows, stay in ((self.checkpoints, kept), (self.writes, writes), (self.blobs, blobs)):
             for gone in [each for each in rows if each not in stay]:
                 del rows[gone]  # type: ignore[arg-type]
+        return blobs
 
 
 class Threads(Agent, kind="langgraph-thread"):

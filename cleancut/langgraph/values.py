@@ -10,22 +10,78 @@ or a short ``v`` blob itself.
 from __future__ import annotations
 
 import marshal
-from collections.abc import Iterable, Iterator, Mapping
-from hashlib import blake2b
+from collections.abc import Iterable, Mapping
+from types import NoneType
 from typing import Any, Final
 
-from langchain_core.messages import BaseMessage
+from blake3 import blake3
+from langchain_core.messages import AIMessage, HumanMessage, SystemMessage, ToolMessage
 from langgraph.checkpoint.serde.base import SerializerProtocol
 from msgspec import msgpack
 
 _RUN: Final = 16
 """Refs in one blob. An append writes one blob anew on each level of the tree."""
 _INLINE_BYTES: Final = 32
+_MESSAGES: Final = {cls: set(cls.model_fields) for cls in (AIMessage, HumanMessage, SystemMessage, ToolMessage)}
+"""With their fields. A message that was loaded has set them all, so all such messages share that set."""
+_EMPTY: Final[dict[type, object]] = {dict: {}, list: []}
+_MEMO_BYTES: Final = 64 << 20
+
+
+class _Memo:
+    """The fields of messages that were saved or loaded lately. Comparing and copying them is faster than serializing.
+
+    The objects themselves are not kept, because nodes change messages in place.
+    """
+
+    def __init__(self) -> None:
+        self.by_id: dict[str | None, tuple[dict[str, Any], bytes]] = {}
+        self.by_ref: dict[bytes, tuple[Any, dict[str, Any], tuple[tuple[str, Any], ...], bytes]] = {}
+        self._shapes: dict[Any, Any] = {}
+        self.size = 0
+
+    def note(self, message: Any, ref: bytes, size: int) -> None:
+        if type(message) not in _MESSAGES or message.__pydantic_extra__:
+            return
+        parts = {key: each for key, each in vars(message).items() if type(each) not in {str, NoneType}}
+        empty = tuple((key, type(each)) for key, each in parts.items() if type(each) in _EMPTY and not each)
+        for key, _ in empty:
+            del parts[key]
+        try:
+            nested = marshal.dumps(parts) if parts else b""
+            fields = vars(message) | {key: _EMPTY[cls] for key, cls in empty}
+            fields.update(marshal.loads(nested) if nested else ())  # noqa: S302 - made just above
+            if fields != vars(message):
+                return
+        except ValueError:  # it holds more than plain data
+            return
+        if self.size > _MEMO_BYTES:
+            self.by_id, self.by_ref, self.size = {}, {}, 0
+        self.by_id[message.id] = fields, ref
+        self.by_ref[ref] = type(message), fields, self._shapes.setdefault(empty, empty), nested
+        self.size += size + 1024
+
+    def message(self, ref: bytes) -> Any:
+        if (found := self.by_ref.get(ref)) is None:
+            return None
+        cls, fields, empty, nested = found
+        fields = fields | marshal.loads(nested) if nested else fields.copy()  # noqa: S302 - made in `note`
+        for key, make in empty:
+            fields[key] = make()
+        made, put = cls.__new__(cls), object.__setattr__
+        put(made, "__dict__", fields)
+        put(made, "__pydantic_fields_set__", _MESSAGES[cls])
+        put(made, "__pydantic_extra__", {})
+        put(made, "__pydantic_private__", None)
+        return made
+
+
+_MEMO: Final = _Memo()
 
 
 def ref_of(data: bytes) -> bytes:
     """The name of these bytes."""
-    return b"#" + blake2b(data, digest_size=15).digest()
+    return b"#" + blake3(data).digest(15)
 
 
 def children(blob: bytes) -> list[bytes]:
@@ -37,20 +93,20 @@ def reach(refs: Iterable[bytes], blobs: Mapping[bytes, bytes]) -> tuple[dict[byt
     """The blobs that the refs lead to, each after its children, and the refs that `blobs` lacks."""
     found: dict[bytes, bytes] = {}
     missing: set[bytes] = set()
-
-    def visit(refs: Iterable[bytes]) -> None:
-        for ref in refs:
-            if ref[:1] != b"#" or ref in found:
-                continue
-            if (blob := blobs.get(ref)) is None:
-                missing.add(ref)
-                continue
-            if blob[:1] != b"v":
-                visit(children(blob))
-            found[ref] = blob
-
-    visit(refs)
+    _visit(refs, blobs, found, missing)
     return found, missing
+
+
+def _visit(refs: Iterable[bytes], blobs: Mapping[bytes, bytes], found: dict[bytes, bytes], missing: set[bytes]) -> None:
+    for ref in refs:
+        if ref[:1] != b"#" or ref in found:
+            continue
+        if (blob := blobs.get(ref)) is None:
+            missing.add(ref)
+            continue
+        if blob[:1] != b"v":
+            _visit(children(blob), blobs, found, missing)
+        found[ref] = blob
 
 
 class Values:
@@ -78,17 +134,17 @@ class Values:
         return self._add(kind + msgpack.encode(refs))
 
     def _item(self, value: Any) -> bytes:
-        if isinstance(value, BaseMessage):
-            # Much faster than to serialize an old message again. Its identity would not do: nodes change messages in place.
+        if type(value) in _MESSAGES and not value.__pydantic_extra__:
+            fields, ref = _MEMO.by_id.get(value.id) or (None, b"")
             try:
-                ref = ref_of(marshal.dumps((str(type(value)), vars(value), value.__pydantic_extra__), 2))
-            except ValueError:  # it holds more than plain data
-                return self._add(self.dump(value))
-            if ref not in self._known:
-                self.new[ref] = self.dump(value)
-            return ref
-        blob = self.dump(value)
-        return blob if len(blob) <= _INLINE_BYTES else self._add(blob)
+                if ref in self._known and fields == value.__dict__:
+                    return ref
+            except ValueError:  # it has got an array
+                pass
+        if len(blob := self.dump(value)) <= _INLINE_BYTES:
+            return blob
+        _MEMO.note(value, ref := self._add(blob), len(blob))
+        return ref
 
     def _add(self, blob: bytes) -> bytes:
         if (ref := ref_of(blob)) not in self._known:
@@ -97,14 +153,21 @@ class Values:
 
     def load(self, ref: bytes) -> Any:
         """The value of a ref, or of what `dump` has returned."""
+        if (value := _MEMO.message(ref)) is not None:
+            return value
         blob = self._known[ref] if ref[:1] == b"#" else ref
         if blob[:1] == b"v":
             kind, _, data = blob[1:].partition(b"\0")
-            return self._serde.loads_typed((kind.decode(), data))
-        items = [self.load(each) for each in self._flat(blob)]
+            value = self._serde.loads_typed((kind.decode(), data))
+            if blob is not ref:
+                _MEMO.note(value, ref, len(blob))
+            return value
+        items = [self.load(each) for each in self.items(ref)]
         return items if blob[:1] == b"L" else dict(zip(items[::2], items[1::2], strict=True))
 
-    def _flat(self, blob: bytes) -> Iterator[bytes]:
-        for ref in children(blob):
-            child = self._known.get(ref, ref)
-            yield from self._flat(child) if child[:1] == b"R" else (ref,)
+    def items(self, ref: bytes) -> list[bytes]:
+        """The refs of a list's items, or of a dict's keys and values. Any other value has none."""
+        refs = children(self._known.get(ref, ref))
+        while refs and self._known.get(refs[0], b"")[:1] == b"R":
+            refs = [each for run in refs for each in children(self._known[run])]
+        return refs

@@ -1,10 +1,12 @@
 """``python -m tests.frameworks.langgraph_cost [TURNS]``: what a long conversation costs, beside LangGraph's `SqliteSaver`.
 
-A turn has three supersteps and four messages of 500 random characters. No model is called. Bytes are all that the process
+A turn has three supersteps and four messages of 500 random characters. No model is called. Each way has a process. Bytes are all that it
 gives to write calls, with logs and epochs. Each way waits for the disk after each superstep. It needs Linux.
 """
 
 import asyncio
+import gc
+import multiprocessing
 import random
 import sys
 import tempfile
@@ -63,23 +65,43 @@ def written():
     return int(Path("/proc/self/io").read_text().split("wchar:")[1].split()[0])
 
 
-async def measure(parent=None, turns=200):
+async def converse(way, folder, turns, together):
+    before, cpu, tenth = written(), [], turns // 10
+    async with way(folder) as turn:
+        for number in range(turns):
+            if number >= turns - tenth:  # so that whatever else the machine does slows all ways alike
+                await asyncio.to_thread(together.wait, 500)
+            cpu.append(time.process_time())
+            assert await turn() == 4 * (number + 1)
+        cpu.append(time.process_time())
+    return written() - before, (cpu[tenth + 1] - cpu[1]) / tenth / 3, (cpu[-1] - cpu[-1 - tenth]) / tenth / 3
+
+
+def measure(parent=None, turns=200):
     """For each way: the bytes written, and the seconds of CPU for a superstep of the first and of the last tenth."""
-    found, tenth = {}, turns // 10
-    for name, way in (("SqliteSaver", sqlite), ("kind", as_kind), ("Saver", as_saver)):
-        with tempfile.TemporaryDirectory(dir=parent) as folder:
-            before, cpu = written(), []
-            async with way(folder) as turn:
-                for number in range(turns):
-                    began = time.process_time()
-                    assert await turn() == 4 * (number + 1)
-                    cpu.append((time.process_time() - began) / 3)
-            found[name] = written() - before, sum(cpu[1 : tenth + 1]) / tenth, sum(cpu[-tenth:]) / tenth
-    return found
+    ways, forking = {"SqliteSaver": sqlite, "kind": as_kind, "Saver": as_saver}, multiprocessing.get_context("fork")
+    together, results = forking.Barrier(len(ways)), forking.SimpleQueue()
+    gc.freeze()  # one collection of all that is imported would outweigh many supersteps, of whichever way it hits
+
+    def run(name):
+        try:
+            with tempfile.TemporaryDirectory(dir=parent) as folder:
+                results.put((name, asyncio.run(converse(ways[name], folder, turns, together))))
+        except BaseException:
+            together.abort()
+            raise
+
+    processes = [forking.Process(target=run, args=(name,)) for name in ways]
+    for process in processes:
+        process.start()
+    for process in processes:
+        process.join()
+    assert not any(process.exitcode for process in processes), "a way has failed"
+    return dict(sorted(results.get() for _ in ways))
 
 
 if __name__ == "__main__":
-    for name, (size, early, late) in asyncio.run(measure(None, *map(int, sys.argv[1:]))).items():
+    for name, (size, early, late) in measure(None, *map(int, sys.argv[1:])).items():
         print(
             f"{name:12} {size / 1e6:6.1f} MB written; CPU of a superstep: {early * 1e3:.1f} ms early, {late * 1e3:.1f} ms late"
         )

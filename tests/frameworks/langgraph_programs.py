@@ -11,9 +11,10 @@ from langchain_core.tools import tool
 from langchain_openai import ChatOpenAI
 from langgraph.func import entrypoint, task
 from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.prebuilt import ToolNode
 from langgraph.types import Send, interrupt
 
-from cleancut import Agent, Context, History, Participant, Say, handler, value
+from cleancut import Agent, Context, History, Participant, Say, handler, record_model_calls, value
 from cleancut.langgraph import GetState, Run, Saver, Threads, kind  # noqa: F401 - for the tests
 from tests.frameworks.rig import act, act_blocking, saying_yes
 
@@ -117,7 +118,21 @@ async def functional(folder):
         return await host.call("flow/1", Run(["a", "b"]), token="1", timeout=None)
 
 
-async def cost(folder):
+async def by_hand(folder, text):
+    record_model_calls()
+    llm = model()
+
+    async def node(state):
+        for each in ("one", "two"):
+            await llm.root_async_client.chat.completions.create(model="m", messages=[{"role": "user", "content": each}])
+        return {"messages": [await llm.bind_tools([buy]).ainvoke(state["messages"])]}
+
+    graph = StateGraph(MessagesState).add_sequence([node, ToolNode([buy])]).add_edge(START, "node").compile()
+    async with Participant(hosts=[kind("desk", graph, cut_off="repeat")], folder=folder) as host:
+        return await host.call("desk/ann", text, token="1", timeout=None)
+
+
+def cost(folder):
     from tests.frameworks.langgraph_cost import measure
 
-    return await measure(Path(folder).parent)
+    return measure(Path(folder).parent)

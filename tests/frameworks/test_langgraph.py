@@ -1,13 +1,15 @@
 """`cleancut.langgraph.kind` in one process. LangGraph is imported in the tests, so that collecting them costs nothing."""
 
 import asyncio
+import gc
 import importlib
+import weakref
 from datetime import timedelta
 from typing import Annotated, TypedDict
 
 import pytest
 
-from cleancut import CallCancelled, History, Line, Participant, Rejected, Restarted, Say, as_tool, current
+from cleancut import CallCancelled, Happened, History, Line, Participant, Rejected, Restarted, Say, as_tool, current
 from cleancut.adapters import UNKNOWN
 from cleancut.testing import Cluster
 from tests.frameworks.rig import act, follow_plan
@@ -292,3 +294,146 @@ async def test_outside_of_a_kind_a_graph_runs_as_before(lg, llm, rig):
     lg.kind("desk", graph)
     assert (await graph.ainvoke({"messages": ["DO buy(tea)"]}))["messages"][-1].text.startswith("did buy tea")
     assert "".join([each.text async for each in llm.astream("hello")]).startswith("You said: hello")
+
+
+async def test_a_tool_that_was_cut_off_is_in_doubt_until_a_person_gives_its_result(lg, llm, rig, tmp_path):
+    charged = []
+
+    @lg.tool
+    async def charge(what: str) -> str:
+        """Charge."""
+        charged.append(what)
+        await asyncio.Event().wait()
+
+    async with Cluster([], hosts=[lg.kind("desk", lg.create_agent(llm, [charge]))], local=tmp_path) as cluster:
+        before = await cluster.epoch()
+        await cluster.send("desk/ann", Say("DO charge(ann)"), token="1")
+        await until(lambda: charged)
+        await cluster.crash("p1")
+        await cluster.restore(before)
+        await cluster.idle()
+        (step,) = [each for each in await cluster.participant_of("desk/ann").effects() if "tool charge" in each.name]
+        await cluster.settle(step.token, Happened("charged"))
+        await cluster.idle()
+        assert (await cluster.call("desk/ann", History()))[-1].text.startswith("charged")
+    assert charged == ["ann"]
+
+
+async def test_a_graph_runs_in_a_handler_of_ones_own_and_its_nodes_emit_and_set_timers(lg):
+    from cleancut.langgraph import GraphAgent
+    from cleancut.sinks import MemorySink
+
+    def add(state):
+        current().blocking.emit("totals", lg.Note(str(state["add"])))
+        if state["add"] == 1:
+            current().blocking.after("1h", lg.Note("2"))
+        return {"total": state.get("total", 0) + state["add"]}
+
+    class Adder(GraphAgent, kind="adder"):
+        graph = lg.chain(add, state=lg.Sums)
+        total = lg.value(int, default=0)
+
+        @lg.handler
+        async def on_note(self, ctx: lg.Context, note: lg.Note) -> None:
+            self.total = (await self.run(ctx, {"add": int(note.text)}))["total"]
+
+    sink = MemorySink("totals")
+    async with Cluster(Adder("main"), sinks=[sink]) as cluster:
+        await cluster.send("adder/main", lg.Note("1"))
+        await cluster.idle()
+        await cluster.advance("2h")
+        assert (await cluster.epoch()).state("adder/main")["total"] == 3
+        await until(lambda: len(sink.outputs) == 2)
+    assert sink.values == [{"text": "1"}, {"text": "2"}]
+
+
+async def test_tools_that_run_graphs_side_by_side_ask_and_hand_off(lg, llm, rig, tmp_path):
+    from langgraph.types import Command
+
+    helper = lg.create_agent(llm, [lg.pay])
+
+    @lg.tool
+    async def delegate(whom: str) -> str:
+        """Let a helper pay."""
+        return (await helper.ainvoke({"messages": [f"DO pay({whom})"]}))["messages"][-1].text
+
+    @lg.tool
+    def finish() -> Command:
+        """Hand off."""
+        return Command(graph=Command.PARENT, goto="last")
+
+    graph = lg.StateGraph(lg.MessagesState).add_node(
+        "agent", lg.create_agent(llm, [delegate, finish]), destinations=("last",)
+    )
+    graph = graph.add_node("last", lambda _: {"messages": [("ai", "bye")]}).add_edge(lg.START, "agent").compile()
+    hosts = [lg.kind("desk", graph, cut_off={"delegate": "repeat"}), lg.kind("strict", graph)]
+    async with Participant(hosts=hosts, folder=tmp_path / "data") as host:
+        turn = asyncio.create_task(host.call("desk/ann", "DO delegate(ann) delegate(bob) | finish()"))
+        await answer(host, "pay bob?", True)
+        await answer(host, "pay ann?", False)
+        assert await turn == "bye"
+        with pytest.raises(Rejected, match="give that tool cut_off='repeat'"):
+            await host.call("strict/ann", "DO delegate(eve)")
+    assert rig.tool_calls() == {"pay bob": 1}
+
+
+async def test_a_node_that_fails_does_not_cut_off_the_tool_beside_it(lg, rig):
+    began, ends, calls = asyncio.Event(), asyncio.Event(), []
+
+    @lg.tool
+    async def charge(what: str) -> str:
+        """Charge."""
+        calls.append(what)
+        began.set()
+        await ends.wait()
+        return "charged"
+
+    async def pays(state):
+        return {"messages": [("ai", await charge.ainvoke({"what": "ann"}))]}
+
+    async def fails(state):
+        await began.wait()
+        if "failed" not in calls:
+            calls.append("failed")
+            raise ConnectionError("down")
+        ends.set()
+
+    graph = (
+        lg.StateGraph(lg.MessagesState)
+        .add_node(pays)
+        .add_node(fails)
+        .add_edge(lg.START, "pays")
+        .add_edge(lg.START, "fails")
+    )
+    async with Participant(hosts=[lg.kind("desk", graph.compile())], folder=rig.folder / "data") as host:
+        assert await host.call("desk/ann", "hello") == "charged"
+    assert calls == ["ann", "failed"]
+
+
+async def test_an_open_question_keeps_its_token_over_a_restart(lg, llm, rig):
+    hosts = [lg.kind("desk", lg.create_agent(llm, [lg.pay, lg.buy]))]
+    async with Participant(hosts=hosts, folder=rig.folder / "data") as host:
+        await host.ingest("desk/ann", "DO pay(ann) buy(tea)", token="1")
+        (asked,) = await until(host.questions)
+        await until(rig.tool_calls)
+    async with Participant(hosts=hosts, folder=rig.folder / "data") as host:
+        assert [each.token for each in await until(host.questions)] == [asked.token]
+        await host.answer(asked.token, True)
+        await until(lambda: len(rig.model_calls()) == 2)
+    async with Participant(hosts=hosts, folder=rig.folder / "data") as host:
+        await host.call("desk/ann", "thanks")
+        assert (await host.call("desk/ann", History()))[5].text.startswith("did pay ann, did buy tea")
+    assert rig.tool_calls() == {"pay ann": 1, "buy tea": 1}
+
+
+async def test_finished_runs_do_not_keep_their_conversations_in_memory(lg):
+    seen = []
+
+    async def node(state):
+        seen.append(weakref.ref(state["messages"][0]))
+
+    async with Cluster([], hosts=[lg.kind("desk", lg.chain(node))]) as cluster:
+        for _ in range(5):
+            await cluster.call("desk/ann", "hello")
+        gc.collect()
+        assert [each() for each in seen[1:3]] == [None, None]

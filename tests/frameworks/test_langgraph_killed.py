@@ -41,3 +41,12 @@ def test_a_deploy_with_another_prompt_and_other_tools_goes_on_with_the_turn(rig,
     assert rig.run(f"{PROGRAMS}:desk", text, "Be kind.", ["pay", "buy"], cut_off).startswith(f"{result}, did buy milk")
     assert rig.model_calls() == {f"{text} #0": 1, f"{text} #1": 1}
     assert rig.tool_calls() == {"buy milk": 1} | ({"buy tea": 1} if cut_off == "repeat" else {})
+
+
+def test_a_plain_client_s_requests_and_the_tools_of_one_tool_node_are_steps_of_their_own(rig):
+    text = "DO buy(tea) buy(milk)"
+    rig.kill_at(f"{text} #0", f"{PROGRAMS}:by_hand", text)
+    rig.kill_at("buy milk", f"{PROGRAMS}:by_hand", text)
+    assert rig.run(f"{PROGRAMS}:by_hand", text) == "did buy milk"
+    assert rig.model_calls() == {"one #0": 1, "two #0": 1, f"{text} #0": 1}
+    assert rig.tool_calls() == {"buy tea": 1, "buy milk": 1}

@@ -113,3 +113,17 @@ def test_200_turns_write_under_2_percent_of_the_bytes_of_the_sqlite_saver(rig):
     block_until(process.ended, "the turns end", 550)
     written = {name: figures[0] for name, figures in process.result().items()}
     assert max(written["kind"], written["Saver"]) < written["SqliteSaver"] / 50, written
+
+
+async def test_a_message_that_is_changed_in_place_changes_in_no_earlier_checkpoint(lg, host):
+    def mark(state):
+        first = state["messages"][0]
+        first.additional_kwargs.setdefault("seen", []).append(len(state["messages"]))
+        return {"messages": [("ai", "done")]}
+
+    app = lg.chain(mark, checkpointer=lg.Saver(host))
+    for said in "abc":
+        await app.ainvoke({"messages": [said]}, thread("t"), durability="sync")
+    past = [each.values["messages"] async for each in app.aget_state_history(thread("t")) if not each.next]
+    assert [each[0].additional_kwargs for each in past] == [{"seen": [1, 3, 5]}, {"seen": [1, 3]}, {"seen": [1]}]
+    assert not any(each.additional_kwargs for each in past[0][1:])

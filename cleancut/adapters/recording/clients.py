@@ -23,7 +23,7 @@ from cleancut.adapters.recording.exchange import Answer, Exchange, Head, Item
 from cleancut.adapters.recording.requests import Request, model_request
 from cleancut.adapters.turns import awaited, in_turn
 from participant import Context
-from participant.agents.steps.rules import IN_STEP
+from participant.agents.steps.rules import IN_STEP, INNER
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
 from protocol import LocalProtocolError
@@ -58,7 +58,9 @@ def _install() -> None:
 def _recorded(url: object, body: bytes) -> tuple[Context, Request] | None:
     """The turn and the request, if a POST is to be a step."""
     now = datetime.now(UTC).astimezone()
-    if IN_STEP.get() or (request := model_request(str(url), body, next(iter(_paths), None), now)) is None:
+    # A step that holds its sends stands for a part of a handler, as a graph's node does.
+    in_step = IN_STEP.get() and getattr(INNER.get(), "held", None) is None
+    if in_step or (request := model_request(str(url), body, next(iter(_paths), None), now)) is None:
         return None
     turn: Any = TURN_CONTEXT.get()
     # A task that a turn has left behind on purpose goes on. One of a turn that was undone is stopped by `in_turn`.

@@ -36,7 +36,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
 from inspect import Parameter
-from types import MappingProxyType
+from types import MappingProxyType, MethodType
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, NamedTuple, Protocol, cast
 
 import msgspec
@@ -713,11 +713,22 @@ class _Signature(NamedTuple):
 
 def _signature(function: Callable[..., Any]) -> _Signature:
     try:
+        if type(function) is MethodType and not isinstance(function.__self__, type):
+            # By its class: the cache must not keep the object alive, which may hold a whole conversation.
+            known = _signature_of_method((function.__func__, type(function.__self__)))
+            if not known:
+                known.append(_signature_cached.__wrapped__(function))
+            return known[0]
         return _signature_cached(function)
     except TypeError as error:
         if "unhashable" not in str(error):
             raise
         return _signature_cached.__wrapped__(function)
+
+
+@functools.lru_cache(maxsize=256)
+def _signature_of_method(_function_and_class: object) -> list[_Signature]:
+    return []
 
 
 @functools.lru_cache(maxsize=256)

@@ -421,5 +421,8 @@ def _waits_outside(task: asyncio.Task[Any]) -> bool:
             frame, inner = inner.cr_frame, inner.cr_await
         elif getattr(inner, "ag_frame", None) is not None:
             frame, inner = inner.ag_frame, inner.ag_await
-        else:
-            return frame is None or frame.f_globals.get("__name__") not in _OF_ASYNCIO
+        elif frame is None:
+            return True
+        else:  # a framework's subclass of a queue has ways to wait of its own
+            is_queue = isinstance(frame.f_locals.get("self"), asyncio.Queue)
+            return not is_queue and frame.f_globals.get("__name__") not in _OF_ASYNCIO
