@@ -24,7 +24,7 @@ from langgraph.errors import EmptyInputError, GraphRecursionError, InvalidUpdate
 from langgraph.pregel import Pregel
 from langgraph.store.memory import InMemoryStore
 
-from cleancut.adapters import UNKNOWN, CutOff, History, Line, Say, ToolRules, tried_with
+from cleancut.adapters import UNKNOWN, CutOff, History, Line, Say, ToolRules, tool_failure, tried_with
 from cleancut.langgraph.saver import Local
 from cleancut.langgraph.steps import RUNNING, Running, as_json, install, plain
 from cleancut.langgraph.threads import Key, Saved, Thread, Write
@@ -231,6 +231,8 @@ class GraphAgent(Agent):
                     ctx.stream(plain(item))
                 output = item if mode == "values" and not ns else output
         except Exception as error:
+            if (failed := tool_failure(error)) is not None:
+                raise failed from error  # The calls stay, and the next message tells the model of the open ones.
             lasts = isinstance(error, Rejected | GraphRecursionError | InvalidUpdateError | EmptyInputError)
             if not lasts and not any(note.startswith("Before task") for note in getattr(error, "__notes__", ())):
                 raise

@@ -3,7 +3,7 @@
 import pytest
 
 
-@pytest.mark.parametrize("framework", ["pydantic-ai", "openai-agents"])
+@pytest.mark.parametrize("framework", ["langgraph", "pydantic-ai", "openai-agents"])
 def test_the_caller_gets_the_error_and_the_conversation_goes_on_with_what_was_done(rig, framework):
     first, second, calls, parked = rig.run("tests.frameworks.failing_programs:talk", framework, "DO buy(tea) | pay(5)")
     assert first == ["pay", "tool pay has failed with KeyError: 'receipt'"]

@@ -17,7 +17,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 LOGGERS: Final = (
-    *(f"cleancut.{name}" for name in ("participant", "testing", "disk", "files")),
+    *(
+        f"cleancut.{name}"
+        for name in ("participant", "client", "testing", "disk", "files", "a2a", "adapters", "langgraph")
+    ),
     *(
         f"cleancut.participant.{name}"
         for name in "capture control hooks inputs log loop mqtt outputs restore steps tasks turns websocket".split()  # noqa: SIM905

@@ -256,7 +256,8 @@ async def test_references_to_state_work_across_commits(tmp_path, size, caplog):
     words = [line["words"] for line in state["lines"]]
     assert (words[0], words[size - 1], words[size:]) == (ends, ends, [["a"], ["b"], ["c"]])
     assert state["by_name"] == {"whole": {"words": [*"abc"]}, "part": {"words": [*"abc"]}}
-    assert not caplog.records
+    # On a slow machine the largest state holds the loop long enough for a warning.
+    assert [each for each in caplog.records if each.name != "cleancut.participant.loop"] == []
 
 
 @pytest.mark.parametrize("size", [1, 3000])

@@ -84,5 +84,6 @@ async def test_a_handler_that_quotes_its_message_writes_no_line(caplog, tmp_path
 
 
 def test_each_logger_of_the_participant_has_the_filter():
-    source = "".join(path.read_text() for path in (Path(__file__).parents[5] / "participant").rglob("*.py"))
+    root = Path(__file__).parents[5]
+    source = "".join(path.read_text() for name in ("participant", "cleancut") for path in (root / name).rglob("*.py"))
     assert set(re.findall(r'getLogger\("(cleancut[^"]*)"\)', source)) <= set(LOGGERS)
