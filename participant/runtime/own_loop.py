@@ -33,6 +33,11 @@ class OwnLoop:
         if self.forked:
             raise Refused("forked", f"this participant runs in process {self._process}, before a fork. {_WAY_OUT}")
 
+    @property
+    def runs_in_another_thread(self) -> bool:
+        """Whether work must be handed to the loop."""
+        return not self.forked and self._thread != threading.get_ident() and self.loop.is_running()
+
     def demand(self, what: str) -> None:
         """Raise `Refused` anywhere but on the loop."""
         self.demand_process()

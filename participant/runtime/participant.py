@@ -640,9 +640,16 @@ class Participant:
         return await self._running().caller.cancel(agent, token)
 
     def ingest_nowait(self, agent: str, message: object) -> None:
-        """As `ingest`, but without a wait for the disk. The input is not saved, and is lost when its work is rolled back."""
-        self._demand_own_loop("ingest_nowait")
-        self._running().input.take_volatile(agent, message)
+        """As `ingest`, but without a wait for the disk. The input is not saved, and is lost when its work is rolled back.
+
+        In another thread it only hands the message to the participant's loop. If it is refused there, the log says so.
+        """
+        own, gate = self._own_loop, self._running().input
+        if own is not None and own.runs_in_another_thread:
+            own.loop.call_soon_threadsafe(gate.take_volatile_or_log, agent, *self._program.registry.encode(message))
+        else:
+            self._demand_own_loop("ingest_nowait")
+            gate.take_volatile(agent, message)
 
     # --- steps and questions ------------------------------------------------------------------------------------------
 

@@ -177,6 +177,14 @@ class InputGate:
         self._demand_room(agent)
         self._enter_volatile(agent, *self._program.registry.encode(message))
 
+    def take_volatile_or_log(self, agent: str, name: str, version: int, body: bytes) -> None:
+        """`take_volatile` for a thread that has encoded the message, and has not waited."""
+        try:
+            self._demand_room(agent)
+            self._enter_volatile(agent, name, version, body)
+        except SnapshotError as error:
+            log.warning("a message that a thread has given to ingest_nowait for %a is lost: %s", agent, error)
+
     async def take_asked(self, asked: Ingest) -> Ingested | None:
         """Take an input that came over the coordinators' API.
 

@@ -57,15 +57,18 @@ async def test_the_workers_of_a_web_server_outlive_a_restart_of_the_program(tmp_
     assert not any(word in log.read_text() for word in ("Traceback", "Unclosed", "destroyed")), log.read_text()
 
 
-async def test_a_participant_works_on_another_loop_or_names_the_client(tmp_path):
+async def test_a_participant_works_on_another_loop_or_names_the_client(tmp_path, caplog):
     def in_a_thread():
         assert asyncio.run(host.call("talker/a", Say("hi"))) == Line(1, "hi")
         asyncio.run(host.ingest("talker/c", Say("c"), token="t"))
         with pytest.raises(Refused, match="token"):
             asyncio.run(host.ingest("talker/b", Say("b"), token="t"))
-        for use in (host.stream, host.ingest_nowait):
-            with pytest.raises(Refused, match="BlockingClient"):
-                use("talker/a", Say("hi"))
+        with pytest.raises(Refused, match="BlockingClient"):
+            host.stream("talker/a", Say("hi"))
+        host.ingest_nowait("talker/d", Say("first"))
+        host.ingest_nowait("no agent's id", Say("lost"))
+        assert asyncio.run(host.call("talker/d", Say("second"))) == Line(2, "second")
+        assert "has given to ingest_nowait" in caplog.text
 
     def in_a_child():
         for use in (host.questions, lambda: asyncio.run(host.call("talker/a", Say("hi")))):
