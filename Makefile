@@ -73,11 +73,11 @@ test: $(STAMP) ## the quick tests: a few minutes, no root, no other program (PYT
 
 .PHONY: test-all
 test-all: $(STAMP) debian seaweedfs ## all tests, with clusters and real servers; as root it installs the servers
-	$(PY) -m pytest -q -n 5 $(PYTEST_ARGS)
+	$(PY) -m pytest -q -n 4 $(PYTEST_ARGS)
 
 .PHONY: test-long
 test-long: $(STAMP) debian seaweedfs ## what test-all has beyond test
-	$(PY) -m pytest -q -n 5 $(addprefix --ignore=,$(QUICK)) $(PYTEST_ARGS)
+	$(PY) -m pytest -q -n 4 $(addprefix --ignore=,$(QUICK)) $(PYTEST_ARGS)
 
 # An environment of its own: each dependency at its lower bound, and of the extra `dev` only what these tests need.
 LOWEST := $(VENV)/lowest

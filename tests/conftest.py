@@ -1,5 +1,6 @@
 """Settings for all tests: the environment of the person who runs them has no effect, and Hypothesis has no time limits."""
 
+import contextlib
 import gc
 import os
 import signal
@@ -30,6 +31,16 @@ os.environ.update(
 # A script's background jobs ignore Ctrl-C, and so would every process that a test starts and interrupts.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Linux may share the CPU out by sessions, and each process of the demo and of chaos has one of its own.
+
+    In one session, all workers with all their children would then get as much as one of those processes.
+    """
+    if hasattr(config, "workerinput"):
+        with contextlib.suppress(PermissionError):  # it leads a group of processes already
+            os.setsid()
 
 
 def pytest_collection_finish() -> None:

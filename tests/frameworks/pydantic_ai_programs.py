@@ -166,7 +166,9 @@ def mcp_server(_folder):
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
         print(f"http://127.0.0.1:{listener.getsockname()[1]}/mcp", flush=True)
-        uvicorn.Server(uvicorn.Config(server.http_app(), log_level="critical", ws="none")).run([listener])
+        # On a slow machine, a connection that is closed for being idle would meet the client's next request.
+        config = uvicorn.Config(server.http_app(), log_level="critical", ws="none", timeout_keep_alive=600)
+        uvicorn.Server(config).run([listener])
 
 
 async def with_mcp(folder, text, url):
