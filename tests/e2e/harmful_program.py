@@ -22,6 +22,8 @@ from participant.runtime.turns import suspects
 FOLDER, SCENARIO, WAY, DURABILITY = [*sys.argv[1:], "", ""][:4]
 MENDED = Path(FOLDER + ".mended")
 """If this file is there, nothing kills the process, and no turn lasts."""
+SERVERS_RUN = threading.Event()
+"""Their start takes seconds on a slow machine. A death in that time would also count against the turn that starts them."""
 
 
 def say(**what):
@@ -49,6 +51,8 @@ def die():
 
 
 def die_later():
+    if WAY == "child":
+        SERVERS_RUN.wait()
     time.sleep(0.3)  # so that the other turns are open by then
     die()
 
@@ -63,7 +67,7 @@ async def die_in_anyio():
     """Its thread was started by another turn."""
     import anyio.to_thread
 
-    await asyncio.sleep(0.2)
+    await wait_for(SERVERS_RUN.is_set)
     await anyio.to_thread.run_sync(die_later)
 
 
@@ -73,6 +77,7 @@ async def start_servers():
     await anyio.to_thread.run_sync(int)
     start_servers.child = await asyncio.create_subprocess_exec("cat", stdin=subprocess.PIPE)
     threading.Thread(target=ctypes.CDLL(None).pause, daemon=True).start()  # a wait in C looks like running
+    SERVERS_RUN.set()
 
 
 async def die_in_task():

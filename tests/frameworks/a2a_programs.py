@@ -86,4 +86,4 @@ async def web(folder, kind, url_file):
     )
     app.add_middleware(AuthenticationMiddleware, backend=ByHeader())
     Path(url_file).write_text(url)  # noqa: ASYNC240
-    await uvicorn.Server(uvicorn.Config(app, log_level="warning", ws="none")).serve([listener])
+    await uvicorn.Server(uvicorn.Config(app, log_level="warning", ws="none", timeout_keep_alive=600)).serve([listener])
