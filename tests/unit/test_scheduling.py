@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from tests.prerequisites import ROOT
-from tests.scheduling import COMPUTING, LONG_FILES, LONGEST, SPREAD, WAITING, ByKindOfWork
+from tests.scheduling import COMPUTING, LONG_FILES, LONGEST, SPREAD, ByKindOfWork
 
 TESTS = [
     "tests/integration/with_servers/test_short.py::one",
@@ -46,19 +46,6 @@ def test_one_worker_computes_and_the_other_begins_with_the_long_files():
     assert waiting.given[2:] == [TESTS[5:6]], "who has run out of its kind takes the other"
 
 
-def test_a_fifth_worker_takes_the_files_that_wait_and_then_those_that_compute():
-    config = SimpleNamespace(getvalue=lambda _: ["5*popen"], option=SimpleNamespace(loadscopereorder=True))
-    scheduler = ByKindOfWork(config)
-    for number in range(5):
-        scheduler.add_node(fifth := Worker(f"gw{number}"))
-    scheduler.registered_collections[fifth] = TESTS
-    for test in TESTS:
-        scheduler.workqueue.setdefault(scheduler._split_scope(test), {})[test] = False
-    while scheduler.workqueue:
-        scheduler._assign_work_unit(fifth)
-    assert fifth.given == [TESTS[:2], TESTS[6:], TESTS[4:5], TESTS[5:6], TESTS[2:4]]
-
-
 def test_the_longest_file_begins_first_though_it_has_few_tests():
     tests = [*TESTS, f"{LONGEST[0]}::one"]
     config = SimpleNamespace(getvalue=lambda _: ["2*popen"], option=SimpleNamespace(loadscopereorder=True))
@@ -71,4 +58,4 @@ def test_the_longest_file_begins_first_though_it_has_few_tests():
 
 
 def test_what_the_schedule_names_is_there():
-    assert [path for path in (*COMPUTING, *LONG_FILES, *LONGEST, *SPREAD, *WAITING) if not (ROOT / path).exists()] == []
+    assert [path for path in (*COMPUTING, *LONG_FILES, *LONGEST, *SPREAD) if not (ROOT / path).exists()] == []
