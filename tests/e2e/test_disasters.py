@@ -1,10 +1,12 @@
 """Real processes lose their data, or get an older copy of it (P12)."""
 
+import json
 import shutil
 from pathlib import Path
 
 import pytest
 
+from coordinator.cli.root import run
 from coordinator.runtime.disasters.backup_files import FileBackup
 from simulations.real.demo.ports import free_ports
 from tests.e2e.test_one_folder import cleancut, lines, start  # noqa: F401
@@ -75,7 +77,7 @@ def test_a_program_whose_ledger_is_old_or_lost_refuses_and_then_goes_on_with_all
     assert lines("charges") == lines("receipts") == list("abcde")
 
 
-def test_one_of_three_coordinators_rejoins_and_two_that_lost_their_data_refuse(start, cleancut):
+def test_one_of_three_coordinators_rejoins_and_two_that_lost_their_data_refuse(start, cleancut, capsys):
     coordinators = cluster(start, cleancut, 3)
     running = coordinators(0, 1, 2)
     program = start("shop")
@@ -101,7 +103,11 @@ def test_one_of_three_coordinators_rejoins_and_two_that_lost_their_data_refuse(s
     cleancut("epoch pin gold again")
     coordinators(2)
     running[0].crash()
-    assert cleancut("epoch trigger --timeout 60")["epoch"] > gold
+    # A new leader refuses until the participant has accepted its topology.
+    trigger = ["epoch", "trigger", "--timeout", "60", "--json", "--dir", "shop"]
+    while (code := run(trigger)) != 0:
+        assert (code, json.loads(capsys.readouterr().out)["error"]["code"]) == (6, "not-ready")
+    assert json.loads(capsys.readouterr().out)["epoch"] > gold
     cleancut("epoch verify gold")
     assert lines("charges") == ["a", "b"]
 
