@@ -153,11 +153,16 @@ async def approved(name: str, call_id: str, arguments: object) -> bool:
         return cast("bool", await awaited(ctx.ask, {"tool": name, "arguments": arguments}, answer=bool))
 
 
-def _plain(value: Any) -> Any:
+def _plain(tool: str, parameter: str, value: Any) -> Any:
     """An argument as plain data. What is none, such as a framework's context, counts by its class."""
     try:
         return msgspec.to_builtins(value, enc_hook=lambda model: model.model_dump(mode="json"), order="deterministic")
     except Exception:  # noqa: BLE001 - any object, with any code of its own
+        warn_once(
+            f"tool {tool}: its argument {parameter} is a {type(value).__name__} that is no plain data, so it does not tell "
+            "one call from another. When a turn runs again, calls that differ only in it get their results by their "
+            f"order. Pass an id or a dataclass, or write @once(ignore=({parameter!r},)) if it is a framework's context"
+        )
         return type(value).__name__
 
 
@@ -190,7 +195,7 @@ def once(function: Any = None, /, *, cut_off: CutOff = "doubt", ignore: tuple[st
                 "between them has not copied the context variables: start it with contextvars.copy_context().run"
             )
         given = signature.bind(*arguments, **keywords).arguments
-        counts = {key: _plain(value) for key, value in given.items() if key != "self" and key not in ignore}
+        counts = {key: _plain(name, key, value) for key, value in given.items() if key != "self" and key not in ignore}
         return Work(functools.partial(function, *arguments, **keywords)), counts
 
     async def awaiting(*arguments: Any, **keywords: Any) -> Any:

@@ -38,4 +38,5 @@ async def talk(folder, framework, text):
             first = [error.tool, str(error)]
         second = await host.call("shop/ann", "Hello?")
         calls = [line.tool for line in await host.call("shop/ann", History()) if line.role == "call"]
-        return first, second, calls, len(host.parked)
+        listed = any(step.name.startswith("tool pay") for step in await host.effects())
+        return first, second, calls, len(host.parked), listed

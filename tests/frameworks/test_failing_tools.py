@@ -5,9 +5,12 @@ import pytest
 
 @pytest.mark.parametrize("framework", ["langgraph", "pydantic-ai", "openai-agents"])
 def test_the_caller_gets_the_error_and_the_conversation_goes_on_with_what_was_done(rig, framework):
-    first, second, calls, parked = rig.run("tests.frameworks.failing_programs:talk", framework, "DO buy(tea) | pay(5)")
+    first, second, calls, parked, listed = rig.run(
+        "tests.frameworks.failing_programs:talk", framework, "DO buy(tea) | pay(5)"
+    )
     assert first == ["pay", "tool pay has failed with KeyError: 'receipt'"]
     assert second.startswith("You said: Hello?")
     assert (calls, parked, rig.tool_calls()) == (["buy", "pay"], 0, {"buy tea": 1, "pay 5": 1})
+    assert listed, "the tool may have acted, so its step stays where people look"
     results = [text for role, text in rig.model.calls[-1].messages if role == "tool"]
     assert (results[0], len(results)) == ("did buy tea", 2), "a model refuses a call that has no result"
