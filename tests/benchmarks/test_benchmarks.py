@@ -39,16 +39,16 @@ def test_each_benchmark_says_what_it_measures_against_what_and_what_is_the_bound
 
 
 def test_the_command_writes_a_document_with_machine_versions_and_samples(tmp_path):
-    result = CliRunner().invoke(bench, ["--tiny", "--json", "out/found.json", "wire-tax"])
+    result = CliRunner().invoke(bench, ["--tiny", "--json", "out/found.json", "idle-epoch"])
     assert result.exit_code == 0, result.output
-    assert "wire-tax" in result.output
+    assert "idle-epoch" in result.output
     document = json.loads((tmp_path / "out" / "found.json").read_text())
     assert document["size"] == "tiny"
     assert document["failed"] == []
     assert document["machine"]["libraries"]["msgspec"]
     assert document["machine"]["cores"] >= 1
     [benchmark] = document["benchmarks"]
-    assert benchmark["name"] == "wire-tax"
+    assert benchmark["name"] == "idle-epoch"
     for row in benchmark["rows"]:
         assert row["samples"]
         assert row["met"] in {True, False}
@@ -58,7 +58,7 @@ def test_the_command_names_the_benchmarks_that_there_are_when_one_is_unknown():
     result = CliRunner().invoke(bench, ["no-such"])
     assert result.exit_code == 2
     assert "no-such" in result.output
-    assert "wire-tax" in result.output
+    assert "idle-epoch" in result.output
 
 
 def test_a_benchmark_that_fails_is_named_and_the_command_ends_with_1(monkeypatch):

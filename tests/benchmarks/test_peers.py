@@ -74,7 +74,7 @@ def test_flink_is_missing_without_java(monkeypatch):
         ("peers --write --peers-python peers/bin/python", "needs all peers"),
         ("peers --write --tiny", "mean nothing"),
         ("peers --peers-python README.md", "does not run as Python"),
-        ("wire-tax --write", "are for `cleancut bench peers`"),
+        ("idle-epoch --write", "are for `cleancut bench peers`"),
     ],
 )
 def test_a_run_that_cannot_give_what_is_asked_does_not_begin(words, problem):

@@ -12,27 +12,30 @@ MODULES: Final = {
     "path-overhead": "path_overhead",
     "latency-in-epoch": "latency_in_epoch",
     "turn-path": "turn_path",
-    "wire-tax": "wire_tax",
     "capture-stall": "capture_stall",
     "capture-memory": "capture_memory",
     "incremental": "incremental",
     "idle-epoch": "idle_epoch",
-    "epoch-scale": "epoch_scale",
     "epoch-bulk": "epoch_bulk",
-    "real-epoch": "real_epoch",
     "kill-to-work": "kill_to_work",
     "recover-all": "recover_all",
     "recover-one": "recover_one",
-    "durable-append": "durable_append",
     "one-folder": "one_folder",
-    "raft-commit": "raft_commit",
-    "simulator": "simulator",
-    "participant-start": "participant_start",
-    "cli-start": "cli_start",
     "peers": "peers",
 }
 USUAL: Final = tuple(name for name in MODULES if name != "peers")
 """What runs if nothing is named. The peers must be installed first, and take minutes."""
+RETIRED: Final = {
+    "wire-tax": "turn-path",
+    "epoch-scale": "epoch-bulk",
+    "real-epoch": "epoch-bulk",
+    "durable-append": "one-folder",
+    "raft-commit": "kill-to-work",
+    "participant-start": "one-folder",
+    "cli-start": "one-folder",
+    "simulator": "turn-path",
+}
+"""Names that scripts may still use -> the nearest benchmark that there is."""
 
 
 def module_of(name: str) -> Any:  # noqa: ANN401 - a benchmark's module

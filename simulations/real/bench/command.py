@@ -55,22 +55,26 @@ def bench(
 
     NAME: run only these benchmarks; see --list. `peers` compares with DBOS, Bytewax and Flink, and runs only if it is named.
     """
-    from simulations.real.bench.catalog import MODULES, USUAL, title_of
+    from simulations.real.bench.catalog import MODULES, RETIRED, USUAL, title_of
 
-    unknown = [name for name in names if name not in MODULES]
+    unknown = [name for name in names if name not in MODULES and name not in RETIRED]
     if unknown:
         raise click.UsageError(f"no benchmark {', '.join(unknown)}; there are {', '.join(MODULES)}")
     if only_list:
         for name in MODULES:
             click.echo(f"{name:<16} {title_of(name)}")
         return
+    for name in names:
+        if name in RETIRED:
+            click.echo(f"{name} is retired: run `cleancut bench {RETIRED[name]}` instead.", err=True)
+    names = tuple(name for name in names or USUAL if name not in RETIRED)
     size = "tiny" if tiny else "full" if full else "quick"
     python = str(peers_python.absolute()) if peers_python else sys.executable
     if "peers" in names:
         _check_peers(python, write=write, tiny=tiny)
     elif write or peers_python:
         raise click.UsageError("--write and --peers-python are for `cleancut bench peers`")
-    document = _measure(names or USUAL, size, python, write=write)
+    document = _measure(names, size, python, write=write)
     if file is None:
         file = Path("bench-results") / f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}.json"
     file.parent.mkdir(parents=True, exist_ok=True)

@@ -34,7 +34,6 @@ LIBRARIES: Final = (
     "msgspec",
     "networkx",
     "pysyncobj",
-    "simpy",
 )
 Size = Literal["tiny", "quick", "full"]
 

@@ -25,18 +25,12 @@ _TICKS = os.sysconf("SC_CLK_TCK")
 
 
 class Processes:
-    """Coordinators, and participants that pass parcels round a ring; an async context manager.
+    """One coordinator, and two participants that pass parcels to each other, in an empty folder; an async context manager."""
 
-    Args:
-        folder: An empty folder.
-        coordinators: Number of coordinators, 1 or 3.
-        participants: Number of participants.
-    """
-
-    def __init__(self, folder: Path, *, coordinators: int = 1, participants: int = 2) -> None:
-        self._names = [f"p{number}" for number in range(participants)]
+    def __init__(self, folder: Path) -> None:
+        self._names = ["p0", "p1"]
         self._folder = folder
-        self.cluster = LocalCluster(folder, name="bench", coordinator_count=coordinators)
+        self.cluster = LocalCluster(folder, name="bench", coordinator_count=1)
         self._participants: list[children.Child] = []
 
     async def __aenter__(self) -> Self:
@@ -81,11 +75,6 @@ class Processes:
     async def throw(self, count: int) -> None:
         """Send so many messages, which are passed on for ever."""
         await self._ask(self._participants[0], f"throw {count}")
-
-    async def change(self) -> None:
-        """Change one value at each participant."""
-        for child in self._participants:
-            await self._ask(child, "change")
 
     async def read(self) -> tuple[float, int]:
         """CPU seconds and turns of all participants so far."""

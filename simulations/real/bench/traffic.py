@@ -2,14 +2,13 @@
 
 Its agent keeps 500 KB of state, 5,000 values of 100 bytes. Each message that it handles replaces one of them and is passed on
 to the other process's agent. Commands come on standard input, one word a line, and are answered by one line each:
-``throw N`` (put N messages under way), ``change`` (replace one value), ``read`` (CPU seconds of this process and turns so far).
+``throw N`` (put N messages under way), ``read`` (CPU seconds of this process and turns so far).
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-import os
 import sys
 import time
 from pathlib import Path
@@ -40,12 +39,6 @@ class Parcel(msgspec.Struct, frozen=True):
     content: bytes
 
 
-class Change(msgspec.Struct, frozen=True):
-    """A new value that is not passed on."""
-
-    content: bytes
-
-
 class Keeper(Agent, kind="keeper"):
     """An agent that keeps each parcel in its state and sends the next one."""
 
@@ -62,11 +55,6 @@ class Keeper(Agent, kind="keeper"):
         self.parcels[parcel.slot] = parcel.content
         content = parcel.content[1:] + parcel.content[:1]
         ctx.send(self._other, Parcel((parcel.slot + 1) % VALUES, content))
-
-    @handler
-    async def on_change(self, ctx: Context, change: Change) -> None:
-        """Replace one value."""
-        self.parcels[0] = change.content
 
 
 async def run(spec: Spec) -> None:
@@ -89,9 +77,6 @@ async def run(spec: Spec) -> None:
                 for number in range(int(rest[0])):
                     content = number.to_bytes(4, "big") * (VALUE_BYTES // 4)
                     participant.ingest_nowait(f"keeper/{spec.id}", Parcel(number * 7 % VALUES, content))
-            elif word == "change":
-                participant.ingest_nowait(f"keeper/{spec.id}", Change(os.urandom(VALUE_BYTES)))
-                await participant.wait_idle()
             _answer({"cpu": time.process_time(), "turns": participant.statistics()["turns"]})
         await participant.abort()  # nobody needs a last epoch
 

@@ -1,8 +1,12 @@
 """After a crash everybody waits for a participant's imports. These modules are not among them."""
 
-import pytest
+import asyncio
+import json
+import subprocess
+import sys
+from pathlib import Path
 
-from simulations.real.bench.measurements.participant_start import cluster_folder, enter
+from simulations.real.demo.cluster import LocalCluster
 
 NEVER = {
     *("aiohttp", "aiomqtt", "click", "cloudpickle", "networkx", "numpy", "obstore", "pydantic", "redis", "rich"),
@@ -12,18 +16,23 @@ NEVER = {
 }
 
 
-@pytest.fixture(autouse=True)
-def _in_a_folder_of_its_own(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
+def modules_of_a_member(folder, durability):
+    command = [sys.executable, Path(__file__).with_name("enter_program.py"), folder, durability]
+    return set(json.loads(subprocess.check_output(command, cwd=folder.parent)))
 
 
-async def test_a_member_of_a_cluster_loads_no_coordinator_and_no_log_that_it_does_not_keep():
-    async with cluster_folder("epoch") as folder:
-        entered = await enter(folder, "epoch")
-    assert {*entered.modules} & {*NEVER, "coordinator", "cryptography", "participant.logs.turns.replay"} == set()
+async def test_a_member_of_a_cluster_loads_no_coordinator_and_no_log_that_it_does_not_keep(tmp_path):
+    cluster = LocalCluster(tmp_path / "cluster", coordinator_count=1)
+    await asyncio.to_thread(cluster.prepare, {"kind": "manual", "pause_ms": 0, "durability": "epoch"})
+    try:
+        await cluster.start_coordinators()
+        modules = await asyncio.to_thread(modules_of_a_member, cluster.folder, "epoch")
+    finally:
+        await cluster.stop()
+    assert modules & {*NEVER, "coordinator", "cryptography", "participant.logs.turns.replay"} == set()
 
 
-async def test_a_program_that_runs_alone_loads_no_server(tmp_path):
+def test_a_program_that_runs_alone_loads_no_server(tmp_path):
     for _ in ("a new folder", "one with an epoch"):
-        entered = await enter(tmp_path / "folder", "turn")
-        assert {*entered.modules} & {*NEVER, "participant.runtime.transports.websocket.transport"} == set()
+        modules = modules_of_a_member(tmp_path / "folder", "turn")
+        assert modules & {*NEVER, "participant.runtime.transports.websocket.transport"} == set()

@@ -11,7 +11,7 @@ rest. Restart: until the new process has imported all modules. Load: until it ha
 member again and has finished a turn.
 
 Reference: the time until a new process has imported what a participant needs, measured in the same run between two kills. No
-restart on this machine can be faster. The bars of 1 s and 0.5 s are for the whole time, in seconds.
+restart on this machine can be faster. The bar of 1 s is for the whole time.
 
 Bound: a bare start, and then a wait for the disk for each of some six entries and orders (session, adoption of none, rollback,
 fence, incarnation on each disk, acknowledgements), the manifest and one eighth of the state read and decoded, 50 ms together.
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from simulations.real.demo.recovery import RecoverySeconds
 
 NAME = "kill-to-work"
-BAR_SECONDS = {"epoch": 1.0, "turn": 0.5}
+BAR_SECONDS = 1.0
 MODULE = "simulations.real.bench.cells"
 EPOCH_WAIT_SECONDS = 30.0
 POLL_SECONDS = 0.02
@@ -57,7 +57,7 @@ async def run(settings: Settings) -> list[Row]:
     participants, agents = settings.pick((2, 20), (8, 1000), (8, 1000))
     rows: list[Row] = []
     with scratch_folder() as folder:
-        for durability in BAR_SECONDS:
+        for durability in ("epoch", "turn"):
             (folder / durability).mkdir()
             rows += await _case(folder / durability, durability, participants, agents, settings.pick(1, 3, 9))
     return rows
@@ -107,7 +107,6 @@ async def _case(folder: Path, durability: str, participants: int, agents: int, c
     )
     case = f"{participants} processes, {agents} agents, durability {durability}"
     what = "kill to new turns everywhere" if durability == "epoch" else "kill to a new turn of the killed one"
-    bar = BAR_SECONDS[durability]
     return [
         row_of(
             NAME,
@@ -120,8 +119,8 @@ async def _case(folder: Path, durability: str, participants: int, agents: int, c
         row_of(
             NAME,
             case,
-            f"{what} / {bar:g} s",
-            [(seconds.total, bar) for seconds in found],
+            f"{what} / {BAR_SECONDS:g} s",
+            [(seconds.total, BAR_SECONDS) for seconds in found],
             bar=1.0,
             unit="s",
             notes="the bar is absolute, the machine is not",

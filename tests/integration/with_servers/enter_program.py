@@ -1,8 +1,7 @@
-"""Becomes a member, prints its CPU seconds until then and its modules as JSON, and leaves. Arguments: folder and durability."""
+"""Becomes a member, prints its modules as JSON, and leaves. Arguments: folder and durability."""
 
 import asyncio
 import sys
-import time
 from dataclasses import dataclass
 
 import msgspec
@@ -32,7 +31,7 @@ async def main(folder: str, durability: str) -> None:
         Counter("main"), folder=folder, durability="turn" if durability == "turn" else "epoch"
     ) as participant:
         await participant.wait_member()
-        sys.stdout.buffer.write(msgspec.json.encode({"cpu": time.process_time(), "modules": [*sys.modules]}))
+        sys.stdout.buffer.write(msgspec.json.encode([*sys.modules]))
         await participant.leave()
 
 
