@@ -319,7 +319,7 @@ class Cluster:
     async def __aenter__(self) -> Self:
         """Start the participants. On return all are members, and each agent's `on_start` has run."""
         for number, group in enumerate(self._groups, 1):
-            self._make(f"p{number}", group)
+            self._add(self._make(f"p{number}", group), group)
         started: list[Participant] = []
         try:
             for participant in self.participants.values():
@@ -360,14 +360,17 @@ class Cluster:
         )
         # An epoch's view decodes types that are only sent, too.
         participant._program.registry.sent = self._registry.sent  # noqa: SLF001 - no part of a participant's interface
-        self.participants[name] = participant
+        return participant
+
+    def _add(self, participant: Participant, group: Sequence[Agent]) -> None:
+        self.participants[participant.id] = participant
         for agent in group:
             self._hosts[agent.id] = participant
             self._agents[agent.id] = agent
-        return participant
 
     async def _start(self, name: str, group: Sequence[Agent]) -> None:
-        await self._make(name, group).__aenter__()
+        # Other tasks of the test, such as an open call, look at all participants meanwhile. They see only those that run.
+        self._add(await self._make(name, group).__aenter__(), group)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

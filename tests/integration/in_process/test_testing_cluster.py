@@ -101,6 +101,19 @@ def accounts(count: int) -> list[Account]:
     return [Account(name.partition("/")[2], tuple(other for other in names if other != name)) for name in names]
 
 
+@pytest.mark.parametrize("comes_back", [Cluster.resume, Cluster.restore])
+async def test_other_tasks_see_only_participants_that_run(tmp_path, comes_back) -> None:
+    """An open call looks at all participants while it waits, also while a crashed one starts."""
+    async with Cluster(Account("a"), Account("b"), local=str(tmp_path), durability="turn") as cluster:
+        await cluster.crash("p1")
+        coming = asyncio.create_task(comes_back(cluster))
+        while not coming.done():
+            assert all(each._driver is not None for each in cluster.participants.values())
+            await asyncio.sleep(0)
+        await coming
+        assert set(cluster.participants) == {"p1", "p2"}
+
+
 async def test_cluster_with_logged_turns_resumes_who_crashed(tmp_path) -> None:
     async with Cluster(Account("a"), Account("b", ("account/a",)), local=str(tmp_path), durability="turn") as cluster:
         await cluster.send("account/b", Pay(5, hops=1))
