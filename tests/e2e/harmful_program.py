@@ -17,13 +17,15 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from participant import Agent, BlockingContext, Context, DeadLetter, Participant, Stop, handler
-from participant.runtime.turns import suspects
+from participant.runtime.turns import suspects, watch
 
 FOLDER, SCENARIO, WAY, DURABILITY = [*sys.argv[1:], "", ""][:4]
 MENDED = Path(FOLDER + ".mended")
 """If this file is there, nothing kills the process, and no turn lasts."""
-SERVERS_RUN = threading.Event()
-"""Their start takes seconds on a slow machine. A death in that time would also count against the turn that starts them."""
+BEGUN = threading.Event()
+"""The long step has begun."""
+OTHERS_WAIT = threading.Event()
+"""The innocent turns are open and wait. An earlier death would count against them, too."""
 
 
 def say(**what):
@@ -51,9 +53,10 @@ def die():
 
 
 def die_later():
-    if WAY == "child":
-        SERVERS_RUN.wait()
-    time.sleep(0.3)  # so that the other turns are open by then
+    if SCENARIO == "killer and busy":
+        BEGUN.wait(0.3)  # It does not begin while this turn is tried alone.
+    else:
+        OTHERS_WAIT.wait()
     die()
 
 
@@ -67,7 +70,7 @@ async def die_in_anyio():
     """Its thread was started by another turn."""
     import anyio.to_thread
 
-    await wait_for(SERVERS_RUN.is_set)
+    await wait_for(OTHERS_WAIT.is_set)
     await anyio.to_thread.run_sync(die_later)
 
 
@@ -77,16 +80,16 @@ async def start_servers():
     await anyio.to_thread.run_sync(int)
     start_servers.child = await asyncio.create_subprocess_exec("cat", stdin=subprocess.PIPE)
     threading.Thread(target=ctypes.CDLL(None).pause, daemon=True).start()  # a wait in C looks like running
-    SERVERS_RUN.set()
 
 
 async def die_in_task():
-    await asyncio.sleep(0.3)
+    await wait_for(OTHERS_WAIT.is_set)
     die()
 
 
 def last_long(*, busy=False):
     say(begun=True)
+    BEGUN.set()
     while not MENDED.exists():
         sum(range(20_000)) if busy else time.sleep(600)
 
@@ -178,6 +181,11 @@ async def wait_for(condition):
             await asyncio.sleep(0.02)
 
 
+def others_wait(team):
+    asks = team._driver.roster.get("worker/asks")
+    return BEGUN.is_set() and asks and suspects._only_waits(asks) and not any(each._runs() for each in watch._watches)
+
+
 async def killer(*innocents):
     """One message kills the process, beside turns that do nothing wrong."""
     async with make() as team:
@@ -185,6 +193,9 @@ async def killer(*innocents):
             await team.ingest(f"worker/{what}", Awaits(what), token=what)
         message = {"plain": Plain(bad=True), "blocking": Blocks(), "on_start": Plain()}.get(WAY, Awaits(WAY))
         await team.ingest("ordered/bad" if WAY == "stop" else "worker/bad", message, token="bad")
+        if "asks" in innocents:
+            await wait_for(lambda: others_wait(team))
+            OTHERS_WAIT.set()
         await wait_for(lambda: team.dead_letters or team.stopped or team._lifetime.ended.is_set())
         team._lifetime.check()
         assert await team.call("worker/other", Plain()) == "served"
