@@ -291,20 +291,20 @@ class Context:
         "_lanes",
         "_message_id",
         "_ordinal",
-        "_outputs",
-        "_requests",
-        "_timers",
         "attempt",
         "calls",
         "closed",
         "committed",
+        "epoch_requests",
         "forgets",
         "input_token",
+        "outputs",
         "run",
         "sends",
         "source",
         "streamed",
         "taken_in",
+        "timers",
         "turn_id",
     )
 
@@ -338,9 +338,12 @@ class Context:
         self._lane: Lane | None = None
         self._lanes: Lanes | None = None
         self._blocking: BlockingContext | None = None
-        self._timers: list[tuple[int, Envelope, bytes]] | None = None
-        self._requests: list[str] | None = None
-        self._outputs: list[tuple[bytes, str, bytes]] | None = None
+        self.timers: list[tuple[int, Envelope, bytes]] | tuple[()] = ()
+        """Delay in nanoseconds, and what then goes into this agent's own mailbox."""
+        self.outputs: list[tuple[bytes, str, bytes]] | tuple[()] = ()
+        """Id, sink and encoded payload of each output, in order."""
+        self.epoch_requests: list[str] | tuple[()] = ()
+        """Reasons why this turn wants an epoch."""
         self._ordinal = 0
 
     @property
@@ -370,21 +373,6 @@ class Context:
         That error has other causes, too, such as a shutdown, after which the turn runs again. So tidy up only if this is set.
         """
         return self.run is not None and self.run.cancelled and not self.closed
-
-    @property
-    def timers(self) -> list[tuple[int, Envelope, bytes]] | tuple[()]:
-        """Delay in nanoseconds, and what then goes into this agent's own mailbox."""
-        return self._timers or ()
-
-    @property
-    def outputs(self) -> list[tuple[bytes, str, bytes]] | tuple[()]:
-        """Id, sink and encoded payload of each output, in order."""
-        return self._outputs or ()
-
-    @property
-    def epoch_requests(self) -> list[str] | tuple[()]:
-        """Reasons why this turn wants an epoch."""
-        return self._requests or ()
 
     def send(self, target: str, message: object) -> None:
         """Send a message to an agent anywhere in the cluster.
@@ -538,9 +526,8 @@ class Context:
     def set_timer(self, delay: int, content: tuple[str, int, bytes], timer: Timer | None) -> None:
         """For the participant, not for handlers. `content`: type, version and body of the message."""
         made = self._envelope(self._host.id, content, timer)
-        if self._timers is None:
-            self._timers = []
-        self._timers.append((delay, *made))
+        timers = self.timers = self.timers or []
+        timers.append((delay, *made))
 
     def wall(self) -> int:
         """For the participant, not for handlers: see `Caller.time_of_day`."""
@@ -577,12 +564,11 @@ class Context:
         data = encode_payload(payload, host.id)
         if len(data) > MESSAGE_BYTES_MAX:
             raise LimitExceeded(f"output of {len(data)} bytes to {name!r}; at most {MESSAGE_BYTES_MAX} are emitted")
-        if self._outputs is None:
-            self._outputs = []
-        ordinal = len(self._outputs)
+        outputs = self.outputs = self.outputs or []
+        ordinal = len(outputs)
         if ordinal >= OUTPUTS_MAX:
             raise LimitExceeded(f"agent {host.id}: more than {OUTPUTS_MAX} outputs in one turn")
-        self._outputs.append((output_id(self.turn_id, host.id_bytes, ordinal), name, data))
+        outputs.append((output_id(self.turn_id, host.id_bytes, ordinal), name, data))
 
     def stream(self, item: object) -> None:
         """Show something at once to those who listen to this call, or to the one from outside that has led to it.
@@ -849,7 +835,7 @@ class Context:
         """For the participant, not for handlers."""
         self.turn_id, self.committed, self.attempt = message.turn_id, message.commits, 1
         self.sends, self._ordinal, self.calls = [], 0, None
-        self._timers = self._requests = self._outputs = None
+        self.timers = self.epoch_requests = self.outputs = ()
         self._lanes = Lanes(self._lanes)
         for name, random in self._lanes.randoms.items():
             random.seed(self._seed("random", name))
@@ -919,10 +905,9 @@ class Context:
     def request_epoch(self, reason: str) -> None:
         """Ask the coordinators for an epoch once this turn has committed."""
         self.check_open()
-        if self._requests is None:
-            self._requests = []
-        if len(self._requests) < REQUESTS_MAX:
-            self._requests.append(str(reason)[:REASON_LENGTH_MAX])
+        requests = self.epoch_requests = self.epoch_requests or []
+        if len(requests) < REQUESTS_MAX:
+            requests.append(str(reason)[:REASON_LENGTH_MAX])
 
     def check_open(self) -> None:
         """Raise if the turn is over."""

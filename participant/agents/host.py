@@ -24,7 +24,7 @@ from collections import deque
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from blake3 import blake3
@@ -64,6 +64,7 @@ from protocol.envelope import MIGRATION_TYPE, Envelope
 from protocol.epochs.journal import TRAIL, FinishedStep, OpenQuestion
 from protocol.errors import LocalProtocolError, UndecodableMessage, describe
 from protocol.ids import MESSAGE_ID_BYTES, AgentId
+from protocol.plain import Plain
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Coroutine, Iterable, Iterator, Mapping, Sequence
@@ -108,7 +109,7 @@ def decode_envelope(data: bytes) -> Envelope:
         raise UndecodableMessage(f"envelope of {len(data)} bytes: {error}") from None
 
 
-class TurnResult(NamedTuple):
+class TurnResult(Plain, frozen=True):
     """What a committed turn gives to the rest of the participant."""
 
     sends: list[tuple[Envelope, bytes]]
@@ -151,30 +152,19 @@ class WaitingQuestion:
     """It comes from a cut, and the effect ledger has not said yet whether it was answered since."""
 
 
-class Turn:
+class Turn(msgspec.Struct, eq=False):
     """The handling of one message. It ends with exactly one `commit`, `rollback` or `abandon`."""
 
-    __slots__ = ("_handler", "_host", "context", "data", "envelope", "failed_before", "message", "task")
-
-    def __init__(
-        self,
-        host: AgentHost,
-        handler: Handler,
-        message: Any,  # noqa: ANN401 - of a registered type
-        envelope: Envelope,
-        data: bytes,
-        context: Context,
-    ) -> None:
-        self._host = host
-        self._handler = handler
-        self.message = message
-        self.envelope = envelope
-        self.data = data
-        self.context = context
-        self.failed_before = 0
-        """Attempts that count although a commit came after them (`participant.agents.commits`)."""
-        self.task: Any = None
-        """The task in which the driver awaits the handler."""
+    _host: AgentHost
+    _handler: Handler
+    message: Any
+    envelope: Envelope
+    data: bytes
+    context: Context
+    failed_before: int = 0
+    """Attempts that count although a commit came after them (`participant.agents.commits`)."""
+    task: Any = None
+    """The task in which the driver awaits the handler."""
 
     @property
     def may_await(self) -> bool:

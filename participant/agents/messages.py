@@ -15,7 +15,7 @@ Rules:
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import msgspec
 from blake3 import blake3
@@ -130,20 +130,15 @@ class MessageRegistry:
         entry = self._encoders.get(cls)
         if entry is None:
             if cls is str:
-                return self._encode(MessageType(_Text), _Text(value), agent)
-            entry = self._type_of(value, agent)
-            if not getattr(cls, "__parameters__", ()):
-                if len(self._encoders) >= _ENCODERS_MAX:
-                    self._encoders.clear()
-                self._encoders[cls] = entry
-        return self._encode(entry, value, agent)
-
-    @staticmethod
-    def _encode(entry: MessageType, value: Any, agent: str) -> tuple[str, int, bytes]:  # noqa: ANN401 - a registered type
+                entry, value = MessageType(_Text), _Text(value)
+            else:
+                entry = self._type_of(value, agent)
+                if not getattr(cls, "__parameters__", ()):
+                    if len(self._encoders) >= _ENCODERS_MAX:
+                        self._encoders.clear()
+                    self._encoders[cls] = entry
         body = entry.schema.encode(value, agent, entry.shown)
-        if len(body) > MESSAGE_BYTES_MAX:
-            raise LimitExceeded(f"message {entry.name!r} of {len(body)} bytes; at most {MESSAGE_BYTES_MAX} are sent")
-        return entry.name, entry.version, body
+        return entry.name, entry.version, body if len(body) <= MESSAGE_BYTES_MAX else _too_long(entry, body)
 
     def _type_of(self, value: Any, agent: str) -> MessageType:  # noqa: ANN401 - any value
         cls = type(value)
@@ -212,7 +207,8 @@ class MessageRegistry:
         if entry is None:
             raise UndecodableMessage(self.why_not(name, version, ""))
         try:
-            return self._encode(entry, entry.schema.decode_json(text, ignored), "")
+            body = entry.schema.encode(entry.schema.decode_json(text, ignored), "", entry.shown)
+            return entry.name, entry.version, body if len(body) <= MESSAGE_BYTES_MAX else _too_long(entry, body)
         except LimitExceeded:
             raise
         except Exception as error:  # noqa: BLE001 - a message class's own __post_init__ or validation may raise anything
@@ -330,3 +326,7 @@ def _path(cls: Any) -> str:  # noqa: ANN401 - a message type
 
 
 __all__ = ["NAME_LENGTH_MAX", "RESERVED_PREFIX", "MessageRegistry", "MessageType", "is_message_type", "message"]
+
+
+def _too_long(entry: MessageType, body: bytes) -> NoReturn:
+    raise LimitExceeded(f"message {entry.name!r} of {len(body)} bytes; at most {MESSAGE_BYTES_MAX} are sent")

@@ -22,7 +22,9 @@ from __future__ import annotations
 
 import hmac
 from bisect import bisect_left
+from functools import lru_cache
 from itertools import islice, zip_longest
+from struct import unpack
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias
 
 import msgspec
@@ -58,6 +60,7 @@ TOKENS_PER_BLOCK: Final = 512
 TOKEN_BLOCKS_MAX: Final = 64
 """An epoch holds so many blocks of tokens: 32,768 tokens, one megabyte."""
 CAME_OTHERWISE: Final = "this token came before with another target or message; use a new one"
+_IDS_AT_ONCE: Final = 64
 _TOKEN_BIT: Final = 0x80
 """This bit in the first byte of an outside message's id says that it came with a token."""
 
@@ -217,9 +220,16 @@ def process_message_id(boot_id: str, number: int) -> MessageId:
         boot_id: Boot id of the process that takes the input.
         number: Number of the input among those that this process has taken.
     """
-    hasher = blake3(f"cleancut input without a token\0{boot_id}\0{number}".encode())
-    identity = hasher.digest(length=MESSAGE_ID_BYTES)
-    return MessageId(bytes((identity[0] & ~_TOKEN_BIT,)) + identity[1:])
+    return _process_message_ids(boot_id, number // _IDS_AT_ONCE)[number % _IDS_AT_ONCE]
+
+
+@lru_cache(64)
+def _process_message_ids(boot_id: str, block: int) -> list[MessageId]:
+    """One long digest costs much less than many short ones."""
+    hasher = blake3(f"cleancut inputs without a token\0{boot_id}\0{block}".encode())
+    ids = bytearray(hasher.digest(length=_IDS_AT_ONCE * MESSAGE_ID_BYTES))
+    ids[::MESSAGE_ID_BYTES] = [first & ~_TOKEN_BIT for first in ids[::MESSAGE_ID_BYTES]]
+    return list(unpack(f"{MESSAGE_ID_BYTES}s" * _IDS_AT_ONCE, ids))
 
 
 def came_with_token(source: str, message: bytes) -> bool:
@@ -229,7 +239,7 @@ def came_with_token(source: str, message: bytes) -> bool:
         source: The sender.
         message: Its id.
     """
-    return source == OUTSIDE and bool(message[0] & _TOKEN_BIT)
+    return source == OUTSIDE and message[0] & _TOKEN_BIT != 0
 
 
 def message_digest(message: Envelope, digests: InputDigests = digests_as_sent) -> bytes:

@@ -31,7 +31,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, assert_never
 
-from participant.logs.inputs import digests_as_sent
+from participant.logs.inputs import came_with_token, digests_as_sent
 from participant.machine.arrivals import Arrivals
 from participant.machine.cuts import Cuts
 from participant.machine.events import (
@@ -148,16 +148,17 @@ class ParticipantMachine:
         self.participant = participant
         self._counts: dict[str, int] = dict.fromkeys(_COUNTERS, 0)
         self._streams = Streams(participant, self._counts, channel_limits, logged=logged)
-        self._router = Router(self._streams, self._counts, digests)
+        self.router = Router(self._streams, self._counts, digests)
+        """Routes, and the messages without one. Only the machine changes them."""
         self._cuts = Cuts(
             self._streams,
-            self._router,
+            self.router,
             self._counts,
             max_concurrent_epochs=max_concurrent_epochs,
             recording_bytes_max=recording_bytes_max,
         )
         self._receiver = Receiver(
-            self._streams, self._router, self._cuts, self._counts, parked_bytes_max=channel_limits.parked_bytes
+            self._streams, self.router, self._cuts, self._counts, parked_bytes_max=channel_limits.parked_bytes
         )
         self.line = 0
         """The line of our session (`protocol.channels.resumption`)."""
@@ -188,7 +189,7 @@ class ParticipantMachine:
         """Shards that are stopped here, until they have left."""
         self._handed_over = False
         self._returns = False
-        self._arrivals = Arrivals(self._router)
+        self._arrivals = Arrivals(self.router)
         self._timer_at = NEVER
         self._gate = IncarnationGate(entered)
         self._has_disk = has_disk
@@ -228,22 +229,17 @@ class ParticipantMachine:
     @property
     def unrouted_bytes(self) -> int:
         """Bytes of messages to agents that no member hosts."""
-        return self._router.unrouted_bytes
-
-    @property
-    def router(self) -> Router:
-        """Routes, and the messages without one. Only the machine changes them."""
-        return self._router
+        return self.router.unrouted_bytes
 
     @property
     def suspended(self) -> frozenset[str]:
         """Agents whose host has left in order, or is about to."""
-        return self._router.suspended
+        return self.router.suspended
 
     @property
     def inputs(self) -> HadInputs:
         """Outside input with tokens that the agents here have received."""
-        return self._router.inputs
+        return self.router.inputs
 
     @property
     def entered(self) -> int:
@@ -291,21 +287,21 @@ class ParticipantMachine:
 
     def refusal(self, target: str, size: int) -> Overloaded | Refused | None:
         """Why a message of this size cannot be accepted now; None: it can."""
-        return self._router.refusal(target, size)
+        return self.router.refusal(target, size)
 
     def has_had(self, message: Envelope) -> bool:
         """Whether this is outside input that an agent here has received before, by another way."""
-        return self._router.has_had(message)
+        return self.router.has_had(message)
 
     def statistics(self) -> dict[str, int]:
         """Counters since the start, and what is held now."""
         return {
             **self._counts,
             **self._streams.statistics(),
-            "unrouted": len(self._router.unrouted),
-            "unrouted_bytes": self._router.unrouted_bytes,
+            "unrouted": len(self.router.unrouted),
+            "unrouted_bytes": self.router.unrouted_bytes,
             "parked_frames": self._receiver.parked,
-            "inputs_had": len(self._router.inputs),
+            "inputs_had": len(self.router.inputs),
             **self._cuts.statistics(),
         }
 
@@ -345,15 +341,15 @@ class ParticipantMachine:
             session=session, line=line, incarnation=incarnation, streams=ends, agents=agents, resumed=resumed
         )
         self._resumes_in = cluster
-        self._router.shards = shards
+        self.router.shards = shards
         self._streams.resumed = streams
-        self._router.wait_first(unrouted)
-        self._router.inputs = self._router.inputs.anew(inputs)
+        self.router.wait_first(unrouted)
+        self.router.inputs = self.router.inputs.anew(inputs)
 
     def mark_ahead(self, deliveries: Iterable[Delivery]) -> list[LogSent]:
         """Put the markers that must precede these messages. Call this before `route`, and log the markers first."""
         out: list[Effect] = []
-        self._router.mark_ahead(deliveries, out)
+        self.router.mark_ahead(deliveries, out)
         return [effect for effect in out if isinstance(effect, LogSent)]
 
     def route(self, deliveries: Iterable[Delivery]) -> list[tuple[str, int, bytes]]:
@@ -361,7 +357,7 @@ class ParticipantMachine:
 
         Ask this directly before that step.
         """
-        return self._router.route(deliveries)
+        return self.router.route(deliveries)
 
     def positions(self) -> list[tuple[ParticipantId, int, int]]:
         """Peers with news: who, number up to which everything from it is taken in, and that it has acknowledged."""
@@ -380,7 +376,7 @@ class ParticipantMachine:
         """Let everything that was sent and received so far wait until the log is durable up to this number."""
         self._streams.logging(number)
 
-    # --- the two ways in ----------------------------------------------------------------------------------------------
+    # --- the ways in --------------------------------------------------------------------------------------------------
 
     def step(self, event: Event, now: Instant) -> Sequence[Effect]:
         """Apply one event.
@@ -394,15 +390,16 @@ class ParticipantMachine:
         """
         out: list[Effect] = []
         match event:
-            case TurnCommitted():
-                self._counts["messages_sent"] += len(event.sends)
-                self._router.send(event.sends, out, in_turn=True)
-            case FrameArrived():
-                self._receiver.frame_arrived(event.header, event.body, now, out)
             case MessageIngested():
                 self._counts["messages_ingested"] += 1
-                deliveries, _ = self._router.not_had((event.message,), (0,), out)
-                self._router.send(deliveries, out)
+                envelope = event.message[0]
+                if not came_with_token(envelope.source, envelope.id) or self.router.is_new(event.message, out):
+                    self.router.send((event.message,), out)
+            case TurnCommitted():
+                self._counts["messages_sent"] += len(event.sends)
+                self.router.send(event.sends, out, in_turn=True)
+            case FrameArrived():
+                self._receiver.frame_arrived(event.header, event.body, now, out)
             case LogSynced():
                 self._streams.log_synced(event.number)
             case TimerFired():
@@ -446,6 +443,10 @@ class ParticipantMachine:
             case _:
                 assert_never(event)
         return out
+
+    def ingested_here(self) -> None:
+        """Count input without a token for an agent here. `step` would order nothing but its delivery."""
+        self._counts["messages_ingested"] += 1
 
     def flush(self, now: Instant) -> Sequence[Effect]:
         """Frames of all that was sent since the last flush, and acknowledgements that are due.
@@ -548,12 +549,12 @@ class ParticipantMachine:
                 and self.line == self._resumption.line
                 and self._resumes_in == message.ancestry.identity
             )
-            unrouted, inputs, shards = list(self._router.unrouted), self._router.inputs, self._router.shards
+            unrouted, inputs, shards = list(self.router.unrouted), self.router.inputs, self.router.shards
             self.ancestry = message.ancestry
             self._enter(Incarnation(message.incarnation), message.newest_epoch, out)
             if resumed:
-                self._router.wait_first(unrouted)
-                self._router.inputs, self._router.shards = inputs, shards
+                self.router.wait_first(unrouted)
+                self.router.inputs, self.router.shards = inputs, shards
             elif self._resumption is not None:
                 self._resumption, self._streams.resumed = None, {}
                 out.append(ForgetResumed())
@@ -582,7 +583,7 @@ class ParticipantMachine:
 
     def _ask_to_suspend(self, out: list[Effect]) -> None:
         # An order that was answered may still bring messages.
-        holds = bool(self._router.unrouted) or self._arrivals.order is not None
+        holds = bool(self.router.unrouted) or self._arrivals.order is not None
         asked = Suspend(
             session=self.session,
             incarnation=self.incarnation,
@@ -596,9 +597,9 @@ class ParticipantMachine:
         """Begin an incarnation without streams and epochs. Epochs that were started before it do not concern us."""
         self._streams.incarnation = incarnation
         self._cuts.clear(newest_epoch, out)
-        self._router.clear()
+        self.router.clear()
         self._streams.clear()
-        self._arrivals = Arrivals(self._router)
+        self._arrivals = Arrivals(self.router)
         self.suspending = False
         self._joining = self._release = None
 
@@ -647,8 +648,8 @@ class ParticipantMachine:
             self._counts["orders_stale"] += 1
             return
         # These messages are older than what has come from outside meanwhile, so they go first.
-        self._router.wait_first(event.unrouted)
-        self._router.inputs = self._router.inputs.anew(event.inputs)
+        self.router.wait_first(event.unrouted)
+        self.router.inputs = self.router.inputs.anew(event.inputs)
         out.append(SendControl(message=answer))
 
     def _topology_changed(self, message: TopologyChanged, now: Instant, out: list[Effect]) -> None:
@@ -672,8 +673,8 @@ class ParticipantMachine:
                 if not waits:
                     self._persist(message.incarnation, now, out)
                 return
-            self._router.kinds.update(message.kinds)
-            self._router.suspended = frozenset(message.suspended).union(
+            self.router.kinds.update(message.kinds)
+            self.router.suspended = frozenset(message.suspended).union(
                 *(each.agents for each in topology.members if each.leaving and each is not member)
             )
             self._arrivals.enter(member.resumed, out)
@@ -687,7 +688,7 @@ class ParticipantMachine:
         self._cuts.abort_open(now, out)
         first = self.topology is None
         self._cuts.enter(self._streams.enter(topology, now, out), now, out)
-        self._router.enter(topology)
+        self.router.enter(topology)
         peers = self._streams.peers
         restored = self._gate.order is not None
         out.append(
@@ -703,11 +704,11 @@ class ParticipantMachine:
         if first and restored and self.leaving:
             out.append(SendControl(message=Leave(session=self.session)))
         self._enter_shards(topology, message, out)
-        self._router.send_waiting(out)
+        self.router.send_waiting(out)
         self._receiver.unpark(now, out)
 
     def _enter_shards(self, topology: Topology, message: TopologyChanged, out: list[Effect]) -> None:
-        router = self._router
+        router = self.router
         before = router.shards
         router.enter_shards(topology, message.suspended_shards)
         if not before and not router.shards:
@@ -724,7 +725,7 @@ class ParticipantMachine:
         for peer, number in self._streams.end():
             self._cuts.feed(ChannelEnded(channel=peer.outgoing, number=number), now, out)
         # Turns that still run cannot send anything any more.
-        self._router.close()
+        self.router.close()
         out.append(EndParticipant(reason=""))
 
 

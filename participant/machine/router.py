@@ -128,7 +128,8 @@ class Router:
 
     def is_here(self, agent: str) -> bool:
         """Whether a message to this agent would be delivered here. That may begin it."""
-        return self._find(agent) is None
+        route = self.routes.get(agent, _NOWHERE)
+        return route is None or (route is _NOWHERE and self._by_its_shard(agent) is None)
 
     def is_away(self, agent: str) -> bool:
         """Whether an agent is between two hosts."""
@@ -296,14 +297,18 @@ class Router:
         found: list[Delivery] = []
         left: list[int] = []
         for delivery, number in zip(deliveries, numbers, strict=True):
-            message = delivery[0]
-            may_repeat = came_with_token(message.source, message.id) and self.is_here(message.target)
-            if may_repeat and not self.inputs.add(message):
-                self._counts["inputs_repeated"] += 1
-                out.append(AnnounceRepeated(source=source, message=delivery))
-                if not self.inputs.is_same(message):
-                    self._dead_letter(delivery, CAME_OTHERWISE, out)
-                continue
-            found.append(delivery)
-            left.append(number)
+            if not came_with_token(delivery[0].source, delivery[0].id) or self.is_new(delivery, out, source=source):
+                found.append(delivery)
+                left.append(number)
         return found, left
+
+    def is_new(self, delivery: Delivery, out: list[Effect], *, source: str = "") -> bool:
+        """As `not_had`, for one input that came with a token."""
+        message = delivery[0]
+        if not self.is_here(message.target) or self.inputs.add(message):
+            return True
+        self._counts["inputs_repeated"] += 1
+        out.append(AnnounceRepeated(source=source, message=delivery))
+        if not self.inputs.is_same(message):
+            self._dead_letter(delivery, CAME_OTHERWISE, out)
+        return False

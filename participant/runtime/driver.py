@@ -110,7 +110,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from participant.config import ParticipantConfig
-    from participant.machine.events import Effect, Event
+    from participant.machine.events import Delivery, Effect, Event
     from participant.runtime.base.clock import Cancellable
     from participant.runtime.build import Resources
     from participant.runtime.event_stream import EventStream
@@ -351,6 +351,7 @@ class Driver:
             about=lambda agent, message: self.failures.about(agent, message),
             taken=lambda: self.departure.look(),
             wait_idle=self.wait_idle,
+            deliver_here=self._deliver_here if self.observer is None else None,
             config=config,
             folder=resources.folder,
             boot_id=boot_id,
@@ -682,6 +683,18 @@ class Driver:
             return
         if not self._tick_due:
             self.wake()
+
+    def _deliver_here(self, delivery: Delivery) -> None:
+        """As ``feed(MessageIngested(delivery))`` for input without a token to an agent here, in a third of the time."""
+        if self.lifetime.closed:
+            return
+        self.machine.ingested_here()
+        try:
+            if self.activity.on:
+                self.activity.received((delivery,))
+            self.scheduler.deliver((delivery,))
+        except Exception as error:  # noqa: BLE001 - as in `feed`
+            self._crashed(error)
 
     def guarded(self, callback: Callable[[], None]) -> Callable[[], None]:
         """A callback for the clock. It runs outside of any turn, and its error ends the participant, as in `feed`."""

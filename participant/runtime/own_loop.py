@@ -33,6 +33,13 @@ class OwnLoop:
         if self.forked:
             raise Refused("forked", f"this participant runs in process {self._process}, before a fork. {_WAY_OUT}")
 
+    def runs_this_code(self) -> bool:
+        """Whether the caller is on the loop. In a forked child, asyncio knows of no running loop."""
+        try:
+            return asyncio.get_running_loop() is self.loop
+        except RuntimeError:
+            return False
+
     @property
     def runs_in_another_thread(self) -> bool:
         """Whether work must be handed to the loop."""

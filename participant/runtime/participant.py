@@ -645,11 +645,12 @@ class Participant:
         In another thread it only hands the message to the participant's loop. If it is refused there, the log says so.
         """
         own, gate = self._own_loop, self._running().input
-        if own is not None and own.runs_in_another_thread:
-            own.loop.call_soon_threadsafe(gate.take_volatile_or_log, agent, *self._program.registry.encode(message))
-        else:
-            self._demand_own_loop("ingest_nowait")
-            gate.take_volatile(agent, message)
+        if own is not None and not own.runs_this_code():
+            if own.runs_in_another_thread:
+                own.loop.call_soon_threadsafe(gate.take_volatile_or_log, agent, *self._program.registry.encode(message))
+                return
+            own.demand("ingest_nowait")
+        gate.take_volatile(agent, message)
 
     # --- steps and questions ------------------------------------------------------------------------------------------
 

@@ -37,15 +37,15 @@ LIVE_KEPT_IN_TURN: Final = 1_024
 """The same while something reads through all keys."""
 
 
-def _is_just(value: Any, plain: type | None) -> bool:  # noqa: ANN401 - any value
+def _is_just(value: Any, plain: type | None) -> Any:  # noqa: ANN401 - any value; true or false
     """Whether `Schema.check_plain` has nothing to say: asked first, because its message takes longer than all the rest."""
     given = type(value)
     if given is not plain:
         return False
     if given is int:
-        return bool(INT_MIN <= value <= INT_MAX)
+        return INT_MIN <= value <= INT_MAX
     if given is str:
-        return bool(value.isascii()) and len(value) <= VALUE_BYTES_MAX
+        return value.isascii() and len(value) <= VALUE_BYTES_MAX
     return given is not bytes or len(value) <= VALUE_BYTES_MAX
 
 
@@ -296,6 +296,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
         self.encodings: dict[Any, Any] = {}
         """Committed forms of what the turn set."""
         self.prepared: dict[Any, Any] = {}
+        """Committed forms of all `writes`, while the turn commits."""
         self.live: dict[Any, Any] = {}
         """Decoded copies of committed values."""
         self.replayed: set[Any] = set()
@@ -309,6 +310,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
 
     def __getitem__(self, key: K) -> V:
         writes = self.writes
+        value: V
         if (
             writes
             and (value := writes.get(key, MISSING)) is not MISSING
@@ -319,10 +321,10 @@ class KeyedState(Cell, MutableMapping[K, V]):
                 raise KeyError(key)
             if self.mutable and (watch := STEP_WATCH.get()) is not None:
                 watch.read(self, value)
-            return cast("V", value)
-        stored = self.data[key]
+            return value
+        stored: V = self.data[key]
         if self.form is None:
-            return cast("V", stored)
+            return stored
         if self.mutable and not self.state.in_turn():
             return cast("V", self.state.copied(self, self.form.load(stored)))
         value = self.live.get(key, MISSING)
@@ -338,7 +340,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
                 self.touch()
             if (watch := STEP_WATCH.get()) is not None:
                 watch.read(self, value)
-        return cast("V", value)
+        return value
 
     def working_copies(self) -> list[Any]:
         """See `Cell`."""
@@ -453,6 +455,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
         prepared: dict[Any, Any] = {}
         for key, value in self.writes.items():
             if value is DELETED:
+                prepared[key] = DELETED
                 continue
             base = self.encodings.get(key, MISSING)
             if base is MISSING:
@@ -517,54 +520,56 @@ class KeyedState(Cell, MutableMapping[K, V]):
 
     def apply(self) -> None:
         """See `Cell`."""
-        if self.mutable:
-            self._let_go_of_kept()
-        data, live = self.data, self.live
+        data, new_forms = self.data, self.writes
         if self.order is not None:
             self.order.changed.update(key for key, new in self.writes.items() if new is DELETED or key not in data)
             if self.order.outdated:
                 self.order = None
-        source = self.writes if self.form is None else self.prepared
+        if self.form is not None:
+            self._drop_outdated_copies()
+            new_forms = self.prepared
         # As `Cell.note`, for many keys at once.
-        noted = self.clock.generation > 0
-        changes = self.interval()
-        keeps = self.clock.newest_open > self.read_through
+        clock = self.clock
+        changes = self.changes if self.generation == clock.generation else self.interval()
+        keeps = clock.newest_open > self.read_through
         if keeps:
             self.holds_old = True
-        for key, written in self.writes.items():
+        for key, new in new_forms.items():
             old = data.get(key, MISSING)
-            if written is DELETED:
-                live.pop(key, None)
+            if new is DELETED:
                 if old is MISSING:
                     continue
                 del data[key]
+            elif new is old or (new == old and type(new) is type(old)):
+                continue
             else:
-                new = source[key]
-                if key in self.encodings:
-                    live.pop(key, None)
-                if new is old or (new == old and type(new) is type(old)):
-                    continue
                 data[key] = new
-                # What the turn put into a value may be known elsewhere: the next one decodes its own.
-                live.pop(key, None)
-            if noted and key not in changes:
+            if clock.generation and key not in changes:
                 changes[key] = old if keeps else RELEASED
+        new_forms.clear()
+        self.touched = False
+
+    def _drop_outdated_copies(self) -> None:
+        """What the turn put into a value may be known elsewhere, so the next turn decodes its own."""
+        if self.mutable:
+            self._let_go_of_kept()
+        live = self.live
+        for key, new in self.prepared.items():
+            old = self.data.get(key, MISSING)
+            if key in self.encodings or not (new is old or (new == old and type(new) is type(old))):
+                live.pop(key, None)
         if len(live) > LIVE_KEPT:
             live.clear()
-        self._reset()
+        self.writes.clear()
+        self.encodings.clear()
 
     def drop(self) -> None:
         """See `Cell`."""
         for key in list(self.writes):  # a blocking handler may still be adding to it
             self.live.pop(key, None)
-        self._reset()
-
-    def _reset(self) -> None:
         self.writes.clear()
-        if self.encodings:
-            self.encodings.clear()
-        if self.prepared:
-            self.prepared = {}
+        self.encodings.clear()
+        self.prepared = {}
         self.touched = False
 
     def stored_at(self, generation: int, key: object) -> Any:  # noqa: ANN401 - a committed form
@@ -580,8 +585,9 @@ class KeyedState(Cell, MutableMapping[K, V]):
             return list(map(data.get, keys, repeat(MISSING)))
         if any(interval[0] >= generation for interval in self.history):
             return [self.stored_at(generation, key) for key in keys]
-        before = [self.changes.get(key, RELEASED) for key in keys]
-        return [data.get(key, MISSING) if old is RELEASED else old for key, old in zip(keys, before, strict=True)]
+        found = list(map(data.get, keys, repeat(MISSING)))
+        before = list(map(self.changes.get, keys, repeat(RELEASED)))
+        return [now if old is RELEASED else old for now, old in zip(found, before, strict=True)]
 
     def keys_at(self, generation: int) -> list[Any]:
         """All keys at a cut, and maybe some that came later: their value at the cut is MISSING.

@@ -319,7 +319,8 @@ class Keyed(Field[V], Generic[K, V]):
     def __get__(self, agent: StateOwner | None, owner: type) -> Self | KeyedState[K, V]:
         if agent is None:
             return self
-        return cast("KeyedState[K, V]", agent._cc_cells[self.name])  # noqa: SLF001 - the agent's state is ours
+        cell: KeyedState[K, V] = agent._cc_cells[self.name]  # noqa: SLF001 - the agent's state is ours
+        return cell
 
     def __set__(self, agent: StateOwner, value: KeyedState[K, V]) -> None:
         if value is agent._cc_cells[self.name]:  # noqa: SLF001 - `self.orders |= {...}` sets what it got

@@ -45,10 +45,10 @@ class _Held(NamedTuple):
 class Retries:
     """See the module."""
 
-    __slots__ = ("_behind", "_due", "_held")
+    __slots__ = ("_behind", "_due", "held")
 
     def __init__(self) -> None:
-        self._held: dict[str, _Held] = {}
+        self.held: dict[str, _Held] = {}
         """Waiting messages by sender."""
         self._due: list[tuple[int, str]] = []
         """Heap of (instant of the next attempt, sender)."""
@@ -56,11 +56,11 @@ class Retries:
         """Messages that wait until no timer is held any more; None: only those of a sender wait."""
 
     def __bool__(self) -> bool:
-        return bool(self._held)
+        return bool(self.held)
 
     def __iter__(self) -> Iterator[Message]:
         """All messages that wait here, each sender's in their order."""
-        for held in self._held.values():
+        for held in self.held.values():
             yield from held.messages
         yield from self._behind or ()
 
@@ -71,7 +71,7 @@ class Retries:
 
     def failed(self) -> Iterator[tuple[Envelope, RetryAfter]]:
         """The messages that have failed, without those that wait behind them."""
-        for held in self._held.values():
+        for held in self.held.values():
             yield held.messages[0][0], held.failure
 
     def hold(self, message: Message, failure: RetryAfter, *, ahead_of_all: bool = False) -> None:
@@ -81,23 +81,23 @@ class Retries:
         envelope = message[0]
         sender: str = envelope.source
         out_of_line = sender == OUTSIDE and (envelope.is_call or envelope.attempts >= OUTSIDE_ORDER_ATTEMPTS)
-        if out_of_line or type(message) is Fired or (sender == envelope.target and sender in self._held):
+        if out_of_line or type(message) is Fired or (sender == envelope.target and sender in self.held):
             sender = f"{sender} {envelope.id.hex()}"
-        self._held[sender] = _Held(deque([message]), failure)
+        self.held[sender] = _Held(deque([message]), failure)
         heappush(self._due, (failure.at, sender))
 
     def end_pauses(self, reason: str) -> None:
         """Make the attempts due whose reason begins with this text."""
-        held = self._held
+        held = self.held
         self._due = sorted((0 if held[who].failure.reason.startswith(reason) else at, who) for at, who in self._due)
 
     def end_pauses_of(self, messages: Container[bytes]) -> None:
         """Make the attempts at the messages with these ids due."""
-        self._due = sorted((0 if self._held[who].messages[0][0].id in messages else at, who) for at, who in self._due)
+        self._due = sorted((0 if self.held[who].messages[0][0].id in messages else at, who) for at, who in self._due)
 
     def discard(self, messages: Container[bytes]) -> None:
         """Drop the messages with these ids. They only wait behind others."""
-        for waiting in (*(held.messages for held in self._held.values()), self._behind or deque()):
+        for waiting in (*(held.messages for held in self.held.values()), self._behind or deque()):
             others = [each for each in waiting if each[0].id not in messages]
             waiting.clear()
             waiting.extend(others)
@@ -105,12 +105,12 @@ class Retries:
     def give_back(self, messages: Container[bytes]) -> list[Message]:
         """Let go of the messages with these ids, and of those that have waited only for them. Returns all these."""
         found: list[Message] = []
-        for sender in [sender for sender, held in self._held.items() if held.messages[0][0].id in messages]:
-            found += self._held.pop(sender).messages
-        self._due = sorted(each for each in self._due if each[1] in self._held)
+        for sender in [sender for sender, held in self.held.items() if held.messages[0][0].id in messages]:
+            found += self.held.pop(sender).messages
+        self._due = sorted(each for each in self._due if each[1] in self.held)
         found += [each for each in self if each[0].id in messages]
         self.discard(messages)
-        if self._behind and not self._held:
+        if self._behind and not self.held:
             found += self._behind
             self._behind.clear()
         return found
@@ -123,7 +123,7 @@ class Retries:
         """
         if mailbox and mailbox[0][0].commits:
             return  # no message comes between two turns of one
-        due, held, behind = self._due, self._held, self._behind
+        due, held, behind = self._due, self.held, self._behind
         if behind and due[0][0] <= now:
             mailbox.extendleft(reversed(behind))
             behind.clear()

@@ -64,7 +64,7 @@ class LoopClock:
 
     def now(self) -> Instant:
         """Nanoseconds since this clock was made."""
-        return Instant(uptime_ns() - self._origin)
+        return uptime_ns() - self._origin  # type: ignore[return-value]  # `Instant(...)` is a call, and each event asks
 
     def call_at(self, at: int, callback: Callable[[], None]) -> Cancellable:
         """Call from the event loop. If the instant has passed, call in the loop's next turn."""

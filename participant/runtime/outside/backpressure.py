@@ -48,14 +48,15 @@ class Backpressure:
             Overloaded: It cannot.
         """
         core = self._core
+        router = core.machine.router
         # The router has no limit for an agent whose participant has left, since turns must not fail because of a deploy.
-        backlog = core.machine.router.backlogs.get(agent)
+        backlog = router.backlogs.get(agent)
         if backlog is not None and (
             backlog.size >= UNROUTED_BYTES_MAX or backlog.senders.total() >= UNROUTED_MESSAGES_MAX
         ):
             waiting = f"{backlog.senders.total()} messages of {backlog.size} bytes"
             raise Overloaded(f"nobody hosts {agent}, and {waiting} wait for it already")
-        in_flight = core.machine.outgoing_bytes + core.machine.unrouted_bytes + self._scheduler.mailbox_bytes
+        in_flight = core.machine.outgoing_bytes + router.unrouted_bytes + self._scheduler.mailbox_bytes
         most = self._bytes_max
         if in_flight <= most:
             return

@@ -1,7 +1,7 @@
 """Takes outside input from users of this process and from the coordinators' API, and gives it to the machine.
 
 With a folder for local files, input goes through the `InputLog`, and is durable before it enters. Without one it enters
-at once, and is lost when its work is rolled back. In both cases the machine gets it as `MessageIngested`.
+at once, and is lost when its work is rolled back.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from protocol.calls import CANCEL_TYPE, SIGNAL, encode
 from protocol.control.messages import Ingested
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.errors import RecoveryError, Refused, SnapshotError
-from protocol.ids import MessageId, agent_id
+from protocol.ids import AgentId, MessageId, agent_id
 from protocol.limits import MESSAGE_BYTES_MAX, RELAY_END_SECONDS
 
 if TYPE_CHECKING:
@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     from participant.runtime.program import Program
     from participant.runtime.turn_log.log import TurnLog
     from protocol.control.messages import Ingest
-    from protocol.ids import AgentId
 
 log = logging.getLogger("cleancut.participant")
 
@@ -58,6 +57,7 @@ class InputGate:
         about: See `Failures.about`.
         taken: Called when an input does not wait for the log any more.
         wait_idle: See `Participant.wait_idle`.
+        deliver_here: A shortcut for input without a token to an agent here; None: the machine gets that, too.
         config: The participant's settings.
         folder: Keeps the input; None: it is not kept.
         boot_id: Hex digits that name this process.
@@ -73,6 +73,7 @@ class InputGate:
         about: Callable[[str, bytes], str],
         taken: Callable[[], None],
         wait_idle: Callable[[], Awaitable[None]],
+        deliver_here: Callable[[Delivery], None] | None,
         config: ParticipantConfig,
         folder: LocalFolder | None,
         boot_id: str,
@@ -84,6 +85,7 @@ class InputGate:
         self._about = about
         self._taken = taken
         self._wait_idle = wait_idle
+        self._deliver_here = deliver_here
         self._boot_id = boot_id
         self.closed = False
         """The participant is leaving, and takes no new input."""
@@ -174,8 +176,10 @@ class InputGate:
 
     def take_volatile(self, agent: str, message: object) -> None:
         """See `Participant.ingest_nowait`."""
-        self._demand_room(agent)
-        self._enter_volatile(agent, *self._program.registry.encode(message))
+        self._demand_staying()
+        self._backpressure.demand_room(agent)
+        name, version, body = self._program.registry.encode(message)
+        self._enter_volatile(agent, name, version, body)
 
     def take_volatile_or_log(self, agent: str, name: str, version: int, body: bytes) -> None:
         """`take_volatile` for a thread that has encoded the message, and has not waited."""
@@ -232,7 +236,7 @@ class InputGate:
                 )
             if cancels is not None:
                 self._order_volatile(target, cancels())
-            return self._enter_volatile(agent, name, version, body)
+            return Taken(self._enter_volatile(agent, name, version, body), 0, duplicate=False)
         refusal = self._core.machine.refusal(target, len(body))
         if refusal is not None:
             raise refusal
@@ -260,30 +264,34 @@ class InputGate:
 
     def _demand_staying(self) -> None:
         core = self._core
-        core.lifetime.check()
         machine = core.machine
         if core.lifetime.ended.is_set() or machine.leaving or machine.suspending or self.closed:
+            core.lifetime.check()
             raise Refused("leaving", f"{core.id} is leaving the cluster and takes no input")
 
     # --- to the machine -----------------------------------------------------------------------------------------------
 
-    def _enter_volatile(self, agent: str, name: str, version: int, body: bytes) -> Taken:
+    def _enter_volatile(self, agent: str, name: str, version: int, body: bytes) -> MessageId:
         core = self._core
-        target = agent_id(agent)
+        machine, router = core.machine, core.machine.router
+        target = AgentId(agent) if agent in router.routes else agent_id(agent)  # the topology has only legal ids
         identity = self._mint()
-        envelope = Envelope(identity, OUTSIDE, target, name, version, body, core.machine.incarnation)
+        envelope = Envelope(identity, OUTSIDE, target, name, version, body, machine.incarnation)
         data = encode_envelope(envelope)
         if len(data) > MESSAGE_BYTES_MAX:
             raise too_long(name, len(data))
-        refusal = core.machine.refusal(target, len(data))
-        if refusal is not None:
+        here = router.is_here(target)
+        if not here and (refusal := router.refusal(target, len(data))) is not None:
             raise refusal
         if self._turn_log is not None:
             self._turn_log.taken(0, data)
-        core.feed(MessageIngested((envelope, data)))
+        if here and self._deliver_here is not None:
+            self._deliver_here((envelope, data))
+        else:
+            core.feed(MessageIngested((envelope, data)))
         if core.lifetime.closed:
             core.lifetime.check()
-        return Taken(identity, 0, duplicate=False)
+        return identity
 
     def _mint(self) -> MessageId:
         """Make the id of the message for an input without a token."""

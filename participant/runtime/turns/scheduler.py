@@ -30,11 +30,14 @@ from collections import deque
 from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from msgspec.structs import replace
+
 from participant.agents.cancelling import mark_of, put_mark
 from participant.agents.commits import begin_next
 from participant.agents.failures.deaths import verdict
 from participant.agents.failures.policies import DeadLettered, RetryAfter, Stopped
 from participant.agents.failures.retries import Retries
+from participant.agents.host import Turn
 from participant.effects.parked import Parked
 from participant.logs.turns.writer import Committed
 from participant.runtime.base.part import Part
@@ -54,7 +57,7 @@ from protocol.shards import NO_SHARDS, Shards
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable, Sequence
 
-    from participant.agents.host import AgentHost, Turn, TurnResult
+    from participant.agents.host import AgentHost, TurnResult
     from participant.machine.events import Delivery
     from participant.runtime.base.clock import Cancellable, Clock
     from participant.runtime.base.tasks import TaskSet
@@ -547,7 +550,7 @@ class TurnScheduler(Part):
         mailbox = host.mailbox
         suspects, more = self.suspects, False
         for _ in range(_BURST):
-            if host.retries and host.turn is None:
+            if host.retries.held and host.turn is None:
                 host.retries.keep_order(mailbox, now)
             if not mailbox or host.turn is not None or host.dead or host.wait_until > now or host.parked is not None:
                 break
@@ -568,7 +571,7 @@ class TurnScheduler(Part):
         else:
             more = True
         # Do this before the agent is queued again, so that timers fire even if it is never idle.
-        if host.timers or host.wait_until or host.retries or host.parked is not None:
+        if host.timers or host.wait_until or host.retries.held or host.parked is not None:
             self._note_wake(runner)
         if more:
             self._enqueue(runner)
@@ -603,7 +606,7 @@ class TurnScheduler(Part):
         except SystemExit as error:  # a message class's own check has called it
             self._not_handled(host, host.refuse(f"the message cannot be decoded: {contained(error)}", 0, now))
             return True
-        if isinstance(turn, DeadLettered):
+        if not isinstance(turn, Turn):
             self._not_handled(host, turn)
             return True
         if (streams := self.calls.streams) is not None and streams.turns:
@@ -671,7 +674,7 @@ class TurnScheduler(Part):
             run.commits = False
         run.after_commit()
         self.turns += 1
-        self._committed(self._runners[host.id], turn, result._replace(past=host.past), so_far=True)
+        self._committed(self._runners[host.id], turn, replace(result, past=host.past), so_far=True)
         begin_next(host, turn, progress=progress)
         put_mark(host, turn.envelope.turn_id, mark)
         run_of(turn.context).go_on()
@@ -683,15 +686,14 @@ class TurnScheduler(Part):
     def _committed(self, runner: _Runner, turn: Turn, result: TurnResult, *, so_far: bool = False) -> None:
         if self.log_turns is not None:
             self._unlogged.append(Committed(turn.envelope, turn.context.attempt, result, so_far))
-        sends, due, requests, outputs = result[:4]
         self.mailbox_bytes -= result.freed
-        if sends:
-            self._sends += sends
-        if outputs:
-            self._listener.outputs_emitted(runner.host, outputs)
-        if due is not None:
+        if result.sends:
+            self._sends += result.sends
+        if result.outputs:
+            self._listener.outputs_emitted(runner.host, result.outputs)
+        if result.timer_due is not None:
             self._note_wake(runner)
-        for reason in requests:
+        for reason in result.epoch_requests:
             self._listener.epoch_wanted(reason)
         if turn.context.forgets:
             assert self.forget_agent is not None, "only agents on demand are forgotten"

@@ -152,7 +152,7 @@ async def test_what_its_own_log_brings_after_it_came_over_a_channel_is_logged_on
         await cluster.idle()
         two = cluster.participants["p2"]
         # In its own log, too: who takes it does not know, and the host does.
-        two._driver.machine._router.inputs = HadInputs()
+        two._driver.machine.router.inputs = HadInputs()
         assert not (await two.ingest("till/b", Pay(5), token="t")).duplicate
         await cluster.idle()
         assert cluster["till/b"].seen == [5, 5], "it was made to forget"

@@ -1,0 +1,55 @@
+"""Counts the calls of the project's functions that work takes. Unlike its time, that does not depend on the machine."""
+
+import itertools
+import sys
+from contextlib import contextmanager
+
+import msgspec
+
+from participant import Agent, Context, Participant, handler, keyed
+
+
+class Parcel(msgspec.Struct, frozen=True):
+    number: int
+
+
+class Shelf(Agent, kind="shelf"):
+    parcels = keyed(int, int)
+
+    @handler
+    async def on_parcel(self, ctx: Context, parcel: Parcel) -> None:
+        self.parcels[parcel.number] = parcel.number
+
+
+@contextmanager
+def calls():
+    names = []
+
+    def note(frame, event, _):
+        if event == "call" and frame.f_globals.get("__name__", "").startswith(("participant.", "protocol.", __name__)):
+            names.append(frame.f_code.co_qualname)
+
+    sys.setprofile(note)
+    try:
+        yield names
+    finally:
+        sys.setprofile(None)
+
+
+def shortest_round(names, name):
+    """The calls from one of this function to its next. Longer rounds have other work, too, such as the end of a slice."""
+    places = [place for place, each in enumerate(names) if each == name]
+    return min((names[start:end] for start, end in itertools.pairwise(places)), key=len)
+
+
+async def test_a_plain_message_pays_only_for_what_it_uses(tmp_path):
+    async with Participant(Shelf("one"), folder=tmp_path, durability="epoch") as participant:
+        await participant.wait_idle()
+        with calls() as names:
+            for number in range(200):
+                participant.ingest_nowait("shelf/one", Parcel(number))
+            await participant.wait_idle()
+        assert participant.statistics()["messages_ingested"] == 200
+    way_in, turn = shortest_round(names, "Participant.ingest_nowait"), shortest_round(names, "Shelf.on_parcel")
+    assert len(way_in) <= 20, way_in
+    assert len(turn) <= 26, turn
