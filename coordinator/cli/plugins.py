@@ -18,7 +18,7 @@ from coordinator.cli.exits import Exit, Failure
 
 GROUP: Final = "cleancut.commands"
 SUMMARIES: Final = {
-    "bench": "Measure this machine: message path, stall of a cut, epoch duration, bytes written.",
+    "bench": "Measure this machine: calls, messages, epochs and restarts.",
     "demo": "A whole cluster on this machine: agents at work, a leader killed, every cut verified.",
     "quickstart": "Start here: a team of agents is killed, without Cleancut and with it.",
     "simulate": "Run seeded clusters under injected failures; replay and shrink what fails.",

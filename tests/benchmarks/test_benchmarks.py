@@ -2,13 +2,16 @@
 
 import json
 import math
+from functools import partial
 
 import pytest
 from click.testing import CliRunner
 
-from simulations.real.bench.catalog import MODULES, USUAL, module_of, run_benchmark, title_of
+from simulations.real.bench.catalog import GROUPS, NAMES, RETIRED, module_of, run_benchmark, title_of
 from simulations.real.bench.command import bench
-from simulations.real.bench.measure import Row, Settings, row_of
+from simulations.real.bench.measure import Row, Settings, in_turns, row_of
+from simulations.real.bench.slow_bucket import in_a_row
+from tests.prerequisites import program
 
 
 @pytest.fixture(autouse=True)
@@ -16,8 +19,10 @@ def _in_a_folder_of_its_own(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.parametrize("name", USUAL)
+@pytest.mark.parametrize("name", NAMES)
 async def test_each_benchmark_runs_tiny_and_gives_rows_with_their_samples(name):
+    if name == "syncs":
+        program("gcc")
     rows = await run_benchmark(name, Settings(size="tiny"))
     assert rows
     for row in rows:
@@ -30,7 +35,7 @@ async def test_each_benchmark_runs_tiny_and_gives_rows_with_their_samples(name):
         assert all(math.isfinite(value) and value > 0 for sample in row.samples for value in sample)
 
 
-@pytest.mark.parametrize("name", MODULES)
+@pytest.mark.parametrize("name", NAMES)
 def test_each_benchmark_says_what_it_measures_against_what_and_what_is_the_bound(name):
     text = module_of(name).__doc__
     assert "Reference" in text
@@ -61,8 +66,33 @@ def test_the_command_names_the_benchmarks_that_there_are_when_one_is_unknown():
     assert "idle-epoch" in result.output
 
 
+def test_a_retired_name_still_works_and_says_what_to_run_instead():
+    result = CliRunner().invoke(bench, list(RETIRED))
+    assert result.exit_code == 0, result.output
+    assert result.output.count(" is retired: run ") == len(RETIRED)
+    assert "wire-tax is retired: run `cleancut bench turn-path` instead.\n" in result.output
+    assert {*RETIRED.values(), *(name for group in GROUPS.values() for name in group)} <= set(NAMES)
+
+
+async def test_systems_take_turns_and_each_cycle_begins_with_another_one():
+    ran = []
+
+    async def measure(name):
+        ran.append(name)
+        return len(ran)
+
+    found = await in_turns({name: partial(measure, name) for name in "abc"}, 3)
+    assert "".join(ran) == "abcbcacab"
+    assert found["a"] == [1, 6, 8]
+
+
+def test_requests_that_overlap_count_as_one_in_a_row():
+    assert in_a_row([]) == 0
+    assert in_a_row([(1, 9), (1, 3), (2, 4), (3, 5), (6, 7)]) == 3
+
+
 def test_a_benchmark_that_fails_is_named_and_the_command_ends_with_1(monkeypatch):
-    monkeypatch.setitem(MODULES, "broken", "no_such_module")
+    monkeypatch.setitem(GROUPS, "broken", ("broken",))
     result = CliRunner().invoke(bench, ["--tiny", "--json", "found.json", "broken"])
     assert result.exit_code == 1
     assert "broken" in result.output

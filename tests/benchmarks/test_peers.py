@@ -1,22 +1,26 @@
-"""The comparison with peers. With PEERS_PYTHON set to a Python that has all three, they run, too."""
+"""The comparison with peers. With PEERS_PYTHON set to a Python that has all of them, and their servers on PATH, they run, too."""
 
 import os
 import shutil
+import sys
+import tempfile
 import venv
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
+from simulations.real.bench import table
+from simulations.real.bench.catalog import PEERS_OF
 from simulations.real.bench.command import bench
-from simulations.real.bench.measure import row_of
-from simulations.real.bench.peers import table
-from simulations.real.bench.peers.installed import PACKAGES, find
-from simulations.real.bench.peers.load import Load, latency_of, measure_load
-from simulations.real.bench.peers.mesh import mesh
-from simulations.real.bench.peers.running import python_program
-from tests.prerequisites import ROOT
+from simulations.real.bench.installed import PEERS, find
+from simulations.real.bench.measure import Peer, row_alone, row_of, rows_beside_peers
+from simulations.real.bench.measurements.load import Load, p99_of
+from simulations.real.bench.running import environment
+from simulations.real.bench.systems import systems
+from tests.prerequisites import ROOT, program
 
+MACHINE = {"cores": 2, "processor": "x", "python": "3", "fsync_ms": 1.0, "load": [0.0]}
 LOAD = Load(4, warm_up=1, rate=1000)
 
 
@@ -38,43 +42,82 @@ def python_with(*packages):
     return "peers/bin/python"
 
 
+def caller(reply):
+    """The command of a system that keeps nothing."""
+    return [sys.executable, "-c", f"from programs.orders import *; serve_blocking(lambda key, *_: {reply})"]
+
+
 def test_the_figures_of_the_readme_are_those_of_the_performance_page():
-    assert table.written_in(table.README) == table.headlines(table.written_in(table.PERFORMANCE))
+    assert all(table.written_in(table.PERFORMANCE, name) for name in PEERS_OF)
+    assert table.written_in(table.README, table.HEADLINES) == table.headlines()
 
 
-def test_writing_changes_both_tables_and_nothing_else():
+def test_writing_changes_one_table_and_the_readme_names_who_is_ahead():
     before = table.README.read_text(), table.PERFORMANCE.read_text()
-    old = table.written_in(table.PERFORMANCE)
-    rows = [row_of("peers", case, "s / Flink 2", [(1.234, 0.5)], bar=1, unit="s") for case in table.HEADLINES]
-    table.write(table.table(rows, {"cores": 2, "processor": "x", "python": "3", "fsync_ms": 1.0, "load": [0.0]}))
-    assert f"| {table.MESH} | 1,200 ms | Flink 2: 500 ms |\n" in table.README.read_text()
-    assert "| Flink 2: 500 ms | 2.5 (2.5 to 2.5) |\n" in table.PERFORMANCE.read_text()
-    table.write(old)
+    old = table.written_in(table.PERFORMANCE, "call-http")
+    peers = {name: Peer(f"{name} 2", "", "") for name in ("Fast", "Slow")}
+    figures = {"Cleancut": [2, 3, 4], "Fast": [1, 1, 1], "Slow": [8, 8, 8]}
+    rows = rows_beside_peers("call-http", "wait", "ms", figures, peers, bars={"Fast": 2})
+    rows += rows_beside_peers("call-http", "rate", "a second", figures, peers, bars={"Fast": 2}, at_least=True)
+    table.write("call-http", table.table(rows, MACHINE))
+    readme, page = table.README.read_text(), table.PERFORMANCE.read_text()
+    assert "| wait | 3 ms (2 to 4) | Fast 2: 1 ms<br>Slow 2: 8 ms | Fast |\n" in readme
+    assert "| rate | 3 a second (2 to 4) | Fast 2: 1 a second<br>Slow 2: 8 a second | Slow |\n" in readme
+    assert "| wait | 3 ms (2 to 4) | **Fast 2: 1 ms** | 3 (2 to 4) | at most 2: missed by 50 % |\n" in page
+    table.write("call-http", old)
     assert (table.README.read_text(), table.PERFORMANCE.read_text()) == before
 
 
-def test_each_missing_peer_is_named_with_how_to_install_it():
-    result = CliRunner().invoke(bench, ["peers", "--peers-python", python_with()])
-    assert result.exit_code == 1
-    for package in PACKAGES.values():
-        assert f"peers/bin/python -m pip install {package}`" in result.output
+def test_a_row_that_is_no_call_is_in_the_readme_only_if_a_peer_is_ahead():
+    rows = [
+        row_of("load", case, "", [(ours, 2)], against="It 1", peer=True) for case, ours in (("won", 1), ("lost", 3))
+    ]
+    table.write("load", table.table([*rows, row_alone("load", "alone", "cores", [9])], MACHINE))
+    readme = table.README.read_text()
+    assert "| lost | 3 | It 1: 2 | It |\n" in readme
+    assert "| won |" not in readme
+    assert "| alone |" not in readme
 
 
-def test_flink_is_missing_without_java(monkeypatch):
-    python = python_with(*PACKAGES.values())
-    monkeypatch.setenv("PATH", "")
-    found = find(python)
-    assert found.versions == {"DBOS": "1", "Bytewax": "1"}
-    assert found.missing[0].startswith("Flink is missing: install a JDK")
+@pytest.mark.parametrize(
+    ("rule", "said"),
+    [
+        ({"bar": 2}, "at most 2: met"),
+        ({"bar": 2, "always": True}, "at most 2 in every run: missed by 50 %"),
+        ({"bar": 2.5, "at_least": True}, "at least 2.5: missed by 20 %"),
+        ({"bar": 1.999}, "at most 1.999: missed by 0.05 %"),
+    ],
+)
+def test_a_missed_bar_is_said_with_by_how_much(rule, said):
+    assert table.bar_of(row_of("b", "c", "m", [(1, 1), (2, 1), (3, 1)], **rule)) == said
+
+
+def test_each_missing_peer_gets_one_line_that_says_how_to_install_it(monkeypatch):
+    python = python_with("bytewax", "restate-sdk", "temporalio")
+    Path("temporal").write_text("#!/bin/sh\necho 'temporal version 1.2.3 (Server 4.5.6, UI 7.8.9)'\n")
+    Path("temporal").chmod(0o755)
+    monkeypatch.setenv("PATH", ".")
+    found, missing = find(python, PEERS)
+    assert [peer.label for peer in found.values()] == ["Temporal 4.5.6 (development server)", "Bytewax 1"]
+    assert [line.split()[0] for line in missing] == ["Restate", "DBOS", "LangGraph"]
+    assert "-m pip install hypercorn`, and put a `restate-server` that runs on PATH (`npm install" in missing[0]
+
+
+def test_no_setting_of_the_user_reaches_what_is_measured(monkeypatch):
+    names = {"https_proxy", "AWS_ENDPOINT_URL_S3", "LANGSMITH_TRACING", "CLEANCUT_STORE", "PGHOST"}
+    for name in names:
+        monkeypatch.setenv(name, "x")
+    assert not names & set(environment())
 
 
 @pytest.mark.parametrize(
     ("words", "problem"),
     [
         ("peers --write --peers-python peers/bin/python", "needs all peers"),
+        ("--write --peers-python peers/bin/python", "needs all peers"),
         ("peers --write --tiny", "mean nothing"),
         ("peers --peers-python README.md", "does not run as Python"),
-        ("idle-epoch --write", "are for `cleancut bench peers`"),
+        ("idle-epoch --write", "no marked table"),
     ],
 )
 def test_a_run_that_cannot_give_what_is_asked_does_not_begin(words, problem):
@@ -87,25 +130,35 @@ def test_a_run_that_cannot_give_what_is_asked_does_not_begin(words, problem):
 def test_a_pause_counts_for_all_messages_that_were_due_in_it_but_not_in_the_warm_up():
     handled = [number / 1000 + 0.001 for number in range(5000)]
     handled[:900], handled[2000:2100] = [0.9] * 900, [2.1] * 100
-    assert latency_of("it", handled, [2, 4], LOAD) == pytest.approx((0.061, 0.1))
+    assert p99_of("it", handled, [2, 4], LOAD) == pytest.approx(0.061)
 
 
 def test_a_program_that_skips_messages_or_snapshots_gets_no_figure():
     with pytest.raises(RuntimeError, match="every message"):
-        latency_of("it", [5.0] * 4999 + [0.0], [2, 4], LOAD)
+        p99_of("it", [5.0] * 4999 + [0.0], [2, 4], LOAD)
     with pytest.raises(RuntimeError, match="0 of 2 snapshots"):
-        latency_of("it", [5.0] * 5000, [0.5], LOAD)
+        p99_of("it", [5.0] * 5000, [0.5], LOAD)
 
 
-async def test_the_programs_for_cleancut_do_their_work():
-    assert (await measure_load(python_program("folder_load"), Load(0.2, warm_up=0, rate=500, interval_ms=100))).p99 > 0
-    async with mesh(python_program("local_mesh"), 3, 1) as snapshot:
-        assert await snapshot() > 0
+async def test_a_system_that_does_not_count_or_does_not_sync_gets_no_figure():
+    program("gcc")
+    async with systems() as each:
+        assert await each.control_syncs()
+        stuck, forgetful = [await each.start(caller(reply)) for reply in ("1", "counts.get(key, 0) + 1")]
+        await each.median_ms(stuck, 0)
+        with pytest.raises(RuntimeError, match="the count of k0 is 1 after 1"):
+            await each.median_ms(stuck, 0)
+        with pytest.raises(RuntimeError, match="1 calls with 0 slow syncs"):
+            await each.median_ms(forgetful, 0, sync_ms=1)
+    assert forgetful.process.returncode is not None
 
 
 @pytest.mark.timeout(600)
 @pytest.mark.skipif("PEERS_PYTHON" not in os.environ, reason="set PEERS_PYTHON to a Python that has the peers")
-def test_all_peers_do_their_work():
-    result = CliRunner().invoke(bench, ["peers", "--tiny", "--peers-python", os.environ["PEERS_PYTHON"]])
+def test_all_peers_do_their_work(monkeypatch):
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder).chmod(0o711)  # root runs PostgreSQL as nobody
+        monkeypatch.chdir(folder)
+        result = CliRunner().invoke(bench, ["peers", "--tiny", "--peers-python", os.environ["PEERS_PYTHON"]])
     assert result.exit_code == 0, result.output
-    assert all(f"| {peer} " in result.output for peer in PACKAGES)
+    assert all(f"Cleancut / {peer} " in result.output for peer in PEERS)

@@ -1,4 +1,4 @@
-"""Runs one benchmark: ``python -m simulations.real.bench NAME SIZE FILE [PEERS_PYTHON]`` writes its rows to FILE as JSON.
+"""Runs one benchmark: ``python -m simulations.real.bench NAME SETTINGS FILE`` writes its rows to FILE. Both are JSON.
 
 Each benchmark has a process of its own, so that none inherits another's heap, collector thresholds or peak memory.
 """
@@ -18,9 +18,9 @@ from simulations.real.bench.measure import Settings
 
 def main() -> int:
     """Entry point."""
-    name, size, file, *python = sys.argv[1:]
+    name, settings, file = sys.argv[1:]
     logging.basicConfig(level=logging.ERROR, format="%(levelname)s %(name)s %(message)s")
-    rows = asyncio.run(run_benchmark(name, msgspec.convert({"size": size, "peers_python": "".join(python)}, Settings)))
+    rows = asyncio.run(run_benchmark(name, msgspec.json.decode(settings, type=Settings)))
     Path(file).write_bytes(msgspec.json.encode(rows))
     return 0
 

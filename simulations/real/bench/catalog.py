@@ -8,31 +8,27 @@ from typing import TYPE_CHECKING, Any, Final
 if TYPE_CHECKING:
     from simulations.real.bench.measure import Row, Settings
 
-MODULES: Final = {
-    "path-overhead": "path_overhead",
-    "latency-in-epoch": "latency_in_epoch",
-    "turn-path": "turn_path",
-    "capture-stall": "capture_stall",
-    "capture-memory": "capture_memory",
-    "incremental": "incremental",
-    "idle-epoch": "idle_epoch",
-    "epoch-bulk": "epoch_bulk",
-    "kill-to-work": "kill_to_work",
-    "recover-all": "recover_all",
-    "recover-one": "recover_one",
-    "one-folder": "one_folder",
-    "peers": "peers",
+NAMES: Final = (
+    *("call-http", "call-folder", "solo-start", "load", "syncs", "bucket", "sleepers"),
+    *("turn-path", "path-overhead", "latency-in-epoch"),
+    *("capture-stall", "capture-memory", "incremental", "idle-epoch", "epoch-bulk"),
+    *("kill-to-work", "recover-all", "recover-one"),
+)
+PEERS_OF: Final = {
+    "call-http": ("Restate", "Temporal"),
+    "call-folder": ("DBOS", "LangGraph"),
+    "solo-start": ("DBOS",),
+    "load": ("Bytewax",),
 }
-USUAL: Final = tuple(name for name in MODULES if name != "peers")
-"""What runs if nothing is named. The peers must be installed first, and take minutes."""
+GROUPS: Final = {"peers": tuple(PEERS_OF), "one-folder": ("call-folder", "solo-start")}
 RETIRED: Final = {
     "wire-tax": "turn-path",
-    "epoch-scale": "epoch-bulk",
-    "real-epoch": "epoch-bulk",
-    "durable-append": "one-folder",
-    "raft-commit": "kill-to-work",
-    "participant-start": "one-folder",
-    "cli-start": "one-folder",
+    "epoch-scale": "bucket",
+    "real-epoch": "bucket",
+    "durable-append": "syncs",
+    "raft-commit": "call-http",
+    "participant-start": "solo-start",
+    "cli-start": "solo-start",
     "simulator": "turn-path",
 }
 """Names that scripts may still use -> the nearest benchmark that there is."""
@@ -40,7 +36,7 @@ RETIRED: Final = {
 
 def module_of(name: str) -> Any:  # noqa: ANN401 - a benchmark's module
     """The module of a benchmark."""
-    return importlib.import_module(f"simulations.real.bench.measurements.{MODULES[name]}")
+    return importlib.import_module(f"simulations.real.bench.measurements.{name.replace('-', '_')}")
 
 
 def title_of(name: str) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 import tempfile
@@ -14,14 +13,14 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 if TYPE_CHECKING:
-    from simulations.real.bench.measure import Row
+    from simulations.real.bench.measure import Peer, Row, Settings
 
 DOCUMENT_FORMAT: Final = 1
 
 
 @click.command()
 @click.argument("names", nargs=-1, metavar="[NAME]...")
-@click.option("--full", is_flag=True, help="Full sizes and more cycles: half an hour instead of five minutes.")
+@click.option("--full", is_flag=True, help="Larger sizes and more cycles, which take several times as long.")
 @click.option("--tiny", is_flag=True, hidden=True, help="Only prove that everything works; the numbers mean nothing.")
 @click.option(
     "--json",
@@ -34,9 +33,13 @@ DOCUMENT_FORMAT: Final = 1
 @click.option(
     "--peers-python",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="For `peers`: the Python of the environment that has them. Default: this one.",
+    help="The Python of the environment that has the peers. Default: this one. Their servers are taken from PATH.",
 )
-@click.option("--write", is_flag=True, help="For `peers`: put the table into docs/performance.md and README.md.")
+@click.option(
+    "--write",
+    is_flag=True,
+    help="Put the figures into docs/performance.md and README.md. Without NAME: run all that have a marked table there.",
+)
 def bench(
     *,
     names: tuple[str, ...],
@@ -47,34 +50,34 @@ def bench(
     peers_python: Path | None,
     write: bool,
 ) -> None:
-    """Measure this machine: message path, stall of a cut, epoch duration, bytes written.
+    """Measure this machine: calls, messages, epochs and restarts.
 
     Each result is a ratio to a reference that is measured in the same run, alternating with it over several cycles. The table
     shows the median, the lowest and the highest. Absolute times prove nothing on a machine that others use, too. A bar is a
-    goal. The table says if one is missed, and the command still exits with 0.
+    goal. The table says by how much one is missed, and the command still exits with 0.
 
-    NAME: run only these benchmarks; see --list. `peers` compares with DBOS, Bytewax and Flink, and runs only if it is named.
+    NAME: run only these benchmarks; see --list. `peers` stands for those that compare with Restate, Temporal, DBOS, LangGraph and
+    Bytewax. A peer that is not installed is left out, with a line that says how to install it.
     """
-    from simulations.real.bench.catalog import MODULES, RETIRED, USUAL, title_of
+    from simulations.real.bench.catalog import GROUPS, NAMES, RETIRED, title_of
+    from simulations.real.bench.measure import Settings
 
-    unknown = [name for name in names if name not in MODULES and name not in RETIRED]
-    if unknown:
-        raise click.UsageError(f"no benchmark {', '.join(unknown)}; there are {', '.join(MODULES)}")
+    if unknown := [name for name in names if name not in {*NAMES, *GROUPS, *RETIRED}]:
+        raise click.UsageError(f"no benchmark {', '.join(unknown)}; there are {', '.join(NAMES)}, and peers")
     if only_list:
-        for name in MODULES:
+        for name in NAMES:
             click.echo(f"{name:<16} {title_of(name)}")
+        click.echo(f"{'peers':<16} Stands for {', '.join(GROUPS['peers'])}.")
         return
     for name in names:
         if name in RETIRED:
             click.echo(f"{name} is retired: run `cleancut bench {RETIRED[name]}` instead.", err=True)
-    names = tuple(name for name in names or USUAL if name not in RETIRED)
-    size = "tiny" if tiny else "full" if full else "quick"
-    python = str(peers_python.absolute()) if peers_python else sys.executable
-    if "peers" in names:
-        _check_peers(python, write=write, tiny=tiny)
-    elif write or peers_python:
-        raise click.UsageError("--write and --peers-python are for `cleancut bench peers`")
-    document = _measure(names, size, python, write=write)
+    alive = [name for name in names or NAMES if name not in RETIRED]
+    named = list(dict.fromkeys(each for name in alive for each in GROUPS.get(name, (name,))))
+    written = _with_tables(named, tiny=tiny) if write else []
+    named = written if write and not names else named
+    peers = _find_peers(named, str(peers_python.absolute()) if peers_python else sys.executable, write=write)
+    document = _measure(named, Settings(size="tiny" if tiny else "full" if full else "quick", peers=peers), written)
     if file is None:
         file = Path("bench-results") / f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}.json"
     file.parent.mkdir(parents=True, exist_ok=True)
@@ -84,62 +87,70 @@ def bench(
         sys.exit(1)
 
 
-def _check_peers(python: str, *, write: bool, tiny: bool) -> None:
-    """Name what is missing, before minutes are spent."""
-    from simulations.real.bench.peers import installed, table
+def _with_tables(names: list[str], *, tiny: bool) -> list[str]:
+    """Those benchmarks whose figures can be written."""
+    from simulations.real.bench import table
 
-    if write and tiny:
+    if tiny:
         raise click.UsageError("the numbers of --tiny mean nothing, so --write does not take them")
-    for page in (table.PERFORMANCE, table.README):
-        if write and table.written_in(page) is None:
-            raise click.UsageError(f"--write finds no table in {page}; run it in the root of Cleancut's repository")
+    if table.written_in(table.README, table.HEADLINES) is None:
+        raise click.UsageError(f"--write finds no table in {table.README}; run it in the root of Cleancut's repository")
+    marked = [name for name in names if table.written_in(table.PERFORMANCE, name) is not None]
+    if not marked:
+        raise click.UsageError(
+            f"{table.PERFORMANCE} has no marked table for these; `cleancut bench --write` renews all"
+        )
+    return marked
+
+
+def _find_peers(names: list[str], python: str, *, write: bool) -> dict[str, Peer]:
+    """Name what is missing, before minutes are spent."""
+    from simulations.real.bench.catalog import PEERS_OF
+    from simulations.real.bench.installed import find
+
     try:
-        found = installed.find(python)
+        peers, missing = find(python, dict.fromkeys(peer for name in names for peer in PEERS_OF.get(name, ())))
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--peers-python") from None
-    for sentence in found.missing:
-        click.echo(sentence, err=True)
-    if not found.versions:
-        raise click.ClickException("no peer is installed; if another environment has them, name it with --peers-python")
-    if write and found.missing:
-        raise click.ClickException("--write needs all peers")
-    if (load := os.getloadavg()[0]) > (os.cpu_count() or 1) / 2:
-        click.echo(
-            f"The machine is busy (load average {load:.1f}): the run takes longer, and its latencies say little.",
-            err=True,
-        )
+    for line in missing:
+        click.echo(line, err=True)
+    if write and missing:
+        raise click.ClickException("--write needs all peers; if another environment has them, give --peers-python")
+    return peers
 
 
-def _measure(names: tuple[str, ...], size: str, peers_python: str, *, write: bool) -> dict[str, Any]:
+def _measure(names: list[str], settings: Settings, written: list[str]) -> dict[str, Any]:
     """Run each benchmark in a process of its own, and print its rows at once."""
     import msgspec
 
+    from simulations.real.bench import table
     from simulations.real.bench.measure import Row, machine
+    from simulations.real.bench.running import environment
 
     document: dict[str, Any] = {
         "format": DOCUMENT_FORMAT,
-        "size": size,
+        "size": settings.size,
         "machine": machine(),
         "benchmarks": [],
         "failed": [],
     }
+    click.echo(table.measured_on(document["machine"]))
     with tempfile.TemporaryDirectory(prefix="cleancut-bench-") as folder:
         for name in names:
             out = Path(folder) / f"{name}.json"
             began = time.monotonic()
-            code = subprocess.run(  # noqa: S603 - our own module in our own interpreter
-                [sys.executable, "-m", "simulations.real.bench", name, size, str(out), peers_python], check=False
-            ).returncode
+            command = [sys.executable, "-m", "simulations.real.bench", name, msgspec.json.encode(settings).decode()]
+            code = _run([*command, str(out)], environment())
             took = time.monotonic() - began
             if code or not out.exists():
                 click.echo(f"{name}: ended with {code} and no result", err=True)
                 document["failed"].append(name)
                 continue
             rows = msgspec.json.decode(out.read_bytes(), type=list[Row])
-            if name == "peers":
-                _tell_peers(rows, document["machine"], write=write)
-            else:
-                _tell(name, rows, took)
+            _tell(name, rows, took)
+            if rows and name in written:
+                table.write(name, table.table(rows, document["machine"]))
+                click.echo(f"  Written into {table.PERFORMANCE}.")
             document["benchmarks"].append(
                 {
                     "name": name,
@@ -150,37 +161,25 @@ def _measure(names: tuple[str, ...], size: str, peers_python: str, *, write: boo
     return document
 
 
-def _tell_peers(rows: list[Row], machine: dict[str, Any], *, write: bool) -> None:
-    from simulations.real.bench.peers import table
-
-    text = table.table(rows, machine)
-    click.echo(f"\n{text}")
-    if write:
-        table.write(text)
-        click.echo(f"Written into {table.PERFORMANCE} and {table.README}.")
+def _run(command: list[str], variables: dict[str, str]) -> int:
+    """After Ctrl-C, `subprocess.run` would kill the benchmark before that has ended its servers."""
+    child = subprocess.Popen(command, env=variables)  # noqa: S603 - our own module in our own interpreter
+    try:
+        return child.wait()
+    finally:
+        child.wait()
 
 
 def _tell(name: str, rows: list[Row], took: float) -> None:
+    from simulations.real.bench import table
     from simulations.real.bench.catalog import title_of
 
     click.echo(f"\n{name}: {title_of(name).partition(': ')[2] or title_of(name)} ({took:.0f} s)")
-    width = max(len(row.case) for row in rows)
     for row in rows:
-        bar = "" if row.bar is None else f"{'>=' if row.at_least else '<='} {_number(row.bar)}"
-        verdict = {True: "met", False: "MISSED", None: ""}[row.met]
-        spread = f"{_number(row.low)} to {_number(row.high)}"
-        click.echo(
-            f"  {row.case:<{width}}  {_number(row.ratio):>8}  ({spread:^18})  {bar:<9} {verdict:<6}  {row.metric}"
-        )
-        if row.notes:
-            click.echo(f"  {'':<{width}}  {'':>8}  {row.notes}")
-
-
-def _number(value: float) -> str:
-    """A number with three significant digits."""
-    if value >= 100:
-        return f"{value:.0f}"
-    return f"{value:.2f}" if value >= 1 else f"{value:.3f}" if value >= 0.1 else f"{value:.2g}"
+        bar = "" if row.bar is None else f"; {table.bar_of(row)}"
+        click.echo(f"  {row.case}: {row.metric} = {table.spread([row.low, row.ratio, row.high])}{bar}")
+        if notes := ("; ".join(table.sides(row)) if row.against else row.notes):
+            click.echo(f"      {notes}")
 
 
 def _verdict(document: dict[str, Any]) -> str:

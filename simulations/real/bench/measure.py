@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 import msgspec
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator, Sequence
+    from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 
 T = TypeVar("T")
 
@@ -38,13 +38,22 @@ LIBRARIES: Final = (
 Size = Literal["tiny", "quick", "full"]
 
 
+class Peer(msgspec.Struct, frozen=True):
+    """Another system, as it is installed here."""
+
+    label: str
+    """Its name and version."""
+    python: str
+    server: str
+
+
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """Size of a run."""
 
     size: Size = "quick"
     """``tiny`` only shows that a benchmark works. Its numbers mean nothing."""
-    peers_python: str = ""
-    """The interpreter that has the peers; "": this one."""
+    peers: dict[str, Peer] = {}
+    """Those that are installed, by name."""
 
     def pick(self, tiny: T, quick: T, full: T) -> T:
         """The one of three values that belongs to this size."""
@@ -66,6 +75,12 @@ class Row(msgspec.Struct, kw_only=True):
     """The goal for the ratio; None: there is none."""
     at_least: bool = False
     """True: the ratio should be at least the bar; False: at most."""
+    always: bool = False
+    """True: the bar is for the worst cycle; False: for the median."""
+    against: str = ""
+    """What the tables call the reference. Without one, each reference in `samples` is 1."""
+    peer: bool = False
+    """Whether the reference is another system."""
     samples: list[list[float]] = []
     """[measured, reference] of each cycle, in `unit`."""
     unit: str = ""
@@ -75,9 +90,16 @@ class Row(msgspec.Struct, kw_only=True):
     @property
     def met(self) -> bool | None:
         """Whether the ratio meets the bar; None without a bar."""
+        return None if self.bar is None else self.missed_by <= 0
+
+    @property
+    def missed_by(self) -> float:
+        """How far the ratio is on the wrong side of the bar, as a share of the bar."""
         if self.bar is None:
-            return None
-        return self.ratio >= self.bar if self.at_least else self.ratio <= self.bar
+            return 0.0
+        if self.at_least:
+            return 1 - (self.low if self.always else self.ratio) / self.bar
+        return (self.high if self.always else self.ratio) / self.bar - 1
 
 
 def row_of(
@@ -88,6 +110,9 @@ def row_of(
     *,
     bar: float | None = None,
     at_least: bool = False,
+    always: bool = False,
+    against: str = "",
+    peer: bool = False,
     unit: str = "",
     notes: str = "",
 ) -> Row:
@@ -108,10 +133,60 @@ def row_of(
         high=max(ratios),
         bar=bar,
         at_least=at_least,
+        always=always,
+        against=against,
+        peer=peer,
         samples=[list(pair) for pair in samples],
         unit=unit,
         notes=notes,
     )
+
+
+def row_alone(benchmark: str, case: str, unit: str, figures: Sequence[float], bar: float | None = None) -> Row:
+    """A row of figures that need no reference, such as counts."""
+    return row_of(benchmark, case, unit, [(figure, 1) for figure in figures], bar=bar, unit=unit)
+
+
+def rows_beside_peers(
+    benchmark: str,
+    case: str,
+    unit: str,
+    figures: Mapping[str, Sequence[float]],
+    peers: Mapping[str, Peer],
+    *,
+    bars: Mapping[str, float],
+    ours: str = "Cleancut",
+    at_least: bool = False,
+    always: bool = False,
+) -> list[Row]:
+    """A row for each peer that has figures. If none has, one row with our figures alone."""
+    return [
+        row_of(
+            benchmark,
+            case,
+            f"Cleancut / {name}",
+            list(zip(figures[ours], figures[name], strict=True)),
+            bar=bars.get(name),
+            at_least=at_least,
+            always=always,
+            against=peers[name].label,
+            peer=True,
+            unit=unit,
+        )
+        for name in figures
+        if name in peers
+    ] or [row_alone(benchmark, case, unit, figures[ours])]
+
+
+async def in_turns(measures: Mapping[str, Callable[[], Awaitable[T]]], cycles: int) -> dict[str, list[T]]:
+    """Run one after the other. Each cycle begins with another one."""
+    found: dict[str, list[T]] = {name: [] for name in measures}
+    order = list(measures)
+    for _ in range(cycles):
+        for name in order:
+            found[name].append(await measures[name]())
+        order.append(order.pop(0))
+    return found
 
 
 async def interleave(
@@ -120,16 +195,8 @@ async def interleave(
     """Run both alternately, in swapped order each cycle, after one cycle that does not count."""
     await measured()
     await reference()
-    samples: list[tuple[T, T]] = []
-    for cycle in range(cycles):
-        if cycle % 2:
-            below = await reference()
-            above = await measured()
-        else:
-            above = await measured()
-            below = await reference()
-        samples.append((above, below))
-    return samples
+    found = await in_turns({"measured": measured, "reference": reference}, cycles)
+    return list(zip(*found.values(), strict=True))
 
 
 def median(values: Sequence[float]) -> float:

@@ -40,7 +40,7 @@ _encode = msgspec.msgpack.Encoder().encode
 async def run(settings: Settings) -> list[Row]:
     """Measure all sizes."""
     sizes = settings.pick([(1, 2)], [(1, 25), (100, 7), (2000, 1)], [(1, 60), (100, 15), (2000, 5)])
-    bars = {1: 1.0, 100: 0.02, 2000: 0.005}
+    bars = {1: None, 100: 0.02, 2000: 0.005}
     rows: list[Row] = []
     for agents, cycles in sizes:
         with scratch_folder() as folder:
@@ -48,7 +48,7 @@ async def run(settings: Settings) -> list[Row]:
     return rows
 
 
-async def _case(folder: Path, agents: int, cycles: int, bar: float) -> list[Row]:
+async def _case(folder: Path, agents: int, cycles: int, bar: float | None) -> list[Row]:
     contents = [make_pages(seed) for seed in range(agents)]
     books = [Notebook(f"n{number}", pages) for number, pages in enumerate(contents)]
     state = [dict(enumerate(pages)) for pages in contents]

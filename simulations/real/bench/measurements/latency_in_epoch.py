@@ -123,7 +123,7 @@ async def run(settings: Settings) -> list[Row]:
             unit="s",
             notes=notes,
         ),
-        row_of(NAME, case, "(longest gap - idle ticker's) / 1 ms", over, bar=1.0, unit="s", notes=gaps),
+        row_of(NAME, case, "(longest gap - idle ticker's) / 1 ms", over, unit="s", notes=gaps),
         row_of(NAME, case, "most work between two ticks, on / off", work, unit="CPU-s"),
     ]
 

@@ -29,13 +29,13 @@ INTERVALS = (0, 2000, 200)
 async def run(settings: Settings) -> list[Row]:
     """Measure both intervals."""
     cycles = settings.pick(1, 6, 15)
-    seconds = settings.pick(1.0, 4.0, 8.0)
+    seconds = settings.pick(0.3, 4.0, 8.0)
     intervals = settings.pick((0, 200), INTERVALS, INTERVALS)
     windows: dict[int, list[tuple[float, float, int, float]]] = {interval: [] for interval in intervals}
     with scratch_folder() as folder:
         async with Processes(folder) as processes:
             await processes.throw(UNDER_WAY)
-            await _window(processes, 200, 1.0)
+            await _window(processes, 200, min(seconds, 1.0))
             for cycle in range(cycles):
                 for place in range(len(intervals)):
                     interval = intervals[(cycle + place) % len(intervals)]
@@ -83,12 +83,13 @@ async def _window(processes: Processes, interval_ms: int, seconds: float) -> tup
     cpu, turns = await processes.read()
     await asyncio.sleep(seconds)
     cpu_after, turns_after = await processes.read()
+    async with asyncio.timeout(60):
+        while turns_after == turns:  # on a busy machine, a short window may pass without a turn
+            cpu_after, turns_after = await processes.read()
     coordinator_after = processes.coordinator_cpu()
     epochs = len(await processes.epochs()) - before
     await processes.set_policy(0)
     messages = turns_after - turns
-    if messages <= 0:
-        raise RuntimeError("no message was handled")
     own = cpu_after - cpu
     return own / messages, (own + coordinator_after - coordinator) / messages, epochs, own / seconds
 

@@ -20,7 +20,7 @@ import msgspec
 
 from participant import Agent, Context, handler, value
 from simulations.real.bench.local import LocalParticipants
-from simulations.real.bench.measure import Row, Settings, interleave, median, row_of
+from simulations.real.bench.measure import Row, Settings, interleave, row_of
 
 NAME = "turn-path"
 
@@ -104,10 +104,9 @@ async def _case(*, sockets: bool, count: int, cycles: int) -> Row:
             return count / await _queue_seconds(count)
 
         samples = await interleave(turns, queue, cycles)
-    case = f"{'over WebSocket' if sockets else 'in one process'}, {UNDER_WAY} under way"
-    metric = "messages per CPU-s / hand-offs between tasks per CPU-s"
-    notes = f"{median([ours for ours, _ in samples]) / 1000:.0f} k messages per CPU-second"
-    return row_of(NAME, case, metric, samples, bar=0.5, at_least=True, unit="1/s", notes=notes)
+    case = f"messages {'over WebSocket' if sockets else 'in one process'}, {UNDER_WAY} under way"
+    metric, against = "messages per CPU-s / hand-offs per CPU-s", "hand-offs between tasks"
+    return row_of(NAME, case, metric, samples, bar=0.5, at_least=True, against=against, unit="per CPU-s")
 
 
 async def _queue_seconds(count: int) -> float:

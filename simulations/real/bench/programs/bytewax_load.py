@@ -16,7 +16,7 @@ from bytewax.testing import TestingSink
 KEYS, VALUES, RATE, COUNT, INTERVAL_MS = map(int, sys.argv[1:])
 handled = array("d", bytes(8 * COUNT))
 snapshots = array("d")
-began = 0.0
+began = cpu = 0.0
 
 Parcel = tuple[int, bytes]
 
@@ -28,9 +28,11 @@ class Clock(StatefulSourcePartition):
 
     def next_batch(self) -> list[tuple[str, Parcel]]:
         """The messages since the last call."""
-        global began  # noqa: PLW0603 - the clock starts when Bytewax is ready
-        began = began or time.perf_counter()
+        global began, cpu
+        if not began:
+            began, cpu = time.perf_counter(), time.process_time()
         if self.sent == COUNT:
+            sys.stdout.write(f"{time.process_time() - cpu}\n")
             raise StopIteration
         first, self.sent = self.sent, min(COUNT, int((time.perf_counter() - began) * RATE))
         return [(str(number % KEYS), (number, number.to_bytes(100))) for number in range(first, self.sent)]

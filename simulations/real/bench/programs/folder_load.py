@@ -2,6 +2,7 @@
 
 Arguments: agents, values of each, messages a second, messages in all, and milliseconds between epochs.
 It writes two files of doubles, in seconds since the first message was due: ``handled`` and ``snapshots``.
+It prints the seconds of CPU from the first message to the last.
 """
 
 import asyncio
@@ -54,13 +55,14 @@ async def main() -> float:
     names = [shelf.id for shelf in shelves]
     async with Participant(*shelves, folder="folder", durability="epoch") as participant:
         noting = asyncio.create_task(note_epochs(participant))
-        began, sent = time.perf_counter(), 0
+        began, cpu, sent = time.perf_counter(), time.process_time(), 0
         while sent < COUNT:
             await asyncio.sleep(0.001)
             first, sent = sent, min(COUNT, int((time.perf_counter() - began) * RATE))
             for number in range(first, sent):
                 participant.ingest_nowait(names[number % KEYS], Parcel(number, number.to_bytes(100)))
         await participant.wait_idle()
+        sys.stdout.write(f"{time.process_time() - cpu}\n")
     await noting
     return began
 

@@ -1,1 +1,0 @@
-"""The same work for Cleancut and its peers, and the table that compares them."""

@@ -1,0 +1,106 @@
+"""A bucket in memory on loopback, with as much of S3 as a cluster uses. It delays each request, and notes its times."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import TYPE_CHECKING
+from urllib.parse import parse_qs, unquote, urlsplit
+
+from protocol.storage.credentials import AWS_ENDPOINTS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+
+def in_a_row(requests: Iterable[tuple[float, float]]) -> int:
+    """The most requests of which each began after the one before had ended."""
+    count, free = 0, 0.0
+    for began, ended in sorted(requests, key=lambda times: times[1]):
+        if began >= free:
+            count, free = count + 1, ended
+    return count
+
+
+class Bucket(ThreadingHTTPServer):
+    """The objects, the seconds that a request takes, and the begin and end of each request so far."""
+
+    request_queue_size = 1024
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), _Request)
+        self.objects: dict[str, bytes] = {}
+        self.delay = 0.0
+        self.requests: list[tuple[float, float]] = []
+
+
+@contextmanager
+def slow_bucket() -> Iterator[Bucket]:
+    """Serve a bucket. Meanwhile every ``s3://`` store of this process and its children is that one."""
+    before = dict(os.environ)
+    with Bucket() as bucket:
+        threading.Thread(target=bucket.serve_forever, args=(0.05,), daemon=True).start()
+        os.environ.update(dict.fromkeys(AWS_ENDPOINTS, f"http://127.0.0.1:{bucket.server_port}"))
+        os.environ.update(dict.fromkeys(("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_REGION"), "bench"))
+        try:
+            yield bucket
+        finally:
+            os.environ.clear()
+            os.environ.update(before)
+            bucket.shutdown()
+
+
+class _Request(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+
+    def log_message(self, *_: object) -> None:
+        """Keep no log."""
+
+    def do_GET(self) -> None:
+        """Answer any request."""
+        bucket, began = self.server, time.perf_counter()
+        assert isinstance(bucket, Bucket), "no other server has this handler"
+        body = self.rfile.read(int(self.headers.get("content-length", 0)))
+        time.sleep(bucket.delay)
+        status, data, headers = self._answer(bucket.objects, body)
+        bucket.requests.append((began, time.perf_counter()))
+        self.send_response(status)
+        headers |= {"ETag": '"1"', "Last-Modified": self.date_time_string(), "Content-Length": str(len(data))}
+        for name, text in headers.items():
+            self.send_header(name, text)
+        self.end_headers()
+        self.wfile.write(b"" if self.command == "HEAD" else data)
+
+    do_PUT = do_HEAD = do_DELETE = do_GET  # noqa: N815 - the names that the server looks for
+
+    def _answer(self, objects: dict[str, bytes], body: bytes) -> tuple[int, bytes, dict[str, str]]:
+        url = urlsplit(self.path)
+        key = unquote(url.path).lstrip("/").partition("/")[2]
+        if not key:
+            prefix, now = parse_qs(url.query).get("prefix", [""])[0], time.strftime("%FT%TZ", time.gmtime())
+            listed = "".join(
+                f"<Contents><Key>{name}</Key><Size>{len(data)}</Size><LastModified>{now}</LastModified></Contents>"
+                for name, data in sorted(objects.copy().items())
+                if name.startswith(prefix)
+            )
+            return 200, f"<ListBucketResult>{listed}</ListBucketResult>".encode(), {}
+        if self.command == "PUT":
+            if "if-none-match" in self.headers and key in objects:
+                return 412, b"", {}
+            objects[key] = body
+            return 200, b"", {}
+        if self.command == "DELETE":
+            objects.pop(key, None)
+            return 204, b"", {}
+        if (data := objects.get(key)) is None:
+            return 404, b"<Error><Code>NoSuchKey</Code></Error>", {}
+        if "range" not in self.headers:
+            return 200, data, {}
+        first, last = self.headers["range"].removeprefix("bytes=").split("-")
+        start = int(first) if first else max(0, len(data) - int(last))
+        part = data[start : int(last) + 1 if first and last else None]
+        return 206, part, {"Content-Range": f"bytes {start}-{start + len(part) - 1}/{len(data)}"}

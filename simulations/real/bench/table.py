@@ -1,0 +1,102 @@
+"""Figures as text: a table for each benchmark in docs/performance.md, and the README's excerpt of these."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from simulations.real.bench.catalog import PEERS_OF
+from simulations.real.bench.measure import median
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from simulations.real.bench.measure import Row
+
+PERFORMANCE: Final = Path("docs/performance.md")
+README: Final = Path("README.md")
+HEADLINES: Final = "peers"
+"""The name in the README's mark."""
+_CALLS: Final = ("call-http", "call-folder")
+
+
+def shown(value: float) -> str:
+    """A figure with two significant digits, or three from 1 to 2, where many bars are."""
+    return f"{float(f'{value:.{3 if 1 <= value < 2 else 2}g}'):,.12g}"
+
+
+def spread(values: Sequence[float], unit: str = "") -> str:
+    """The median, and in brackets the lowest and the highest if they differ."""
+    middle, low, high = (shown(pick(values)) for pick in (median, min, max))
+    return " ".join(filter(None, (middle, unit, f"({low} to {high})" if low != high else "")))
+
+
+def sides(row: Row) -> tuple[str, str]:
+    """Our figure, and that of the reference with its name."""
+    ours, theirs = (spread(side, row.unit) for side in zip(*row.samples, strict=True))
+    return ours, f"{row.against}: {theirs}" if row.against else ""
+
+
+def bar_of(row: Row) -> str:
+    """The bar, and whether it is met or by how much it is missed."""
+    if row.bar is None:
+        return ""
+    verdict = "met" if row.met else f"missed by {shown(100 * row.missed_by)} %"
+    return f"at {'least' if row.at_least else 'most'} {row.bar:g}{' in every run' if row.always else ''}: {verdict}"
+
+
+def measured_on(machine: Mapping[str, Any]) -> str:
+    """A line about the machine."""
+    line = "Measured on {cores} cores ({processor}) with Python {python}, an fsync of {fsync_ms:.2g} ms, and a load average of {load[0]:.1f} before the run."
+    busy = " The machine was busy, so the times say little." if machine["load"][0] > (machine["cores"] or 1) else ""
+    return line.format_map(machine) + busy
+
+
+def table(rows: Sequence[Row], machine: Mapping[str, Any]) -> str:
+    """All rows of one benchmark, and the machine. A peer that is ahead is bold."""
+    lines = [f"| `cleancut bench {rows[0].benchmark}` | Cleancut | in the same run | ratio | bar |", "| --- " * 5 + "|"]
+    for row in rows:
+        ours, theirs = sides(row)
+        if row.peer and (row.ratio < 1 if row.at_least else row.ratio > 1):
+            theirs = f"**{theirs}**"
+        ratio = spread([row.low, row.ratio, row.high]) if row.against else ""
+        lines.append(f"| {row.case} | {ours} | {theirs} | {ratio} | {bar_of(row)} |")
+    return "\n".join([*lines, "", measured_on(machine)])
+
+
+def headlines() -> str:
+    """The README's table, from those of the performance page: the calls, and each other row in which a peer is ahead."""
+    tables = {name: (written_in(PERFORMANCE, name) or "").splitlines() for name in PEERS_OF}
+    cases: dict[tuple[str, str], list[str]] = {}
+    for name, lines in tables.items():
+        for line in lines[2:-2]:
+            case, ours, theirs = (cell.strip() for cell in line.split("|")[1:4])
+            if name in _CALLS or theirs.startswith("**"):
+                cases.setdefault((case, ours), []).append(theirs)
+    lines = ["| | Cleancut | in the same run | ahead |", "| --- " * 4 + "|"]
+    for (case, ours), peers in cases.items():
+        ahead = ", ".join(peer[2:].split()[0] for peer in peers if peer.startswith("**")) or "Cleancut"
+        lines.append(f"| {case} | {ours} | {'<br>'.join(peer.strip('*') for peer in peers)} | {ahead} |")
+    return "\n".join([*lines, "", *tables[_CALLS[0]][-1:]])
+
+
+def _block(name: str) -> re.Pattern[str]:
+    return re.compile(f"(?s)(?<=<!-- written by: cleancut bench {name} --write -->\n).*?(?=<!-- end of what it writes)")
+
+
+def written_in(page: Path, name: str) -> str | None:
+    """What stands between a benchmark's marks; None: the page or these marks are not there."""
+    found = _block(name).search(page.read_text(encoding="utf-8")) if page.is_file() else None
+    return None if found is None else found[0].strip()
+
+
+def write(name: str, text: str) -> None:
+    """Put a benchmark's table into the performance page below the working directory, and renew the README's."""
+    _replace(PERFORMANCE, name, text)
+    _replace(README, HEADLINES, headlines())
+
+
+def _replace(page: Path, name: str, text: str) -> None:
+    before, after = _block(name).split(page.read_text(encoding="utf-8"), maxsplit=1)
+    page.write_text(f"{before}\n{text}\n\n{after}", encoding="utf-8")
