@@ -15,6 +15,7 @@
         ObjectMissing               no such key
         ObjectConflict              create-only put of a key that holds other bytes
         ObjectCorrupt               bytes do not match their digest, index or schema
+          ObjectTooLarge            more bytes than the reader takes at once: carries `size`
       ManifestConflict              two manifests of one epoch
       InconsistentCut               the cut is not consistent: carries the first `Violation`
       FencedError                   older incarnation or session
@@ -119,6 +120,19 @@ class ObjectConflict(StoreError):
 
 class ObjectCorrupt(StoreError):
     """The object's bytes are not what its name, checksum or schema promises."""
+
+
+class ObjectTooLarge(ObjectCorrupt):
+    """The object has more bytes than its reader takes at once. A reader that can go on by ranges needs no request for the size."""
+
+    size = 0
+
+    @classmethod
+    def of(cls, key: str, size: int, size_max: int) -> ObjectTooLarge:
+        """The error of a `get`."""
+        error = cls("get", key, f"{size} bytes; at most {size_max} are read")
+        error.size = size
+        return error
 
 
 class ManifestConflict(SnapshotError):

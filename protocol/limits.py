@@ -248,6 +248,10 @@ BUCKET_SILENCE_SECONDS_MAX: Final = 10.0
 """A request to a bucket fails if the server is silent for this long. Several tries fit into an epoch's deadline."""
 BUCKET_BYTES_PER_SECOND_MIN: Final = 128 * KIB
 """A large upload gets at least the time that it needs at this speed."""
+BUCKET_READS_MAX: Final = 64
+"""Requests that one reader has under way at a bucket. Each needs a connection."""
+READ_THREADS_MAX: Final = 128
+"""Threads of one process for such requests, beside the readers' own. A thread ends with its work."""
 FORSAKE_AFTER_NS: Final = 5_000_000_000
 """A sealed epoch whose parts are damaged or gone is forsaken after this long. A store that fails only for a moment works again by then.
 No other epoch starts meanwhile."""

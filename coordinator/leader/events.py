@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from coordinator.retention import Retention
     from protocol.control.messages import ToCoordinator, ToParticipant
     from protocol.ids import Instant
+    from protocol.members import Member
 
 # --- events ---------------------------------------------------------------------------------------------------------
 
@@ -442,6 +443,8 @@ class ReadEpoch(Plain, frozen=True, kw_only=True):
 
     epoch: int
     manifest: str
+    members: tuple[Member, ...] = ()
+    """Of now. Where one had the same agents then, less is read."""
 
 
 class SetTimer(Plain, frozen=True, kw_only=True):

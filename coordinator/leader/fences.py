@@ -18,7 +18,10 @@ from protocol.epochs.stored import StoredEpoch, read_outline
 from protocol.errors import ObjectCorrupt, ObjectMissing, StoreError, UnsupportedVersion
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from protocol.ids import ClusterName
+    from protocol.members import Member
     from protocol.ports import ObjectStore
 
 
@@ -55,15 +58,17 @@ def fence_document(cluster: str, incarnation: int) -> bytes:
     return canonical_json({"cluster": cluster, "incarnation": incarnation})
 
 
-def read_epoch_from_store(epoch: int, manifest: str, store: ObjectStore) -> EpochRead | EpochUnreadable:
+def read_epoch_from_store(
+    epoch: int, manifest: str, store: ObjectStore, members: Iterable[Member] = ()
+) -> EpochRead | EpochUnreadable:
     """Read a committed epoch's manifest: who had which agent. Blocks; the answer to `ReadEpoch`."""
     try:
         stored = StoredEpoch(store, read_outline(store, epoch, expected=manifest))
-        members = [stored.placement(name) for name in stored.rows]
+        rows = stored.placements(stored.rows, {each.id: each.agents for each in members})
     except (ObjectMissing, ObjectCorrupt, UnsupportedVersion) as error:
         return EpochUnreadable(epoch=epoch, final=True, cause=str(error))
     except StoreError as error:
         return EpochUnreadable(epoch=epoch, final=False, cause=str(error))
-    agents = {agent: member.participant for member in members for agent in member.agents}
-    shards = tuple((member.participant, member.shards) for member in members if member.shards)
+    agents = {agent: member.participant for member in rows for agent in member.agents}
+    shards = tuple((member.participant, member.shards) for member in rows if member.shards)
     return EpochRead(epoch=epoch, agents=agents, shards=shards)

@@ -137,7 +137,8 @@ class RestorePoints:
             record = self._context.ledger.epochs.get(epoch)
             assert record is not None, "a rollback to an epoch that the ledger has forgotten"
             self._reading.under_way = True
-            self._context.out.append(ReadEpoch(epoch=epoch, manifest=record.manifest))
+            members = self._context.ledger.state.topology.members
+            self._context.out.append(ReadEpoch(epoch=epoch, manifest=record.manifest, members=members))
         return known
 
     def read(self, event: EpochRead) -> None:

@@ -472,7 +472,8 @@ class Driver:
     async def _read_epoch(self, order: ReadEpoch) -> None:
         try:
             event: Event = await self.in_thread(
-                lambda: read_epoch_from_store(order.epoch, order.manifest, self._store), threads=self._own_threads
+                lambda: read_epoch_from_store(order.epoch, order.manifest, self._store, order.members),
+                threads=self._own_threads,
             )
         except TimeoutError:
             cause = f"the store did not answer within {STORE_SECONDS_MAX:.0f} s"

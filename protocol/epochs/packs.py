@@ -9,8 +9,8 @@ Format, version 1 (big endian)::
     index     per chunk: 32s BLAKE3 of the uncompressed bytes | u64 offset | u32 stored bytes | u32 bytes | u8 method
     footer    32s BLAKE3 of header and index | u64 offset of the index | u32 chunks | u8 version | 4s "KPLC"
 
-The pack's id is the digest of all of it. A reader takes the footer, then the index, then single chunks by their range; it
-never needs the whole pack.
+The pack's id is the digest of all of it. A reader takes a small pack with one request. Of a large one it takes the end, which has
+footer and index, and then chunks by their range.
 
 The stamp gives equal chunks of different epochs different packs. So a key that the collector deletes is never needed again.
 A repacked pack lacks chunks that no epoch names, and keeps its id. `is_pack` checks both kinds.
@@ -20,6 +20,8 @@ Rules:
       unfolds into exactly the size in its index, at most `CHUNK_BYTES_MAX`, in a window no larger than that: a
       decompression bomb ends there (T8).
     * A restore reads chunk after chunk. So `READ_AHEAD_BYTES` are read at once, and not each chunk by itself.
+    * At a distant store a reader says which chunks it expects, and they are read side by side. The process remembers the indexes of
+      large packs that it has written or read, so their chunks cost one request, too.
     * A chunk's digest is checked on every read. What does not fit is `ObjectCorrupt`, which names pack, chunk, what was
       expected and what was found.
     * The builder takes one chunk at a time and never copies what it has: a background slice calls `add` as long as it has
@@ -33,14 +35,18 @@ from __future__ import annotations
 import struct
 import sys
 from collections import OrderedDict
+from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from blake3 import blake3
 
 from protocol.epochs.digests import DIGEST_PREFIX, check_digest, digest, pack_key
-from protocol.errors import LimitExceeded, ObjectCorrupt, StoreError
+from protocol.errors import LimitExceeded, ObjectCorrupt, ObjectTooLarge, StoreError
 from protocol.ids import Digest
-from protocol.limits import CHUNK_BYTES_MAX, DECOMPRESSED_BYTES_MAX, KIB, PACK_TARGET_BYTES
+from protocol.limits import CHUNK_BYTES_MAX, DECOMPRESSED_BYTES_MAX, KIB, MIB, PACK_TARGET_BYTES
+from protocol.storage.pack_indexes import PackIndexes
+from protocol.storage.side_by_side import reads_at_once, side_by_side
 
 if sys.version_info < (3, 14):
     from backports import zstd
@@ -73,7 +79,10 @@ PACK_BYTES_MAX: Final = PACK_TARGET_BYTES + 2 * CHUNK_BYTES_MAX
 READERS_REMEMBERED_MAX: Final = 256
 """Pack indexes that a `ChunkReader` keeps: 49 bytes per chunk, about 50 KB for a full pack of 64 KiB chunks."""
 READ_AHEAD_BYTES: Final = 256 * KIB
-"""Read at once if a chunk follows the one before it. Each `PackReader` holds at most this much, and its index."""
+"""Read at once if a chunk follows the one before it. A pack of up to this size is read whole. Each `PackReader` holds at most twice
+this much, and its index."""
+EXPECTED_BYTES_MAX: Final = 16 * MIB
+"""Of the chunks that a `ChunkReader` expects, so many bytes are read at once."""
 
 _HEADER: Final = struct.Struct(">4sB3x")
 _ENTRY: Final = struct.Struct(">32sQIIB")
@@ -82,6 +91,10 @@ _MAGIC: Final = b"CLPK"
 _END_MAGIC: Final = b"KPLC"
 _REPACKED: Final = _MAGIC + bytes((PACK_VERSION, 1, 0, 0))
 _STAMP_BYTES: Final = 32
+_GAP_BYTES_MAX: Final = 64 * KIB
+"""Chunks that are at most so far apart share a request."""
+_SPAN_BYTES_MAX: Final = 2 * MIB
+"""A bucket gives several ranges faster than one long one."""
 _REOPENS_MAX: Final = 3
 """A pack may be repacked between two reads. Each time it loses at least half of its bytes."""
 _CHUNKS_MAX: Final = 1 << 20
@@ -90,6 +103,7 @@ _WINDOW_LOG_MAX: Final = 23
 """8 MiB: no honest frame needs a larger window."""
 _SMALL_BYTES: Final = 64
 """Shorter chunks are stored: zstd's own frame would eat the gain."""
+_indexes: Final = PackIndexes()
 
 
 class PackEntry(NamedTuple):
@@ -224,23 +238,47 @@ class BytesSource:
         """Exactly this range."""
         return self._data[offset : offset + length]
 
+    def headers(self) -> tuple[bytes, ...]:
+        """What the header may be."""
+        return (self._data[: _HEADER.size],)
+
+    def hold_from(self, offset: int) -> None:
+        """All of it is held anyway."""
+
 
 class StoreSource:
-    """A pack in an object store."""
+    """A pack in an object store, of which the size and the last bytes are known."""
 
-    __slots__ = ("_store", "key")
+    __slots__ = ("_end", "_size", "_store", "key")
 
-    def __init__(self, store: ObjectStore, pack: str) -> None:
+    def __init__(self, store: ObjectStore, pack: str, size: int, end: bytes = b"") -> None:
         self._store = store
+        self._size = size
+        self._end = end
         self.key = pack_key(pack)
 
     def size(self) -> int:
-        """Bytes of the object. Raises `StoreError`."""
-        return self._store.size(self.key)
+        """Bytes of the object."""
+        return self._size
 
     def read(self, offset: int, length: int) -> bytes:
         """Exactly this range. Raises `StoreError`."""
-        return self._store.get_range(self.key, offset, length)
+        at = offset - (self._size - len(self._end))
+        return self._end[at : at + length] if at >= 0 else self._store.get_range(self.key, offset, length)
+
+    def hold_from(self, offset: int) -> None:
+        """Keep the bytes from here on, and no others. Raises `StoreError`."""
+        self._end = self.read(offset, self._size - offset)
+
+    def headers(self) -> tuple[bytes, ...]:
+        """What the header may be. The digest in the footer tells which it is, so it needs no request."""
+        return _HEADER.pack(_MAGIC, PACK_VERSION), _REPACKED
+
+
+def remember_index(store: ObjectStore, name: str, data: bytes) -> None:
+    """This whole pack is in the store. `ChunkReader.expect` then needs no request for its index."""
+    if len(data) > READ_AHEAD_BYTES and reads_at_once(store) > 1:
+        _indexes.add(name, len(data), data[_FOOTER.unpack(data[-_FOOTER.size :])[1] :])
 
 
 class PackReader:
@@ -275,7 +313,23 @@ class PackReader:
     @classmethod
     def open(cls, store: ObjectStore, pack: str) -> PackReader:
         """The pack with this digest."""
-        return cls(StoreSource(store, pack))
+        key = pack_key(pack)
+        try:
+            source = BytesSource(store.get(key, size_max=READ_AHEAD_BYTES), key)
+        except ObjectTooLarge as error:
+            size = error.size
+        except StoreError as error:
+            # Where one block of a disk or of an encrypted object is damaged, the chunks in the other blocks can still be read.
+            if not isinstance(error, ObjectCorrupt) and error.errno_name != "EIO":
+                raise
+            size = store.size(key)
+        else:
+            return cls(source)
+        if size > READ_AHEAD_BYTES and reads_at_once(store) > 1:
+            with suppress(ObjectCorrupt):
+                end = store.get_range(key, size - READ_AHEAD_BYTES, READ_AHEAD_BYTES)
+                return cls(StoreSource(store, pack, size, end))
+        return cls(StoreSource(store, pack, size))
 
     @classmethod
     def from_bytes(cls, data: bytes, *, key: str = "pack") -> PackReader:
@@ -300,7 +354,34 @@ class PackReader:
         if entry is None:
             check_digest(name)
             raise self._corrupt(f"chunk {name} is not in this pack's index of {len(self._entries)} chunks")
-        payload = self._payload(entry)
+        return self._unfolded(entry, self._payload(entry))
+
+    def large_end(self) -> tuple[int, bytes] | None:
+        """The size of a large pack, and its bytes from the index on."""
+        size, start = self._source.size(), self._payloads_end
+        return (size, self._source.read(start, size - start)) if size > READ_AHEAD_BYTES else None
+
+    def spans(self, names: Iterable[str]) -> list[list[PackEntry]]:
+        """Those of these chunks that are in the pack, in groups that lie close enough together for one request."""
+        spans: list[list[PackEntry]] = []
+        entries = (self._entries[Digest(name)] for name in names if name in self._entries)
+        for entry in sorted(entries, key=lambda each: each.offset):
+            last = spans[-1] if spans else None
+            near = last and entry.offset - last[-1].offset - last[-1].stored <= _GAP_BYTES_MAX
+            if last and near and entry.offset - last[0].offset < _SPAN_BYTES_MAX:
+                last.append(entry)
+            else:
+                spans.append([entry])
+        return spans
+
+    def read_span(self, span: list[PackEntry]) -> dict[str, bytes]:
+        """The chunks of one of `spans`, by digest. Threads may do this side by side."""
+        start, end = span[0].offset, max(each.offset + each.stored for each in span)
+        data = memoryview(self._source.read(start, end - start))
+        return {each.digest: self._unfolded(each, data[each.offset - start :][: each.stored]) for each in span}
+
+    def _unfolded(self, entry: PackEntry, payload: memoryview) -> bytes:
+        name = entry.digest
         data = bytes(payload) if entry.method == STORED else self._decompress(entry, payload)
         if len(data) != entry.bytes:
             raise self._corrupt(f"chunk {name}: expected {entry.bytes} bytes, found {len(data)}")
@@ -355,11 +436,11 @@ class PackReader:
             raise self._corrupt(f"pack of format version {version}; this build reads version {PACK_VERSION}")
         if count > _CHUNKS_MAX or start + count * _ENTRY.size + _FOOTER.size != size:
             raise self._corrupt(f"its footer places an index of {count} chunks at {start} in {size} bytes")
+        self._source.hold_from(start)
         index = self._source.read(start, count * _ENTRY.size)
-        header = self._source.read(0, _HEADER.size)
-        found = blake3(header + index).digest()
-        if found != check:
-            raise self._corrupt(f"index: expected digest {check.hex()}, found {found.hex()}")
+        found = {blake3(header + index).digest(): header for header in self._source.headers()}
+        if (header := found.get(check)) is None:
+            raise self._corrupt(f"index: expected digest {check.hex()}, found {next(iter(found)).hex()}")
         if header not in (_HEADER.pack(_MAGIC, PACK_VERSION), _REPACKED):
             raise self._corrupt(f"expected header {_MAGIC!r} version {PACK_VERSION}, found {header!r}")
         self._payloads_end = start
@@ -435,13 +516,23 @@ def _stamp(name: str, body: bytearray | memoryview) -> bytes:
 class ChunkReader:
     """Reads chunks by reference over many packs, keeping the indexes that were used last. Not thread safe."""
 
-    __slots__ = ("_at_hand", "_readers", "_store")
+    __slots__ = ("_at_hand", "_expected", "_fetched", "_readers", "_store")
 
     def __init__(self, store: ObjectStore, at_hand: dict[str, bytes] | None = None) -> None:
         self._at_hand = at_hand or {}
         """Packs that are not in the store, by digest."""
         self._store = store
         self._readers: OrderedDict[str, PackReader] = OrderedDict()
+        self._expected: OrderedDict[tuple[str, str], int] = OrderedDict()
+        """Pack and digest of chunks that will be read -> their bytes."""
+        self._fetched: dict[tuple[str, str], bytes | StoreError] = {}
+
+    def expect(self, refs: Iterable[ChunkRef]) -> ChunkReader:
+        """These chunks are read next, in about this order. A distant store is then asked for many of them side by side."""
+        if reads_at_once(self._store) > 1:
+            self._fetched = {}
+            self._expected = OrderedDict(((ref.pack, ref.digest), ref.bytes) for ref in refs)
+        return self
 
     def pack(self, name: str) -> PackReader:
         """The reader of one pack. Raises `ObjectMissing`, `ObjectCorrupt`, `StoreError`."""
@@ -451,10 +542,13 @@ class ChunkReader:
             return reader
         data = self._at_hand.get(name)
         reader = PackReader.open(self._store, name) if data is None else PackReader.from_bytes(data)
+        self._keep(name, reader)
+        return reader
+
+    def _keep(self, name: str, reader: PackReader) -> None:
         self._readers[name] = reader
         if len(self._readers) > READERS_REMEMBERED_MAX:
             self._readers.popitem(last=False)
-        return reader
 
     def read(self, ref: ChunkRef) -> bytes:
         """One chunk, checked against its reference.
@@ -472,7 +566,57 @@ class ChunkReader:
             )
         return data
 
+    def _fetch(self, first: tuple[str, str]) -> None:
+        """Read this expected chunk, and the next ones."""
+        self._expected.move_to_end(first, last=False)
+        wanted: dict[str, list[str]] = {}
+        room = EXPECTED_BYTES_MAX
+        while self._expected and room > 0 and len(wanted) < READERS_REMEMBERED_MAX:
+            (pack, name), size = self._expected.popitem(last=False)
+            room -= size
+            if pack not in self._at_hand:
+                wanted.setdefault(pack, []).append(name)
+        self._fetched = {}
+        opened = side_by_side(self._store, partial(self._fetch_pack, wanted), wanted)
+        for pack, reader in zip(wanted, opened, strict=True):
+            if reader is None:
+                self._readers.pop(pack, None)
+            else:
+                self._keep(pack, reader)
+
+    def _fetch_pack(self, wanted: dict[str, list[str]], pack: str) -> PackReader | None:
+        """Runs beside that of other packs. Returns the pack's reader if it has worked."""
+        store, reader = self._store, self._readers.get(pack)
+        try:
+            if reader is None:
+                known = _indexes.get(pack)
+                reader = PackReader(StoreSource(store, pack, *known)) if known else PackReader.open(store, pack)
+                if not known and (end := reader.large_end()):
+                    _indexes.add(pack, *end)
+            spans = reader.spans(wanted[pack])
+            for chunks in side_by_side(store, reader.read_span, spans):
+                self._fetched.update({(pack, name): data for name, data in chunks.items()})
+            if sum(map(len, spans)) == len(wanted[pack]):
+                return reader
+        except ObjectCorrupt:
+            pass
+        except StoreError as error:
+            self._fetched.update({(pack, name): error for name in wanted[pack]})
+            return reader
+        # The index may be out of date, or a chunk damaged. To read the chunks one by one tells which.
+        _indexes.forget(pack)
+        return None
+
     def _chunk(self, ref: ChunkRef) -> bytes:
+        if self._expected or self._fetched:
+            if (which := (ref.pack, ref.digest)) in self._expected:
+                self._fetch(which)
+            fetched = self._fetched.get(which)
+            if isinstance(fetched, StoreError):
+                del self._fetched[which]
+                raise fetched
+            if fetched is not None:
+                return fetched
         for _ in range(_REOPENS_MAX):
             try:
                 return self.pack(ref.pack).chunk(ref.digest)

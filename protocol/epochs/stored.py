@@ -16,9 +16,10 @@ from protocol.epochs.digests import manifest_key, snapshot_key
 from protocol.epochs.outlines import decode_rows
 from protocol.errors import ObjectCorrupt, printable
 from protocol.limits import MANIFEST_BYTES_MAX, SNAPSHOT_OBJECT_BYTES_MAX
+from protocol.storage.side_by_side import side_by_side
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from protocol.epochs.heads import HeadDecoder
     from protocol.epochs.manifest import LocalSnapshot, Manifest, ManifestMember
@@ -85,11 +86,12 @@ def read_snapshot(store: ObjectStore, named: str) -> LocalSnapshot:
     return snapshot_of(list(read_objects(store, named)))
 
 
-def read_objects(store: ObjectStore, named: str) -> Iterator[SnapshotObject]:
-    """The objects of a local snapshot, the newest first. Each is read when it is asked for."""
+def read_objects(store: ObjectStore, named: str, first: SnapshotObject | None = None) -> Iterator[SnapshotObject]:
+    """The objects of a local snapshot, the newest first. Each is read when it is asked for, unless `first` is the one."""
     below = named
     for _ in range(layers.LAYERS_MAX):
-        found = decode_object(store.get(snapshot_key(below), size_max=SNAPSHOT_OBJECT_BYTES_MAX), below)
+        found = first or decode_object(store.get(snapshot_key(below), size_max=SNAPSHOT_OBJECT_BYTES_MAX), below)
+        first = None
         yield found
         if not (below := found.head.below):
             return
@@ -155,13 +157,23 @@ class StoredEpoch:
         self.outline = with_members(store, manifest)
         self.rows = {row.participant: row for row in self.outline.members}
         """They may lack their agents: see `placement`."""
+        self._heads: dict[str, SnapshotObject] = {}
         self._objects: dict[str, list[SnapshotObject]] = {}
         self._snapshots: dict[str, LocalSnapshot] = {}
 
     @cached_property
     def manifest(self) -> Manifest:
         """The whole manifest."""
-        return filled_in(self.outline, {name: self.snapshot(name) for name in self.rows if self.outline.parts})
+        return filled_in(self.outline, self.snapshots(self.rows if self.outline.parts else ()))
+
+    def snapshots(self, participants: Iterable[str]) -> dict[str, LocalSnapshot]:
+        """Several local snapshots, read side by side."""
+        names = list(dict.fromkeys(participants))
+        return dict(zip(names, side_by_side(self._store, self.snapshot, names), strict=True))
+
+    def placements(self, participants: Iterable[str], likely: Mapping[str, Sequence[str]]) -> list[ManifestMember]:
+        """Several rows with their agents, read side by side. `likely` is that of `placement`, by participant."""
+        return side_by_side(self._store, lambda name: self.placement(name, likely.get(name, ())), participants)
 
     def snapshot(self, participant: str) -> LocalSnapshot:
         """The local snapshot that a row names."""
@@ -170,19 +182,23 @@ class StoredEpoch:
             self._snapshots[participant] = found if self.rows[participant].left else at_cut(found, self.outline)
         return self._snapshots[participant]
 
-    def placement(self, participant: str) -> ManifestMember:
-        """A row with its agents. No record is decoded for that."""
+    def placement(self, participant: str, likely: Sequence[str] = ()) -> ManifestMember:
+        """A row with its agents. No record is decoded for that, and if they are the `likely` ones, only the head is read."""
         row = self.rows[participant]
         if row.left or row.agents or not self.outline.parts:
             return row
-        objects = self._read(participant)
-        head = objects[0].head
-        if head.placed != layers.names_digest(()):
-            agents = [agent.id for agent in head.snapshot.agents] or records_of(objects)
+        if participant not in self._heads:
+            self._heads[participant] = next(read_objects(self._store, row.snapshot))
+        head = self._heads[participant].head
+        if head.placed == layers.names_digest(likely):
+            self.rows[participant] = replace(row, agents=tuple(sorted(likely)))
+        elif head.placed != layers.names_digest(()):
+            agents = [agent.id for agent in head.snapshot.agents] or records_of(self._read(participant))
             self.rows[participant] = replace(row, agents=tuple(sorted(layers.placed_by_name(head.snapshot, agents))))
         return self.rows[participant]
 
     def _read(self, participant: str) -> list[SnapshotObject]:
         if participant not in self._objects:
-            self._objects[participant] = list(read_objects(self._store, self.rows[participant].snapshot))
+            objects = list(read_objects(self._store, self.rows[participant].snapshot, self._heads.get(participant)))
+            self._heads[participant], self._objects[participant] = objects[0], objects
         return self._objects[participant]

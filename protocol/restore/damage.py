@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_left
+from functools import partial
 from itertools import chain, zip_longest
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from protocol.epochs import layers
 from protocol.epochs.digests import EPOCHS_PREFIX, epoch_of_key, pack_key
 from protocol.epochs.documents import agent_refs
-from protocol.epochs.packs import PACK_BYTES_MAX, ChunkReader, is_pack
+from protocol.epochs.packs import PACK_BYTES_MAX, ChunkReader, is_pack, remember_index
 from protocol.epochs.stored import StoredEpoch, read_objects, read_outline
 from protocol.errors import ObjectCorrupt, ObjectMissing
 from protocol.limits import SLEEPERS_FALLBACK_NS_MAX
 from protocol.shards import Shards
+from protocol.storage.side_by_side import reads_at_once, side_by_side
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator
@@ -26,6 +28,8 @@ if TYPE_CHECKING:
 
 _PACKS_MIN: Final = 4
 """So many are read however slow the store is."""
+_PACKS_AT_ONCE: Final = 8
+"""Each is in memory as a whole."""
 _WAY_BACK: Final = re.compile(r"epoch (\d{1,19}) is the newest without it")
 
 
@@ -58,13 +62,18 @@ def find_damage(
 ) -> Damage:
     """Check the packs of agents against their digests. Those that these local snapshots have got last come first."""
     unread = dict.fromkeys(ref.pack for agent in agents for ref in agent_refs(agent))
-    count, suspects = len(unread), set()
+    count, suspects = len(unread), set[str]()
     newest = chain.from_iterable(zip_longest(*(_packs_in(store, each) for each in snapshots if count > _PACKS_MIN)))
+    group: list[str] = []
     for pack in chain(newest, list(unread)):
         if pack in unread:
             del unread[pack]
-            if not _is_whole(store, pack):
-                suspects.add(pack)
+            group.append(pack)
+        if unread and len(group) < min(_PACKS_AT_ONCE, reads_at_once(store)):
+            continue
+        whole = side_by_side(store, partial(_is_whole, store), group)
+        suspects.update(each for each, is_whole in zip(group, whole, strict=True) if not is_whole)
+        group.clear()
         if not unread or (count - len(unread) >= _PACKS_MIN and not has_time()):
             break
     return Damage(_hit(store, agents, suspects) if suspects else {}, len(unread))
@@ -126,9 +135,12 @@ def _packs_in(store: ObjectStore, snapshot: str) -> Iterator[str]:
 
 def _is_whole(store: ObjectStore, pack: str) -> bool:
     try:
-        return is_pack(store.get(pack_key(pack), size_max=2 * PACK_BYTES_MAX), pack)
+        data = store.get(pack_key(pack), size_max=2 * PACK_BYTES_MAX)
     except (ObjectCorrupt, ObjectMissing):
         return False
+    if whole := is_pack(data, pack):
+        remember_index(store, pack, data)
+    return whole
 
 
 def _hit(store: ObjectStore, agents: Collection[AgentSnapshot], suspects: set[str]) -> dict[str, str]:

@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final, TypeVar
 
-from protocol.errors import ObjectConflict, ObjectCorrupt, ObjectMissing
+from protocol.errors import ObjectConflict, ObjectCorrupt, ObjectMissing, ObjectTooLarge
 from protocol.ids import ClusterName
-from protocol.limits import MIB
+from protocol.limits import BUCKET_READS_MAX, MIB
 from protocol.ports import PutResult
 from protocol.storage.bucket_client import BucketClient, Client, RequestFailed
 from protocol.storage.names import SEGMENT, check_key, check_prefix
@@ -27,6 +27,9 @@ _PAGE_KEYS: Final = 1000
 
 class BucketStore:
     """Objects of one cluster below ``<prefix>/<cluster>/``, laid out as in a folder. Thread safe."""
+
+    reads_at_once = BUCKET_READS_MAX
+    """See `protocol.storage.side_by_side`."""
 
     def __init__(self, client: BucketClient, cluster: ClusterName) -> None:
         self._client = client
@@ -67,7 +70,7 @@ class BucketStore:
         def download(client: Client) -> bytes:
             answer = client.get(path)
             if answer.meta["size"] > size_max:
-                raise ObjectCorrupt("get", key, f"{answer.meta['size']} bytes; at most {size_max} are read")
+                raise ObjectTooLarge.of(key, answer.meta["size"], size_max)
             return bytes(answer.bytes())
 
         return self._read(key, download)

@@ -24,7 +24,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from protocol.epochs.digests import FORMAT_KEY, LEDGER_KEY, PACKS_PREFIX, SNAPSHOTS_PREFIX
 from protocol.epochs.documents import ENCRYPTED
-from protocol.errors import ConfigError, ObjectConflict, ObjectCorrupt, StoreError, printable
+from protocol.errors import ConfigError, ObjectConflict, ObjectCorrupt, ObjectTooLarge, StoreError, printable
 from protocol.limits import KIB
 from protocol.storage.keyring import read_keyring
 
@@ -106,7 +106,10 @@ class EncryptedStore:
         """See `ObjectStore`."""
         if not key.startswith(PREFIXES):
             return self.inner.get(key, size_max=size_max)
-        data = self.plain(key, self.inner.get(key, size_max=_stored_size(size_max)))
+        try:
+            data = self.plain(key, self.inner.get(key, size_max=_stored_size(size_max)))
+        except ObjectTooLarge as error:
+            raise ObjectCorrupt("get", key, error.reason) from None  # its size is not that of the plain bytes
         if len(data) > size_max:
             raise ObjectCorrupt("get", key, f"{len(data)} bytes; at most {size_max} are read")
         return data
@@ -172,11 +175,14 @@ class EncryptedStore:
         except ObjectCorrupt:
             return None  # it is shorter than a header
         header = _parsed(key, start)
+        if header is not None:
+            self._remember(key, header)
+        return header
+
+    def _remember(self, key: str, header: _Header) -> None:
         if len(self._headers) >= _HEADERS_REMEMBERED_MAX:
             self._headers.clear()
-        if header is not None:
-            self._headers[key] = header
-        return header
+        self._headers[key] = header
 
     def encrypt(self, key: str, data: bytes) -> bytes:
         """The stored form of an object with this name."""
@@ -184,6 +190,8 @@ class EncryptedStore:
         secret = self._key(key_id, "put", key)
         fields = _FIELDS.pack(ENCRYPTED, bytes.fromhex(key_id), secrets.token_bytes(16), len(data))
         header = fields + blake3(fields).digest(_CHECK_BYTES)
+        if key.startswith(PACKS_PREFIX) and len(data) > BLOCK_BYTES:
+            self._remember(key, _Header(header, key_id, len(data)))  # `get_range` finds out if the put has failed
         cipher, view, out = _cipher(secret, header, key), memoryview(data), io.BytesIO()
         out.write(header)
         for number, start in enumerate(range(0, len(data), BLOCK_BYTES)):

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 
-from protocol.errors import ObjectConflict, ObjectCorrupt, ObjectMissing, StoreError
+from protocol.errors import ObjectConflict, ObjectCorrupt, ObjectMissing, ObjectTooLarge, StoreError
 from protocol.ids import ClusterName
 from protocol.ports import PutResult
 from protocol.storage.names import check_key, check_prefix
@@ -29,7 +29,10 @@ class MemoryStore:
     Attributes:
         operations: The last operations with their keys, oldest first.
         before_operation: Called with operation and key before each one, outside the lock: a place for delays and faults.
+        reads_at_once: Raise it to have the store read as a bucket is (`protocol.storage.side_by_side`).
     """
+
+    reads_at_once = 1
 
     def __init__(self, cluster: ClusterName, *, name: str = "") -> None:
         self._url = f"memory:{name}"
@@ -82,7 +85,7 @@ class MemoryStore:
         """The whole object."""
         data = self._get("get", key)
         if len(data) > size_max:
-            raise ObjectCorrupt("get", key, f"{len(data)} bytes; at most {size_max} are read")
+            raise ObjectTooLarge.of(key, len(data), size_max)
         return data
 
     def get_range(self, key: str, offset: int, length: int) -> bytes:

@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 T = TypeVar("T")
 
-THREADS_MAX: Final = 16
-"""Threads for all participants of a process. That is enough for the uploads of two epochs, and some threads that hang."""
+THREADS_MAX: Final = 64
+"""Threads for all participants of a process. Each puts two objects at once in an epoch, and some threads may hang."""
 _own: Final = threading.local()
 
 

@@ -22,6 +22,7 @@ from participant.effects.reach import NONE, unnamed
 from participant.logs.inputs import NO_DIGEST, HadInputs, came_with_token, digests_as_sent, message_digest
 from participant.runtime.base.backoff import Backoff
 from participant.runtime.base.python_gc import collector_off
+from participant.runtime.base.threads import in_thread
 from participant.snapshots.capture import Capturer
 from participant.snapshots.loading import load_agent, read_agent, split_envelopes
 from participant.snapshots.sleepers import is_forgotten, load_stored, samples, waking, was_quiet, with_ledgers
@@ -192,7 +193,7 @@ class EpochLoader:
         sleeps: bool = False,
         covers: Callable[[str], bool] = lambda _: True,
         digests: InputDigests = digests_as_sent,
-        run: Callable[[Callable[[], Any]], Awaitable[Any]] = asyncio.to_thread,
+        run: Callable[[Callable[[], Any]], Awaitable[Any]] = in_thread,
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
         begin: Callable[[Coroutine[Any, Any, Any]], asyncio.Future[Any]] | None = asyncio.ensure_future,
     ) -> None:
@@ -379,7 +380,7 @@ class EpochLoader:
         """Refuse code that does not fit now, and not when the agents wake."""
         for record in samples(asleep.values()):
             try:
-                saved = await self._retried(partial(read_agent, record, partial(_join, reader)))
+                (saved,) = await self._retried(partial(_read_batch, [("", record)], reader))
             except (ObjectCorrupt, ObjectMissing):
                 self.damaged.append(record.id)
                 continue
@@ -500,6 +501,7 @@ class EpochLoader:
 
     def _read_own(self, snapshot: LocalSnapshot, reader: ChunkReader) -> Own:
         name = f"unrouted messages of {self._participant}"
+        reader.expect((*snapshot.unrouted, *(snapshot.input_tokens or ())))
         held = split_envelopes(_join(reader, snapshot.unrouted), name)
         tokens = _read_tokens(snapshot, reader)
         return Own(snapshot, tuple((decode_envelope(data, name), data) for data in held), tokens, [], ShardNotes(), {})
@@ -592,7 +594,7 @@ class EpochLoader:
         renames = dict(order.renames)
         wanted = plan(self._participant, order.members, manifest, renames)
         rows = {} if manifest is None else {member.participant: member for member in manifest.members}
-        snapshots = {} if stored is None else {source: stored.snapshot(source) for source in wanted.sources()}
+        snapshots = {} if stored is None else stored.snapshots(wanted.sources())
         stay = {part.snapshot: part for part in order.suspended}
         older = {
             name: order.ages.get(row.left.epoch, max(0, manifest.started_at - row.left.started_at))
@@ -605,7 +607,7 @@ class EpochLoader:
         flying: dict[str, list[Delivery]] = {}
         unrouted: list[Delivery] = []
         tokens: list[TokenPair] = []
-        reader = ChunkReader(self._store)
+        reader = ChunkReader(self._store).expect(_shared_refs(snapshots.values()))
         for source, snapshot in snapshots.items():
             read = _read_tokens(snapshot, reader)
             tokens += read
@@ -665,6 +667,7 @@ class EpochLoader:
             if all(member.snapshot != part.snapshot for member in members):
                 raise ObjectCorrupt("get", key, f"it does not name the last local snapshot of {part.participant}")
         snapshot, reader = self._read_snapshot(part.snapshot), ChunkReader(self._store)
+        reader.expect((*snapshot.unrouted, *(snapshot.input_tokens or ())))
         rest = part.without(order.agents, order.shards)
         return _Sources(
             plan=Plan(
@@ -711,9 +714,12 @@ def _placement_for(me: str, stored: StoredEpoch, order: Restore) -> Manifest:
     """The manifest with the agents of those rows that concern this participant. Mostly that is its own row alone."""
     renames, members = dict(order.renames), {member.id: member for member in order.members}
     sought = set(members[me].agents if me in members else ())
-    for name in sorted(stored.rows, key=lambda name: (name != me, name in members)):
-        if sought or name == me or name not in members or stored.rows[name].shards:
-            sought.difference_update(renames.get(agent, agent) for agent in stored.placement(name).agents)
+    likely = {str(name): member.agents for name, member in members.items()}
+    concerned = [name for name, row in stored.rows.items() if name == me or name not in members or row.shards]
+    for row in stored.placements(concerned, likely):
+        sought.difference_update(renames.get(agent, agent) for agent in row.agents)
+    if sought:
+        stored.placements(stored.rows, likely)
     return msgspec.structs.replace(stored.outline, members=tuple(stored.rows.values()))
 
 
@@ -803,7 +809,16 @@ def _batches(sources: _Sources, asleep: Mapping[str, AgentSnapshot]) -> Iterator
 
 def _read_batch(batch: Batch, reader: ChunkReader) -> list[SavedAgent]:
     """Read a batch of agents. Runs in a thread."""
+    reader.expect(ref for _, snapshot in batch for ref in agent_refs(snapshot))
     return [read_agent(snapshot, partial(_join, reader)) for _, snapshot in batch]
+
+
+def _shared_refs(snapshots: Iterable[LocalSnapshot]) -> Iterator[ChunkRef]:
+    """The chunks that belong to no agent."""
+    for each in snapshots:
+        yield from each.input_tokens or ()
+        yield from each.unrouted
+        yield from (ref for channel in each.incoming for ref in channel.chunks)
 
 
 def _read_tokens(snapshot: LocalSnapshot, reader: ChunkReader) -> list[TokenPair]:

@@ -15,7 +15,7 @@ from participant.runtime.base.part import Part
 from participant.runtime.base.threads import in_thread
 from protocol.epochs.digests import pack_key, snapshot_key
 from protocol.epochs.documents import agent_refs, check_bytes
-from protocol.epochs.packs import ChunkReader, is_pack
+from protocol.epochs.packs import ChunkReader, is_pack, remember_index
 from protocol.errors import ObjectCorrupt, ObjectMissing, SnapshotError
 from protocol.limits import (
     PACK_OBJECT_BYTES_MAX,
@@ -166,6 +166,7 @@ class Scrubber(Part):
         data = self._store.get(key, size_max=PACK_OBJECT_BYTES_MAX)
         if not is_pack(data, name):
             raise ObjectCorrupt("get", key, "its bytes are not those that were written")
+        remember_index(self._store, name, data)
         return len(data)
 
     def _unreadable(self, pack: str, refs: dict[str, list[ChunkRef]]) -> list[str]:

@@ -25,7 +25,8 @@ from participant.runtime.base.part import Part
 from participant.runtime.base.threads import in_thread
 from participant.snapshots.capture import Capturer
 from participant.snapshots.packing import EncodingLimits, join
-from protocol.epochs.digests import snapshot_key
+from protocol.epochs.digests import DIGEST_PREFIX, snapshot_key
+from protocol.epochs.packs import remember_index
 from protocol.errors import ObjectConflict, SnapshotError, StoreError
 from protocol.limits import CAPTURE_SLICE_NS, UPLOAD_RETRY_NS, UPLOADS_MAX
 from protocol.shards import NO_SHARDS, Shards
@@ -344,6 +345,7 @@ class EpochWriter(Part):
         if key.startswith("packs/"):
             fp_store("pack.before_put", key)
             put_content(self._store, key, data)
+            remember_index(self._store, DIGEST_PREFIX + key.rpartition("/")[2], data)
             fp_store("pack.after_put", key)
         else:
             fp_store("snapshot.before_put", key)

@@ -251,12 +251,13 @@ def stored(*chunks):
     return store, [ChunkRef(entry.digest, name, entry.bytes) for entry in index]
 
 
-def test_chunks_are_read_by_range_through_a_store():
-    store, refs = stored(TEXT, b"second", os.urandom(100_000))
+@pytest.mark.parametrize(("size", "ranges"), [(100_000, False), (300_000, True)])
+def test_a_small_pack_is_read_with_one_request_and_a_large_one_by_ranges(size, ranges):
+    store, refs = stored(TEXT, b"second", os.urandom(size))
     reader = ChunkReader(store)
     assert reader.read(refs[1]) == b"second"
     assert reader.join(refs[:2], size_max=10_000) == TEXT + b"second"
-    assert all(operation != "get" for operation, _ in store.operations)
+    assert {operation for operation, _ in list(store.operations)[2:]} == ({"get_range"} if ranges else set())
 
 
 def test_a_reference_that_lies_about_its_size_is_refused():

@@ -24,7 +24,8 @@ def test_equal_chunks_of_two_epochs_lie_under_two_keys():
     assert pack_of(1)[1] != pack_of(2)[1]
 
 
-def test_a_reader_with_the_old_index_goes_on():
+def test_a_reader_with_the_old_index_goes_on(monkeypatch):
+    monkeypatch.setattr("protocol.epochs.packs.READ_AHEAD_BYTES", 100)  # else it holds the whole pack
     data, name, entries = pack_of(1)
     store = MemoryStore("shop")
     store.put(pack_key(name), data)

@@ -580,7 +580,7 @@ def test_all_epochs_are_verified_in_order_and_shared_chunks_are_read_once(made):
     made.store.operations.clear()
     verify_all(made.store, KEYS)
     spent = made.snapshots["a"].agents[0].fields[1].segments[0][0]
-    assert [operation for operation, key in made.store.operations if key == pack_key(spent.pack)].count("size") == 2
+    assert [operation for operation, key in made.store.operations if key == pack_key(spent.pack)].count("get") == 1
 
 
 def test_an_epoch_verifies_the_same_way_twice(made):
