@@ -49,6 +49,7 @@ _FRAME_ROOT: Final = "cleancut v1 frame root"
 _FRAME_CHANNEL: Final = "cleancut v1 frame key of one channel"
 _MANIFEST: Final = "cleancut v1 manifest signature"
 _KEY_PAIR: Final = "cleancut v1 manifest key pair"
+_HOSTS: Final = "cleancut v1 authority of hosts"
 _TOKEN: Final = "cleancut v1 bearer token"  # noqa: S105 - a purpose, not a password
 
 _HEX: Final = re.compile(rb"[0-9a-fA-F]+")
@@ -119,6 +120,10 @@ class ClusterKeys:
     def public_key(self) -> bytes:
         """The 32 bytes of the cluster's Ed25519 public key."""
         return self._private_key().public_key().public_bytes_raw()
+
+    def hosts_seed(self) -> bytes:
+        """The 32 bytes of which `protocol.host_certificates` makes its authority's key."""
+        return blake3(self._frame_root, derive_key_context=_HOSTS).digest()
 
     def token(self, role: Role) -> str:
         """The bearer token of a role."""

@@ -18,9 +18,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from unittest.mock import MagicMock
 
 from coordinator.runtime.api.app import build_app
+from coordinator.runtime.api.at_host import AtHost, not_here
 from coordinator.runtime.api.ledger_reader import LedgerReader
 from coordinator.runtime.api.operator_requests import OperatorRequests
 from coordinator.runtime.api.replies import ReplyRequests
+from coordinator.runtime.api.through_leader import ThroughLeader
 from coordinator.runtime.http import access
 from coordinator.runtime.http.errors import ApiError, as_api_error
 from coordinator.runtime.http.event_stream import EventLog
@@ -38,6 +40,9 @@ HEAD: Final = """# HTTP API
 
 Every coordinator answers every request. One that does not lead passes on what only the leader can do. The header `Cleancut-Leader` of an answer
 is 1 if the coordinator that gave it leads.
+
+An agent's host answers the routes for its input, replies and streams by itself, and sooner: see [Straight to the host](clients.md#straight-to-the-host).
+Its answers have the header `Cleancut-Host`.
 
 - **Token:** `Authorization: Bearer TOKEN`. `cleancut keys token ROLE` prints one. A viewer reads, an operator reads and writes.
 - **Bodies and answers** are JSON. `_ms` at the end of a name means milliseconds; instants count from 1970. An unknown key in a body is an error.
@@ -68,6 +73,9 @@ OWNERS: Final = {
     "self._service.events": EventLog,
     "self._service.forward": LeaderClient,
     "service.forward": LeaderClient,
+    "self._way": ThroughLeader,
+    "self._way.forward": LeaderClient,
+    "way.forward": LeaderClient,
     "hub.ingests": Inputs,
     "hub.asks": ParticipantRequests,
     "self._asks": ParticipantRequests,
@@ -211,7 +219,12 @@ def _shown(node: ast.AST) -> str:
 
 def _errors(routes: list[Route]) -> str:
     """All errors, by code. One code may have several statuses and messages."""
-    everywhere: list[Any] = [as_api_error, *(each for each in vars(access).values() if inspect.isfunction(each))]
+    everywhere: list[Any] = [
+        as_api_error,
+        not_here,
+        AtHost.check,
+        *(each for each in vars(access).values() if inspect.isfunction(each)),
+    ]
     found: dict[str, list[Raised]] = {}
     functions: Iterable[FunctionType] = chain(everywhere, *(route.reached for route in routes))
     for function in dict.fromkeys(functions):

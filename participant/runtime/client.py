@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import secrets
 import time
@@ -25,7 +26,7 @@ from participant.runtime.one_folder.settings import NamedFolder
 from participant.runtime.outside.api_link import NOT_REACHED, UNKNOWN_OUTCOME, ApiLink, Entrance
 from participant.runtime.outside.input_log import Taken
 from participant.runtime.outside.listener import Stream
-from participant.runtime.outside.remote import Feed, Remote
+from participant.runtime.outside.remote import Awaited, Feed, Remote
 from participant.runtime.outside.replies import Outcome
 from participant.runtime.outside.reply_json import model_json
 from participant.runtime.steps.settlement import AnswerResult, Question
@@ -36,7 +37,7 @@ from protocol.ids import agent_id
 from protocol.keys import ClusterKeys, read_secret, trust
 from protocol.lazy import import_quickly
 from protocol.limits import CONSULT_ROWS_MAX
-from protocol.settings import bare, read_api_address, read_list
+from protocol.settings import bare, read_api_address, read_bool, read_list
 from protocol.system.folder import SECRET_NAME
 
 T = TypeVar("T")
@@ -45,6 +46,8 @@ _SOCKET: Final = "coordinator.runtime.embedded.api_socket"
 """Loaded by name when it is needed, because the two packages do not import each other."""
 _TURN_SECONDS: Final = 5.0
 """A question is in the effect ledger before its turn waits for it, above all after a restart. The turn gets so long."""
+_FIRST_WAIT_SECONDS: Final = 1.0
+"""The request that brings a call waits so long for its reply. Then the client knows that it is taken, and can ask what holds it up."""
 _GRACE_SECONDS: Final = 1.0
 """An attempt that is under way when the time is up gets so long."""
 
@@ -66,6 +69,7 @@ class Client:
         coordinators: ``host:port`` or ``https://host:port`` of each coordinator's API, or the `api` of a program.
         token: From ``cleancut keys token operator``. A participant's token is enough for all but questions.
         ca_file: Authority that has signed the coordinators' ``https://`` certificates.
+        direct: Go straight to each agent's host where that is reached. False: always go through the coordinators.
 
     Raises:
         ConfigError: A setting is wrong or missing.
@@ -78,6 +82,7 @@ class Client:
         coordinators: str | Sequence[str] = (),
         token: str = "",
         ca_file: str | os.PathLike[str] | None = None,
+        direct: bool = True,
     ) -> None:
         self._folder = None if folder is None else NamedFolder(folder)
         self._urls = _urls(coordinators)
@@ -90,7 +95,7 @@ class Client:
         self._registry = MessageRegistry()
         self._unclaimed: dict[str, float] = {}
         """Question that no turn waits for -> when that was first seen."""
-        self._link = ApiLink(self._find, patient=True)
+        self._link = ApiLink(self._find, patient=True, direct=read_bool("direct", direct))
 
     def _find(self) -> Entrance:
         folder = self._folder
@@ -150,11 +155,19 @@ class Client:
         return taken
 
     async def _post(
-        self, agent: str, message: object, token: str, when_busy: WhenBusy, *, seconds: float | None, call: bool = False
-    ) -> Taken | Outcome:
+        self,
+        agent: str,
+        message: object,
+        token: str,
+        when_busy: WhenBusy,
+        *,
+        seconds: float | None,
+        call: bool,
+        wait: float = 0,
+    ) -> Taken | Outcome | Awaited:
         check_when_busy(when_busy)
         remote, encoded = Remote(self._link, agent_id(agent)), self._registry.encode(message)
-        post = partial(remote.post, encoded, seconds=seconds, call=call, when_busy=when_busy)
+        post = partial(remote.post, encoded, seconds=seconds, wait=wait, once=not token, call=call, when_busy=when_busy)
         if token:
             return await post(token=check_token(token))
         try:
@@ -218,11 +231,12 @@ class Client:
         remote, request, outcome = Remote(self._link, agent_id(agent)), b"", Outcome(PENDING)
         try:
             async with asyncio.timeout(seconds):
-                found = await self._post(agent, message, token, when_busy, seconds=None, call=True)
-                if isinstance(found, Taken):
-                    told(request := found.id)
-                else:
+                wait = 0 if feed is not None else min(_FIRST_WAIT_SECONDS, (seconds or math.inf) / 2)
+                found = await self._post(agent, message, token, when_busy, seconds=None, call=True, wait=wait)
+                if isinstance(found, Outcome):
                     outcome = found
+                else:
+                    told(request := found.id)
                 while outcome.state == PENDING:
                     outcome = await (remote.reply(request, token) if feed is None else feed.reply())
         except TimeoutError:

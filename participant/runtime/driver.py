@@ -90,6 +90,7 @@ from participant.runtime.operators.failures import Failures
 from participant.runtime.operators.inspection import Inspection
 from participant.runtime.outside.backpressure import Backpressure
 from participant.runtime.outside.caller import OutsideCaller
+from participant.runtime.outside.host_api import HostApi
 from participant.runtime.outside.input_gate import InputGate
 from participant.runtime.outside.output_delivery import OutputDelivery
 from participant.runtime.outside.reads import Reads
@@ -252,6 +253,7 @@ class Driver:
             self.reads,
             self.streams,
             self.caller,
+            self.host_api,
             self.activity,
             self.retention,
             self.folder_check,
@@ -501,13 +503,9 @@ class Driver:
             events=self.events,
         )
         self.streams = scheduler.calls.streams = Streams(core, self.peers, boot_id)
+        self.host_api = HostApi(core, resources, self.lease, gate, self.replies, self.streams)
         self.caller = OutsideCaller(
-            core,
-            gate=gate,
-            replies=self.replies,
-            streams=self.streams,
-            control=control,
-            token=resources.keys.participant_token(self.id),
+            core, gate=gate, replies=self.replies, streams=self.streams, control=control, host_api=self.host_api
         )
         self.operator_answers = OperatorAnswers(
             self.roster.hosts,

@@ -1,4 +1,4 @@
-"""Renews a participant's effect lease (`participant.machine.lease`), and lets steps and outputs wait for it.
+"""Renews a participant's effect lease (`participant.machine.lease`), and lets steps, outputs and clients' requests wait for it.
 
 The lease is renewed only while it is used. The leader is asked first. The store is read only if the leader does not answer.
 """
@@ -9,6 +9,7 @@ import asyncio
 import contextvars
 import logging
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from participant.machine.lease import EffectLease
@@ -17,7 +18,7 @@ from participant.runtime.base.threads import in_thread
 from protocol.control.messages import LeaseRenewed, RenewLease
 from protocol.epochs.digests import FENCES_PREFIX, fence_key
 from protocol.errors import ObjectMissing, SnapshotError
-from protocol.limits import EFFECT_LEASE_NS, KIB
+from protocol.limits import EFFECT_LEASE_NS, KIB, SUSPECT_NS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sized
@@ -35,6 +36,8 @@ _LEADER_SECONDS: Final = 0.25
 """The store is read if the leader has not answered after so long."""
 _STORE_SECONDS: Final = 0.75
 """Then both are asked again after so long. Together that is less than what is left of a lease at its renewal."""
+_CONFIRM_SECONDS: Final = 2.0
+"""A client's request waits so long for the store. Then it is sent to the coordinators."""
 
 
 class LeaseKeeper(Part):
@@ -55,6 +58,9 @@ class LeaseKeeper(Part):
         self._trouble = ""
         """Why the store has not renewed the lease."""
         self._said = ""
+        self._asked_at = self._read_at = -1
+        self._leader_due: int | None = None
+        """Until when `confirm` waits for the leader's answer; None: none is owed."""
 
     # --- for steps and outputs ----------------------------------------------------------------------------------------
 
@@ -88,13 +94,48 @@ class LeaseKeeper(Part):
         if left_ns := self.lease.others_left_ns(self._now(), moved=moved):
             await asyncio.sleep(left_ns / 1e9)
 
+    # --- for requests that come straight from clients -----------------------------------------------------------------
+
+    async def confirm(self) -> bool:
+        """Whether the agents here are still this participant's. See `EffectLease.was_current`.
+
+        While the leader answers, this waits for nothing. Otherwise all who wait share the next read of the store.
+        """
+        lease, since, incarnation = self.lease, self._now(), self._core.machine.incarnation
+        if not lease.is_vouched(since + lease.vouch_ns // 2):
+            self._ask_leader(since)
+        is_current = partial(lease.was_current, since, incarnation)
+        if is_current() or await self._until(is_current, ((self._leader_due or since) - since) / 1e9):
+            return True
+
+        def has_outcome() -> bool:
+            if is_current() or lease.is_superseded(incarnation) or self._core.lifetime.closed:
+                return True
+            if not self._reading and self._read_at < since:
+                self._begin_to_read()
+            return not self._reading
+
+        await self._until(has_outcome, _CONFIRM_SECONDS)
+        return is_current() or (lease.rule == "lenient" and not lease.is_superseded(incarnation))
+
+    def _ask_leader(self, now: int) -> None:
+        if self._leader_due is None or now - self._asked_at >= _LEADER_SECONDS * 1e9:
+            self._asked_at = now
+            if not self._control.send(RenewLease(session=self._core.machine.session, asked_at=now)):
+                self._leader_due = now
+            elif self._leader_due is None:
+                self._leader_due = now + int(_LEADER_SECONDS * 1e9)
+
     # --- from the participant -----------------------------------------------------------------------------------------
 
     def told(self, message: Registered | LeaseRenewed) -> None:
         """The current leader has said which rule holds, and perhaps renewed the lease."""
         self.lease.rule = message.lease_rule
-        if isinstance(message, LeaseRenewed) and message.asked_at is not None:
-            self.lease.renewed(message.asked_at)
+        self._leader_due = None
+        if not isinstance(message, LeaseRenewed):
+            self.lease.vouch_ns = min(SUSPECT_NS, message.lease_ns)
+        elif message.asked_at is not None:
+            self.lease.vouched(message.asked_at)
         self._changed()
 
     def entered(self, effect: EnterTopology) -> None:
@@ -122,8 +163,7 @@ class LeaseKeeper(Part):
                 if self._control.send(asked) and await self._until(self._is_fresh, _LEADER_SECONDS):
                     return
                 if not self._reading and not self._is_superseded():  # one at a time, since the store may hang
-                    self._reading, self._trouble = True, "it does not answer"
-                    core.tasks.spawn(self._read_fence(), name="read the fence")
+                    self._begin_to_read()
                 if await self._until(self._has_outcome, _STORE_SECONDS) and self._is_fresh():
                     return
                 self.lease.unanswered(self._now(), core.machine.incarnation)
@@ -158,6 +198,10 @@ class LeaseKeeper(Part):
                 while not condition():
                     await self._news.wait()
         return condition()
+
+    def _begin_to_read(self) -> None:
+        self._reading, self._trouble, self._read_at = True, "it does not answer", self._now()
+        self._core.tasks.spawn(self._read_fence(), name="read the fence")
 
     async def _read_fence(self) -> None:
         asked_at, incarnation = self._now(), self._core.machine.incarnation

@@ -2,7 +2,7 @@
 
 With durability ``turn`` a reply leaves as soon as the log of turns has it. A takeover takes everybody back to an epoch, so
 these calls are handled again, and may get another reply. Each participant notes its own. The leader notes those that pass
-through its API, and speaks for processes that are gone.
+through its API or that a host tells it of, and speaks for processes that are gone.
 """
 
 from __future__ import annotations

@@ -17,6 +17,7 @@ import msgspec
 
 from protocol.channels.resumption import Resumption
 from protocol.control.alerts import Alerts
+from protocol.control.answered import AnsweredCall
 from protocol.control.lease import LeaseRule
 from protocol.control.operator_requests import ConsultRequest, ReadReply, ReadStreams
 from protocol.control.restarts import Restart
@@ -229,6 +230,14 @@ class Ingested(Control, frozen=True, kw_only=True, tag="ingested"):
     """Fields of the body that the message does not have."""
     reply: bytes = b""
     """It was a read, and is no input: how the call has ended, as in the answer to a `ReadReply`."""
+
+
+class CallsAnswered(Control, frozen=True, kw_only=True, tag="calls-answered"):
+    """Replies have gone straight to clients, and no epoch has them. Not one of `ToCoordinator`: it is for people."""
+
+    session: int
+    calls: tuple[tuple[bytes, AnsweredCall], ...]
+    """Each with the id of its message."""
 
 
 class Inspected(Control, frozen=True, kw_only=True, tag="inspected"):
@@ -605,7 +614,7 @@ ToParticipant: TypeAlias = (
     | Fenced
 )
 
-FromParticipant: TypeAlias = ToCoordinator | Ingested | Inspected | Consulted
+FromParticipant: TypeAlias = ToCoordinator | Ingested | Inspected | Consulted | CallsAnswered
 """All that a participant says on its connection."""
 FromCoordinator: TypeAlias = ToParticipant | Ingest | Inspect | Consult
 """All that a participant is sent."""

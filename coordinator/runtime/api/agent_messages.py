@@ -1,9 +1,7 @@
 """Outside input over the API: ``POST /v1/agents/{kind}/{name}/messages``, and orders to cancel it.
 
-The input goes to the participant that hosts the agent, over its control connection. The participant writes it into its log and then
-answers. So an input that is acknowledged here is durable there. A client that gets no answer sends the same again, with the same token.
-
-The leader has the connections; another coordinator passes the request on, once. The leader's machine and the ledger have no part in it.
+The input goes to the participant that hosts the agent (`way`). The participant writes it into its log and then answers. So an
+input that is acknowledged here is durable there. A client that gets no answer sends the same again, with the same token.
 """
 
 from __future__ import annotations
@@ -16,18 +14,19 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from coordinator.runtime.api.operator_requests import checked_agent
+from coordinator.runtime.api.hosts import HostList
 from coordinator.runtime.api.replies import GRACE_SECONDS, ReplyRequests, wait_wanted
 from coordinator.runtime.api.streams import StreamRequests, document_of, last_id
+from coordinator.runtime.api.way import checked_agent
 from coordinator.runtime.http.errors import (
     BODY_BYTES_MAX,
     BODY_SECONDS_MAX,
     ApiError,
     as_signed,
     json_answer,
+    query_flag,
     read_object,
 )
-from coordinator.runtime.http.leader_client import was_passed_on
 from coordinator.runtime.participants.inputs import ANSWER_SECONDS_MAX, TRY_AGAIN
 from protocol.calls import CANCEL_TYPE
 from protocol.control.messages import Ingest
@@ -38,10 +37,9 @@ from protocol.values import exact_json
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from coordinator.runtime.api.running import RunningCoordinator
+    from coordinator.runtime.api.way import Way
     from protocol.control.messages import Ingested
     from protocol.ids import AgentId
-    from protocol.members import Member
 
 INPUT_BYTES_MAX: Final = 2 * MESSAGE_BYTES_MAX + 4096
 """The largest message as JSON, with its names. Base64 and escapes make it longer."""
@@ -50,7 +48,6 @@ LARGE_BYTES_MAX: Final = 256 * MIB
 
 DEPLOY_SECONDS_MAX: Final = 10.0
 """An input waits this long for an agent whose participant is being deployed."""
-DEPLOY_WAITING_MAX: Final = 1_024
 
 _STATUS_OF: Final = {
     "overloaded": 429,
@@ -78,11 +75,10 @@ _KEYS: Final[dict[str, type]] = {
 class AgentMessages:
     """The handler."""
 
-    def __init__(self, service: RunningCoordinator, replies: ReplyRequests, streams: StreamRequests) -> None:
-        self._service = service
+    def __init__(self, way: Way, replies: ReplyRequests, streams: StreamRequests) -> None:
+        self._way = way
         self._replies = replies
         self._streams = streams
-        self._deploy_waiting = 0
         self._large: dict[int, int] = {}
         """Id of a request with a large body -> bytes that have come."""
 
@@ -120,9 +116,9 @@ class AgentMessages:
         document = await read_object(request, {"token": str})
         if document.get("token") == "":
             raise ApiError(400, "bad-value", "token is empty", "leave it out to cancel the current turn")
-        if not self._service.leads:
+        if not self._way.reaches(agent):
             seconds = DEPLOY_SECONDS_MAX + ANSWER_SECONDS_MAX + GRACE_SECONDS
-            return await self._service.forward.pass_on(request, body=document, seconds_max=seconds)
+            return await self._way.forward.pass_on(request, body=document, seconds_max=seconds)
         _, answer = await self._hand_over(request, agent, {**document, "type": CANCEL_TYPE, "body": None}, 0)
         return json_answer(
             {
@@ -155,6 +151,10 @@ class AgentMessages:
     async def _take(self, request: web.Request, agent: AgentId, wait: float | None, *, listens: bool) -> web.Response:
         """What became of a message, once its participant has answered.
 
+        Query:
+            raw: With ``wait``, 1: the reply as participants read it, in base64.
+            once: With ``wait``, 1: nobody will ask with this token again, so the agent need not keep the reply for long.
+
         Refusals:
             agent-busy: The agent has other work, and ``when_busy`` is ``refuse``.
             not-a-read: ``read`` is set, and the handler is not read-only.
@@ -165,30 +165,32 @@ class AgentMessages:
             too-large: The message is too large.
             no-agent: Nobody hosts the agent. The error has ``starting`` if no participant is there, or one is away.
         """
+        raw, once = query_flag(request, "raw"), query_flag(request, "once")
         document, size = _read_input(await self._receive(request))
         if listens:
             document["call"] = True
-        service = self._service
-        if not service.leads:
+        if not self._way.reaches(agent):
             seconds = max(DEPLOY_SECONDS_MAX + ANSWER_SECONDS_MAX, wait or 0) + GRACE_SECONDS + 2 + seconds_for(size)
-            return await service.forward.pass_on(request, body=document, seconds_max=seconds, lasting=wait is not None)
+            return await self._way.forward.pass_on(
+                request, body=document, seconds_max=seconds, lasting=wait is not None
+            )
         began = asyncio.get_running_loop().time()
-        member, answer = await self._hand_over(
-            request, agent, document if wait is None else {**document, "call": True}, size
-        )
+        participant, answer = await self._hand_over(request, agent, document, size, call=wait is not None)
         if wait is not None or answer.reply:
             return await self._replies.reply(
                 agent,
                 answer.message,
                 began + (wait or 0),
                 token=document.get("token", ""),
+                raw=raw,
+                once=once,
                 known=answer.reply,
                 ignored=answer.ignored,
             )
         return json_answer(
             {
                 "agent": agent,  # its id
-                "participant": member.id,  # that has taken the message
+                "participant": participant,  # that has taken the message
                 "message": answer.message,  # its id
                 "position": answer.position,  # in the participant's input log
                 "duplicate": answer.duplicate,  # whether the token had come before
@@ -199,60 +201,9 @@ class AgentMessages:
         )
 
     async def _hand_over(
-        self, request: web.Request, agent: AgentId, document: dict[str, Any], size: int
-    ) -> tuple[Member, Ingested]:
-        leaving, end = 0, asyncio.get_running_loop().time() + DEPLOY_SECONDS_MAX
-        while True:
-            member = await self._host(agent, but=leaving, end=end)
-            if member is None:
-                hint = "`cleancut participants` says who is here" if not was_passed_on(request) else ""
-                details = {"starting": True} if self._is_starting() else {}
-                raise ApiError(404, "no-agent", f"no participant hosts {agent}", hint, details=details)
-            answer = await self._give(member.session, agent, document, size)
-            if answer.code != "leaving":
-                break
-            leaving = member.session
-        if answer.code:
-            status = _STATUS_OF.get(answer.code, 409)
-            headers = {"Retry-After": "1"} if status == 429 else {}
-            raise ApiError(status, answer.code, answer.sentence, _HINT_OF.get(answer.code, ""), headers=headers)
-        return member, answer
-
-    def _is_starting(self) -> bool:
-        """Whether an agent that nobody hosts may well have a host in a moment."""
-        members, hub = self._service.ledger.state.topology.members, self._service.driver.hub
-        return not (members and self._replies.all_are_there() and all(hub.connected(each.session) for each in members))
-
-    async def _host(self, agent: AgentId, *, but: int, end: float) -> Member | None:
-        """The member that hosts an agent. While it is handed over, or the session `but` has it, wait until the time `end`."""
-        ledger = self._service.ledger
-        version, member, away = -1, None, False
-
-        def settled() -> bool:
-            nonlocal version, member, away
-            state = ledger.state
-            if version != state.topology.version:
-                version = state.topology.version
-                member = next((each for each in state.topology.members if each.holds(agent)), None)
-                if member is None:
-                    away = any(part.holds(agent) for part in state.suspended)
-                else:
-                    away = member.leaving or member.session == but or agent in member.releasing
-            return not away
-
-        if not settled() and self._deploy_waiting < DEPLOY_WAITING_MAX:
-            self._deploy_waiting += 1
-            try:
-                await self._service.changes.wait_until(settled, end - asyncio.get_running_loop().time())
-            finally:
-                self._deploy_waiting -= 1
-        if away:
-            text = f"the participant of {agent} is leaving or has left, and no other has the agent yet"
-            raise ApiError(503, "leaving", text, TRY_AGAIN, headers={"Retry-After": "1"})
-        return member
-
-    async def _give(self, session: int, agent: AgentId, document: dict[str, Any], size: int) -> Ingested:
-        hub, encoded = self._service.driver.hub, "encoded" in document
+        self, request: web.Request, agent: AgentId, document: dict[str, Any], size: int, *, call: bool = False
+    ) -> tuple[str, Ingested]:
+        encoded = "encoded" in document
         try:
             body = (
                 base64.b64decode(document["encoded"], validate=True) if encoded else exact_json.dumps(document["body"])
@@ -261,10 +212,9 @@ class AgentMessages:
             if not encoded:
                 raise
             raise ApiError(400, "bad-value", "encoded is not base64") from None
-        return await hub.ingests.hand_over(
-            hub,
-            session,
-            lambda number: Ingest(
+
+        def make(session: int, number: int) -> Ingest:
+            return Ingest(
                 session=session,
                 request=number,
                 agent=agent,
@@ -272,13 +222,18 @@ class AgentMessages:
                 version=document.get("version", 0),
                 body=body,
                 token=document.get("token", ""),
-                call=document.get("call", False),
+                call=call or document.get("call", False),
                 when_busy=document.get("when_busy", "wait"),
                 encoded=encoded,
                 read=document.get("read", False),
-            ),
-            size,
-        )
+            )
+
+        participant, answer = await self._way.hand_over(request, agent, make, size)
+        if answer.code:
+            status = _STATUS_OF.get(answer.code, 409)
+            headers = {"Retry-After": "1"} if status == 429 else {}
+            raise ApiError(status, answer.code, answer.sentence, _HINT_OF.get(answer.code, ""), headers=headers)
+        return participant, answer
 
 
 def _parse(data: bytes) -> object:
@@ -332,13 +287,14 @@ def _read_input(data: bytes) -> tuple[dict[str, Any], int]:
     return document, len(data)
 
 
-def add_ingest_routes(app: web.Application, service: RunningCoordinator) -> None:
+def add_ingest_routes(app: web.Application, way: Way) -> None:
     """`POST /v1/agents/{kind}/{name}/messages`, and the replies to calls; the slash may be written ``%2F``."""
-    replies = ReplyRequests(service)
-    streams = StreamRequests(service, replies)
-    messages = AgentMessages(service, replies, streams)
+    replies = ReplyRequests(way)
+    streams = StreamRequests(way, replies)
+    messages = AgentMessages(way, replies, streams)
     app.router.add_post("/v1/agents/{agent:.+}/messages", messages.post)
     app.router.add_post("/v1/agents/{agent:.+}/cancel", messages.cancel)
+    app.router.add_get("/v1/hosts", HostList(way).hosts)
     app.router.add_get("/v1/inputs/{token:.+}", replies.by_token)
     app.router.add_get("/v1/agents/{agent:.+}/replies/{message:[0-9a-f]+}", replies.by_message)
     app.router.add_get("/v1/streams/{token:.+}", streams.by_token, allow_head=False)

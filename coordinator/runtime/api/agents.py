@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from coordinator.ledger.records import LOST
-from coordinator.runtime.api.operator_requests import Asked, checked_agent, document_of, pages_of
+from coordinator.runtime.api.operator_requests import Asked, document_of, pages_of
+from coordinator.runtime.api.way import checked_agent
 from coordinator.runtime.http.errors import ApiError, json_answer, query_flag, query_number
 from protocol.control.alerts import DEAD_LETTERS, STOPPED
 from protocol.control.operator_requests import AGENTS_LISTED, ForgetAgent, ListAgents, Page, agents_page

@@ -41,6 +41,7 @@ from coordinator.runtime.api.page import add_page
 from coordinator.runtime.api.restore_check import add_check_routes
 from coordinator.runtime.api.retention import StoreCollection, retention_status
 from coordinator.runtime.api.stored_epochs import add_stored_routes
+from coordinator.runtime.api.through_leader import ThroughLeader
 from coordinator.runtime.api.watchdogs import add_watchdog_route
 from coordinator.runtime.http.access import AccessCounts, access_middleware
 from coordinator.runtime.http.errors import (
@@ -390,7 +391,7 @@ def build_app(service: RunningCoordinator) -> web.Application:
     app.router.add_post("/v1/store/gc", StoreCollection(service).collect)
     add_stored_routes(app, service, reader)
     add_write_routes(app, service, reader)
-    add_ingest_routes(app, service)
+    add_ingest_routes(app, ThroughLeader(service, reader))
     add_check_routes(app, service, reader)
     asking = add_consult_routes(app, service)
     add_agent_routes(app, service, reader, asking)

@@ -7,7 +7,8 @@ import re
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from coordinator.runtime.api.operator_requests import checked_agent, document_of, listing, page_wanted, pages_of
+from coordinator.runtime.api.operator_requests import document_of, listing, page_wanted, pages_of
+from coordinator.runtime.api.way import checked_agent
 from coordinator.runtime.http.errors import ApiError, json_answer, read_large_object
 from coordinator.runtime.http.order_log import WHAT_KEY
 from protocol.control.operator_requests import DecideLetters, ListLetters, ResumeAgent, merged

@@ -21,6 +21,7 @@ import time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from coordinator.ledger.records import LOST
+from coordinator.runtime.api.way import checked_agent
 from coordinator.runtime.http.errors import ApiError, json_answer, query_flag, query_number, read_large_object
 from coordinator.runtime.participants.requests import NotAsked, Unanswered
 from protocol.control.messages import Consult, Consulted
@@ -38,8 +39,6 @@ from protocol.control.operator_requests import (
     cursor_of,
     merged,
 )
-from protocol.errors import IllegalName
-from protocol.ids import AgentId, agent_id
 from protocol.limits import CONSULT_BYTES_MAX, CONSULT_ROWS_MAX, EFFECT_RESULT_BYTES_MAX, PARTICIPANTS_MAX
 from protocol.values import exact_json
 
@@ -473,14 +472,6 @@ def page_wanted(request: web.Request) -> tuple[str, str, int]:
         before,
         max(1, query_number(request, "limit", 100, CONSULT_ROWS_MAX)),
     )
-
-
-def checked_agent(text: str) -> AgentId:
-    """An agent id from a request."""
-    try:
-        return agent_id(text)
-    except IllegalName as error:
-        raise ApiError(400, "bad-agent", str(error)) from None
 
 
 def _token(request: web.Request) -> str:

@@ -1,4 +1,4 @@
-"""Replies to calls from outside. The agent keeps them, so the leader asks its host, and follows it through restarts."""
+"""Replies to calls from outside. The agent keeps them, so its host is asked. The leader follows it through restarts."""
 
 from __future__ import annotations
 
@@ -6,19 +6,14 @@ import asyncio
 import json
 import re
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
-import msgspec
-
-from coordinator.runtime.api.operator_requests import checked_agent
-from coordinator.runtime.api.takeover import answered_calls
+from coordinator.runtime.api.way import checked_agent
 from coordinator.runtime.http.errors import ApiError, json_answer
 from protocol.calls import ANSWERED, CANCELLED, ELSEWHERE, FAILED, NO_REPLY, NO_REPLY_REASON, PENDING, REJECTED
-from protocol.control.answered import AnsweredCall
-from protocol.control.messages import Consult, Consulted
 from protocol.control.operator_requests import ReadReply
-from protocol.limits import REPLY_WAIT_SECONDS_MAX, REPLY_WAITING_MAX
+from protocol.limits import REPLY_WAIT_SECONDS_MAX
 from protocol.settings import read_duration_ms
 
 if TYPE_CHECKING:
@@ -26,7 +21,7 @@ if TYPE_CHECKING:
 
     from aiohttp import web
 
-    from coordinator.runtime.api.running import RunningCoordinator
+    from coordinator.runtime.api.way import Way
 
 ASK_SECONDS: Final = 10.0
 """A participant is asked to wait at most this long. So it soon forgets a client that has gone."""
@@ -52,18 +47,15 @@ def wait_wanted(request: web.Request) -> float | None:
 class ReplyRequests:
     """The handlers."""
 
-    def __init__(self, service: RunningCoordinator) -> None:
-        self._service = service
+    def __init__(self, way: Way) -> None:
+        self._way = way
         self._waiting = 0
-        self._version = -1
-        self._sessions: dict[str, int] = {}
-        """Agent -> session of its host, in that version of the topology."""
 
     @contextmanager
     def room(self) -> Iterator[None]:
         """Count a client that waits."""
-        if self._waiting >= REPLY_WAITING_MAX:
-            text = f"{REPLY_WAITING_MAX} clients wait for replies"
+        if self._waiting >= self._way.waiting_max:
+            text = f"{self._way.waiting_max} clients wait for replies"
             raise ApiError(429, "overloaded", text, "try again, with the same token", headers={"Retry-After": "1"})
         self._waiting += 1
         try:
@@ -81,10 +73,10 @@ class ReplyRequests:
         if not token.isprintable():
             raise ApiError(400, "bad-value", f"{token[:40]!a} is no token")
         with self.room():
-            if not self._service.leads:
+            if not self._way.reaches():
                 return await self._passed_on(request, seconds)
             end = asyncio.get_running_loop().time() + seconds
-            found = await self.find(token, end)
+            found = await self._way.find(token, end)
             return await self.reply(found["agent"], found["message"], end, token=token)
 
     async def by_message(self, request: web.Request) -> web.Response:
@@ -103,16 +95,15 @@ class ReplyRequests:
             raise ApiError(400, "bad-value", f"{message[:40]!a} is no id of a message")
         seconds = wait_wanted(request) or 0.0
         with self.room():
-            if not self._service.leads:
+            if not self._way.reaches(agent):
                 return await self._passed_on(request, seconds)
-            if not self.session_of(agent) and self.all_are_there():
-                raise ApiError(404, "no-agent", f"no participant hosts {agent}")
+            self._way.demand_host(agent)
             end = asyncio.get_running_loop().time() + seconds
             raw, called = request.query.get("raw") == "1", request.query.get("called", "")
             return await self.reply(agent, message, end, raw=raw, called=called, once=request.query.get("once") == "1")
 
     async def _passed_on(self, request: web.Request, seconds: float) -> web.Response:
-        return await self._service.forward.pass_on(request, seconds_max=seconds + ASK_SECONDS, lasting=True)
+        return await self._way.forward.pass_on(request, seconds_max=seconds + ASK_SECONDS, lasting=True)
 
     async def reply(
         self,
@@ -135,12 +126,10 @@ class ReplyRequests:
             what = ReadReply(
                 agent=agent, message=bytes.fromhex(message), wait_ms=wait_ms, raw=raw, called=token or called, once=once
             )
-            found = json.loads(known) if known else await self._ask(self.session_of(agent), what)
-            if found["state"] not in {PENDING, ELSEWHERE} or loop.time() >= end or not self._service.leads:
+            found = json.loads(known) if known else await self._way.ask(what)
+            if found["state"] not in {PENDING, ELSEWHERE} or loop.time() >= end or not self._way.reaches(agent):
                 break
             await asyncio.sleep(min(end, began + PAUSE_SECONDS) - loop.time())
-        if "unsaved" in found:
-            answered_calls(self._service).add(what.message, msgspec.convert(found["unsaved"], AnsweredCall))
         if found["state"] == REJECTED:
             raise ApiError(422, "rejected", found["reason"], details={"type": found["type"], "data": found["data"]})
         if found["state"] == FAILED and known:
@@ -150,7 +139,7 @@ class ReplyRequests:
         if found["state"] == CANCELLED:
             raise ApiError(409, "call-cancelled", found["reason"], "to have it handled, post it with a new token")
         if found["state"] == NO_REPLY:
-            raise _no_reply()
+            raise no_reply()
         answered = found["state"] == ANSWERED
         # Clients take "." and ".." out of a path.
         by_id = f"/v1/agents/{quote(agent)}/replies/{message}"
@@ -171,53 +160,7 @@ class ReplyRequests:
             response.headers["Location"] = location
         return response
 
-    async def find(self, token: str, end: float) -> dict[str, Any]:
-        """Ask all participants who has the call with a token."""
-        while True:
-            topology = self._service.ledger.state.topology
-            version, what = topology.version, ReadReply(token=token)
-            answers = await asyncio.gather(*(self._ask(member.session, what) for member in topology.members))
-            if found := next((each for each in answers if "agent" in each), None):
-                return found
-            states = {each["state"] for each in answers}
-            unchanged = version == self._service.ledger.state.topology.version
-            if PENDING not in states and unchanged and self.all_are_there():
-                if NO_REPLY in states:
-                    raise _no_reply()
-                raise ApiError(404, "no-input", f"no agent has an input with the token {token[:80]!a}", "post it again")
-            if asyncio.get_running_loop().time() >= end or not self._service.leads:
-                text = "a participant that may have this input is away or starts"
-                raise ApiError(503, "not-found-yet", text, "try again", headers={"Retry-After": "1"})
-            await asyncio.sleep(PAUSE_SECONDS)
 
-    def all_are_there(self) -> bool:
-        """Whether no participant is lost or being deployed."""
-        ledger = self._service.ledger
-        return not ledger.state.suspended and not ledger.participants.lost_members()
-
-    def session_of(self, agent: str) -> int:
-        """The session of an agent's host; 0: it has none."""
-        topology = self._service.ledger.state.topology
-        if self._version != topology.version:
-            self._version = topology.version
-            self._sessions = {each: member.session for member in topology.members for each in member.agents}
-        by_shard = (member.session for member in topology.members if agent in member.shards)
-        return self._sessions.get(agent) or next(by_shard, 0)
-
-    async def _ask(self, session: int, what: ReadReply) -> dict[str, Any]:
-        """Ask one participant. Without an answer the call counts as pending."""
-        hub = self._service.driver.hub
-        try:
-            answer = await hub.asks.ask(
-                hub,
-                session,
-                lambda number: Consult(session=session, request=number, what=what),
-                what.wait_ms / 1000 + GRACE_SECONDS,
-            )
-        except ApiError:
-            return {"state": PENDING}
-        return dict(json.loads(answer.body)) if isinstance(answer, Consulted) else {"state": PENDING}
-
-
-def _no_reply() -> ApiError:
+def no_reply() -> ApiError:
+    """The answer for an input that was taken, and has no reply."""
     return ApiError(410, "no-reply", NO_REPLY_REASON, "post a call with ?wait=, and a new token")

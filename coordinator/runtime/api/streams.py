@@ -1,7 +1,8 @@
 """What agents stream for a call from outside: as server-sent events, or page by page.
 
 The agent's host keeps the stream. The leader asks it for pages and writes them as events, and another coordinator relays
-those. Each goes on from the last id, so an open stream outlasts an election, and the restart of the participant.
+those. Each goes on from the last id, so an open stream outlasts an election, and the restart of the participant. A host
+writes the events of its own agents in the same way, and ends the answer when the agent leaves.
 """
 
 from __future__ import annotations
@@ -15,25 +16,21 @@ from urllib.parse import quote
 
 from aiohttp import web
 
-from coordinator.runtime.api.operator_requests import checked_agent
 from coordinator.runtime.api.replies import ASK_SECONDS, GRACE_SECONDS, PAUSE_SECONDS, wait_wanted
+from coordinator.runtime.api.way import checked_agent
 from coordinator.runtime.http.errors import ApiError, error_answer, json_answer, query_flag
 from coordinator.runtime.http.event_stream import KEEPALIVE_SECONDS, events_response, write_events
 from coordinator.runtime.http.leader_client import was_passed_on
-from coordinator.runtime.participants.stream_readers import StreamReader
 from protocol.control.operator_requests import Listener
 from protocol.streams import EVENT_ID, Pace
 
 if TYPE_CHECKING:
     from coordinator.runtime.api.replies import ReplyRequests
-    from coordinator.runtime.api.running import RunningCoordinator
-    from coordinator.runtime.participants.stream_readers import Events
+    from coordinator.runtime.api.way import Way
 
 PAGES_WAITING_MAX: Final = 4_096
 _END: Final = "end"
 """Id of the last event. A browser comes back with it, and is told that there is no more."""
-_LOOK_SECONDS: Final = 1.0
-"""A listener that waits looks so often whether its agent has moved."""
 _LAST_READS_MAX: Final = 25
 _KEEPALIVE: Final = b": keep-alive\n\n"
 
@@ -49,12 +46,11 @@ class _Call(NamedTuple):
 class StreamRequests:
     """The handlers."""
 
-    def __init__(self, service: RunningCoordinator, replies: ReplyRequests) -> None:
-        self._service = service
+    def __init__(self, way: Way, replies: ReplyRequests) -> None:
+        self._way = way
         self._replies = replies
         self._pages = 0
         self._pace = Pace()
-        self._readers: dict[int, StreamReader] = {}
 
     async def by_token(self, request: web.Request) -> web.StreamResponse:
         """What is streamed for the call with this token, and then its reply.
@@ -66,8 +62,8 @@ class StreamRequests:
         if not token.isprintable():
             raise ApiError(400, "bad-value", f"{token[:40]!a} is no token")
         with self._replies.room():
-            if self._service.leads:
-                found = await self._replies.find(token, asyncio.get_running_loop().time() + ASK_SECONDS)
+            if self._way.reaches():
+                found = await self._way.find(token, asyncio.get_running_loop().time() + ASK_SECONDS)
             else:
                 answer = await self._of_leader(request, f"/v1/streams/{quote(token, safe='')}?wait=0s", ASK_SECONDS)
                 if answer.status != 200:
@@ -109,15 +105,15 @@ class StreamRequests:
                 self._pages -= 1
         with self._replies.room():
             first = await self._page_or_error(request, call, after, 0)
-            if first.status == 404:
+            if first.status in {404, 421}:
                 return first
             response = events_response()
             with suppress(ConnectionError, TimeoutError):  # the listener comes back with its Last-Event-ID
                 await response.prepare(request)
-                while after != _END and not self._service.events.closed:
-                    if self._service.leads:
+                while after != _END and not self._way.closed:
+                    if self._way.reaches(call.agent):
                         after = await self._follow(request, response, call, after)
-                    elif was_passed_on(request):
+                    elif was_passed_on(request) or not self._way.relays:
                         break
                     else:
                         after = await self._relay(request, response, call, after)
@@ -125,12 +121,12 @@ class StreamRequests:
 
     async def _relay(self, request: web.Request, response: web.StreamResponse, call: _Call, after: str) -> str:
         """Pass the leader's events on while this coordinator follows. Returns the id of the last one."""
-        service, loop = self._service, asyncio.get_running_loop()
+        way, loop = self._way, asyncio.get_running_loop()
         path = f"/v1/agents/{quote(call.agent, safe='')}/streams/{call.message}"
         path += f"?raw={call.raw:d}&once={call.once:d}&called={quote(call.called, safe='')}"
         written = loop.time()
-        while not service.leads and not service.events.closed:
-            coming = service.forward.events(request, f"{path}&after={after}", KEEPALIVE_SECONDS + GRACE_SECONDS)
+        while not way.reaches(call.agent) and not way.closed:
+            coming = way.forward.events(request, f"{path}&after={after}", KEEPALIVE_SECONDS + GRACE_SECONDS)
             try:
                 async with aclosing(coming):
                     async for frames in coming:
@@ -149,13 +145,13 @@ class StreamRequests:
         return after
 
     async def _follow(self, request: web.Request, response: web.StreamResponse, call: _Call, after: str) -> str:
-        """Write events while this coordinator leads. Returns the id of the last one."""
+        """Write events while the agent is reached from here. Returns the id of the last one."""
         reply = asyncio.create_task(self._end(call), name="reply to a stream")
         page: asyncio.Task[web.Response] | None = None
         loop, in_vain = asyncio.get_running_loop(), 0
         written = loop.time()
         try:
-            while self._service.leads and not self._service.events.closed:
+            while self._way.reaches(call.agent) and not self._way.closed:
                 ended = reply.done()
                 page = asyncio.create_task(self._page_or_error(request, call, after, 0 if ended else KEEPALIVE_SECONDS))
                 await asyncio.wait({page} if ended else {page, reply}, return_when=asyncio.FIRST_COMPLETED)
@@ -190,7 +186,7 @@ class StreamRequests:
                 return _failed(error)
             if answer.status == 200:
                 return {"id": _END, "event": "reply", "data": document_of(answer)["reply"]}
-            if not self._service.leads:
+            if not self._way.reaches(call.agent):
                 await asyncio.sleep(PAUSE_SECONDS)
 
     async def _page_or_error(self, request: web.Request, call: _Call, after: str, seconds: float) -> web.Response:
@@ -201,16 +197,15 @@ class StreamRequests:
 
     async def stream_page(self, request: web.Request, call: _Call, after: str, seconds: float) -> web.Response:
         """The next events, once there are some or the time is up. The reply is not among them."""
-        if not self._service.leads:
+        if not self._way.reaches(call.agent):
             if pause := self._pace.wait(asyncio.get_running_loop().time()):
                 await asyncio.sleep(pause)
             path = f"/v1/agents/{quote(call.agent, safe='')}/streams/{call.message}"
             query = f"wait={round(seconds * 1000)}ms&after={after}&raw={call.raw:d}"
             return await self._of_leader(request, f"{path}?{query}", seconds)
-        session = self._replies.session_of(call.agent)
-        if not session and self._replies.all_are_there():
-            raise ApiError(404, "no-agent", f"no participant hosts {call.agent}")
-        events = await self._read(session, call, after, seconds) if session else None
+        self._way.demand_host(call.agent)
+        listener = Listener(call.agent, bytes.fromhex(call.message), after, call.raw, waits=seconds > 0)
+        events = await self._way.read(listener, seconds)
         if events is None:
             text = f"the participant of {call.agent} is away or starts"
             raise ApiError(503, "not-connected", text, "try again", headers={"Retry-After": "1"})
@@ -222,24 +217,8 @@ class StreamRequests:
             }
         )
 
-    async def _read(self, session: int, call: _Call, after: str, seconds: float) -> Events | None:
-        if session not in self._readers:
-            self._readers = {number: each for number, each in self._readers.items() if each.waiting}
-            self._readers[session] = StreamReader(self._service.driver.hub, session)
-        loop, message = asyncio.get_running_loop(), bytes.fromhex(call.message)
-        future = self._readers[session].read(Listener(call.agent, message, after, call.raw, waits=seconds > 0))
-        end = loop.time() + seconds
-        try:
-            while seconds and not future.done():
-                if loop.time() >= end or session != self._replies.session_of(call.agent) or self._service.events.closed:
-                    return []
-                await asyncio.wait({future}, timeout=min(_LOOK_SECONDS, end - loop.time()))
-            return await future
-        finally:
-            future.cancel()
-
     async def _of_leader(self, request: web.Request, path: str, seconds: float) -> web.Response:
-        forward = self._service.forward
+        forward = self._way.forward
         return await forward.pass_on(request, seconds_max=seconds + ASK_SECONDS, path=path, lasting=True, reads=True)
 
 

@@ -36,8 +36,10 @@ NOBODY_NEEDED: Final[frozenset[str]] = frozenset()
 ROLE_KEY: Final = web.RequestKey("role", str)
 PARTICIPANT_KEY: Final = web.RequestKey("participant", str)
 """The participant to which the token is bound; "": any."""
-_REPLY_PATH: Final = re.compile(r"/v1/(inputs|streams)/.+|/v1/agents/.+/(replies|streams)/([0-9a-f]+|\{message\})")
-"""Who may make a call may read its stream and its reply. The reference asks with the route's own pattern."""
+_REPLY_PATH: Final = re.compile(
+    r"/v1/hosts|/v1/(inputs|streams)/.+|/v1/agents/.+/(replies|streams)/([0-9a-f]+|\{message\})"
+)
+"""Who may make a call may find its host, and read its stream and its reply. The reference asks with the route's own pattern."""
 _TOKEN_PARAMETERS: Final = ("token", "access_token", "authorization", "auth")
 
 
@@ -72,13 +74,20 @@ def allowed_roles(request: web.Request) -> frozenset[str]:
     return WRITE
 
 
-def access_middleware(keys: ClusterKeys, hosts: Iterable[str], counts: AccessCounts) -> Any:  # noqa: ANN401 (aiohttp's middleware type is a private alias)
+def access_middleware(
+    keys: ClusterKeys,
+    hosts: Iterable[str],
+    counts: AccessCounts,
+    *,
+    at_host: Callable[[web.Request], None] | None = None,
+) -> Any:  # noqa: ANN401 (aiohttp's middleware type is a private alias)
     """Refuse before any handler runs.
 
     Args:
         keys: Prove tokens.
         hosts: Names under which the API may be addressed, besides ``localhost`` and plain addresses.
         counts: Where refusals are counted.
+        at_host: A participant serves the request, and checks this first.
     """
     names = frozenset({"localhost", *(host.lower() for host in hosts)})
 
@@ -93,7 +102,11 @@ def access_middleware(keys: ClusterKeys, hosts: Iterable[str], counts: AccessCou
         request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
     ) -> web.StreamResponse:
         host = request.headers.get("Host", "")
+        if at_host is not None:
+            at_host(request)
         if "Host" in request.headers and not _is_ours(host, names):
+            if at_host is not None:
+                raise refuse(403, "foreign-host", f"this participant is not {host[:80]!a}", "give it advertise=...")
             raise refuse(
                 403, "foreign-host", f"this coordinator is not {host[:80]!a}", "add the name to `hosts` in its settings"
             )

@@ -150,7 +150,7 @@ def errors_middleware(log: Logger) -> Any:  # noqa: ANN401 (aiohttp's middleware
             known = as_api_error(error)
             if known is None:
                 log.exception("request %s %s failed", request.method, request.rel_url.raw_path)
-                known = ApiError(500, "internal", "the coordinator failed on this request", "its log has the cause")
+                known = ApiError(500, "internal", "this process failed on this request", "its log has the cause")
             return error_answer(known)
 
     return answer_errors

@@ -8,6 +8,7 @@ import socket
 from typing import TYPE_CHECKING, Final
 
 from coordinator.config import Address
+from protocol.control.hosts import HTTP_HANDSHAKE_SECONDS, HTTP_IDLE_SECONDS
 from protocol.errors import ConfigError
 from protocol.keys import demand_private
 from protocol.limits import PARTICIPANTS_MAX
@@ -23,10 +24,7 @@ if TYPE_CHECKING:
 
 CONNECTIONS_MAX: Final = PARTICIPANTS_MAX + 1_000
 """Open TCP connections. Every participant has one; the others are for people, programs and strangers."""
-IDLE_SECONDS_MAX: Final = 30.0
-"""A connection must bring a complete request within this time. Otherwise slow clients could take all connections."""
-HANDSHAKE_SECONDS_MAX: Final = 5.0
-"""From the connection to the end of its TLS handshake."""
+IDLE_SECONDS_MAX: Final = HTTP_IDLE_SECONDS
 HEADER_BYTES_MAX: Final = 16 << 10
 _ACCEPT_QUEUE: Final = 512
 FILES_KEPT: Final = 256 + _ACCEPT_QUEUE
@@ -104,7 +102,7 @@ class Listener:
                 backlog=_ACCEPT_QUEUE,
                 reuse_address=True,
                 ssl=self._tls,
-                ssl_handshake_timeout=HANDSHAKE_SECONDS_MAX if self._tls is not None else None,
+                ssl_handshake_timeout=HTTP_HANDSHAKE_SECONDS if self._tls is not None else None,
                 ssl_shutdown_timeout=1.0 if self._tls is not None else None,
             )
         except OSError as error:

@@ -43,7 +43,7 @@ async def _log(request: web.Request, response: web.StreamResponse | None) -> Non
     if not denied and request.method in {"GET", "HEAD"}:
         return
     is_order = not denied and bool(roles) and roles != INPUT and request.get(ROLE_KEY) != "participant"
-    if not is_order and status < 400:
+    if not is_order and (status < 400 or status == 421):  # after each move, callers learn of it by a 421
         return
     with_data = roles == INPUT or request.path.endswith(("/answer", "/settle"))
     what = f"{request.method} {request.rel_url.raw_path[:200]}"

@@ -28,6 +28,7 @@ from coordinator.runtime.participants.waiting_agents import WaitingAgents
 from protocol.control.alerts import BLOCKED_LOOP, Alert, Alerts
 from protocol.control.answered import AnsweredCalls
 from protocol.control.messages import (
+    CallsAnswered,
     Consulted,
     Heartbeat,
     Ingested,
@@ -221,7 +222,9 @@ class ParticipantHub:
         self.waiting = WaitingAgents()
         """Agents that wait for somebody's decision."""
         self.answered = AnsweredCalls()
-        """Calls whose replies have passed through here, and that no epoch has."""
+        """Calls whose replies have passed through here or have left a host's own API, and that no epoch has."""
+        self.answered_now: Callable[[], AnsweredCalls] = lambda: self.answered
+        """The same, brought up to date with the ledger."""
         self.alerts_changed: Callable[[str, Alerts], None] = lambda _participant, _alerts: None
         """Learns of a participant's alerts when they differ from those before."""
         self.still_sending: Callable[[int], object] = lambda _session: None
@@ -518,6 +521,11 @@ class ParticipantHub:
         if isinstance(message, Ingested | Inspected | Consulted):
             if self.asks.answered(message) or connection.unanswered:
                 connection.was_asked_for()
+            return True
+        if isinstance(message, CallsAnswered):
+            for request, call in message.calls:
+                if (call.participant, call.session) == (connection.participant, connection.session):
+                    self.answered_now().add(request, call)
             return True
         if isinstance(message, Heartbeat):
             self.waiting.heard(connection.participant, message)

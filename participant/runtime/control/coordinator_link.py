@@ -164,6 +164,7 @@ class CoordinatorLink:
     def control_disconnected(self, reason: str) -> None:
         """The connection is lost. It comes back by itself."""
         self._departure.alone_since = self._core.clock.now()
+        self._lease.lease.disconnected()
         log.info("connection to the coordinators lost: %s", reason)
         self._events.tell(Lost(reason=reason))
 

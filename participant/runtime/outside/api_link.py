@@ -1,26 +1,30 @@
-"""The way to the coordinators' HTTP API: finds one that answers, prefers the leader, and asks again where that is safe.
+"""The way to the HTTP API: straight to an agent's host if that is reached, and else to a coordinator, if possible the leader.
 
-Whatever a client or a participant asks about an agent elsewhere goes through `ApiLink.open`.
+Whatever a client or a participant asks about an agent elsewhere goes through `ApiLink.open`. It asks again where that is safe.
 """
 
 from __future__ import annotations
 
 import asyncio
 import io
+import json
 import logging
 import os
-from contextlib import asynccontextmanager
+import time
+from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from protocol.errors import Overloaded, Refused, describe
+from participant.runtime.outside.host_finder import HostFinder
+from protocol.control.hosts import CLUSTER_HEADER, HOST_HEADER, Hosts, is_plain_loopback
+from protocol.errors import ConfigError, Overloaded, Refused, describe
 from protocol.streams import Pace
 
 if TYPE_CHECKING:
     import socket
     import ssl
-    from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
+    from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 
     import aiohttp
 
@@ -35,6 +39,11 @@ _QUIET_SECONDS: Final = 10.0
 """A client's trouble goes into the log when it has lasted so long. An election and most restarts take less."""
 _HOSTS_COME_SECONDS: Final = 10.0
 """A client that has seen a cluster start waits so long after the first participant for the one that it needs."""
+_LIST_SECONDS: Final = 3.0
+_PROBE_SECONDS: Final = 10.0
+"""A host loads its routes with the first request."""
+_SMALL_BYTES: Final = 64 << 10
+"""A larger body is written in pieces, so that it does not hold the event loop."""
 _OPEN: Final[set[aiohttp.ClientSession]] = set()
 """Sessions stay here until they are closed. So a link that nobody has any more is closed in order, by its loop."""
 
@@ -58,10 +67,22 @@ class ApiLink:
     Args:
         find: Called before the first request, and again after a failure. It may raise `Refused` with `NOT_REACHED`.
         patient: Also wait while the cluster is overloaded, or its participants are still to come.
+        direct: Go straight to the agents' hosts.
+        hosts: Says who they are, in place of the coordinators. See `hosts_of` for its argument.
     """
 
-    def __init__(self, find: Callable[[], Entrance], *, patient: bool = False) -> None:
+    def __init__(
+        self,
+        find: Callable[[], Entrance],
+        *,
+        patient: bool = False,
+        direct: bool = True,
+        hosts: Callable[[bool], Awaitable[Hosts]] | None = None,
+    ) -> None:
         self._find = find
+        self._hosts = hosts
+        advice = "" if hosts else ". With direct=False a client does not try"
+        self._finder = HostFinder(self._list_hosts, self._probe, advice) if direct else None
         self._patient = patient
         self._entrance: Entrance | None = None
         self._turn = self._hops = 0
@@ -77,14 +98,17 @@ class ApiLink:
         method: str,
         path: str,
         *,
+        agent: str = "",
         query: Mapping[str, str] | None = None,
+        first_query: Mapping[str, str] | None = None,
         body: Mapping[str, object] | None = None,
         repeatable: bool = True,
         seconds: float | None = 0,
     ) -> dict[str, Any]:
         """The answer to a request, which is tried for so many seconds. None: without a limit.
 
-        Unless it is `repeatable`, it is sent again only if it cannot have arrived.
+        Unless it is `repeatable`, it is sent again only if it cannot have arrived. A `first_query` is for the first
+        attempt only. For `agent`, see `open`.
 
         Raises:
             Refused: With the API's code, `NOT_REACHED` or `UNKNOWN_OUTCOME`.
@@ -95,9 +119,10 @@ class ApiLink:
         hosts_come_until = 0.0
         while True:
             try:
-                async with self.open(method, path, query=query, body=body) as response:
-                    return dict(await response.json())
+                async with self.open(method, path, agent=agent, query=first_query or query, body=body) as response:
+                    return dict(json.loads((await response.read()).decode()))
             except (Overloaded, Refused) as error:
+                first_query = None
                 code = getattr(error, "code", NOT_REACHED if self._patient else "")
                 unsure |= code == UNKNOWN_OUTCOME
                 if code in {NOT_REACHED, UNKNOWN_OUTCOME}:
@@ -114,28 +139,43 @@ class ApiLink:
 
     @asynccontextmanager
     async def open(
-        self, method: str, path: str, *, query: Mapping[str, str] | None, body: Mapping[str, object] | None = None
+        self,
+        method: str,
+        path: str,
+        *,
+        agent: str = "",
+        query: Mapping[str, str] | None,
+        body: Mapping[str, object] | None = None,
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """One attempt, at one coordinator. It raises as `ask` does, also while the answer is read."""
+        """One attempt: at the host of `agent`, or if nothing happens there, at one coordinator.
+
+        It raises as `ask` does, also while the answer is read.
+        """
         import aiohttp
 
         try:
             entrance = self._entrance = self._entrance or self._find()
         except Refused as error:
             raise self._failed(self._turn, error) from None
+        data, finder = None if body is None else msgspec.json.encode(body), self._finder
+        if agent and finder is not None and entrance.connect is None and (url := await finder.url(agent)):
+            try:
+                async with await self._send(entrance, method, f"{url}/v1/{path}", query, data, finder) as response:
+                    if response.status < 300 and HOST_HEADER in response.headers:
+                        self.trouble = ""
+                        yield response
+                        return
+                    await self._refused_by_host(finder, url, response)
+            except (TimeoutError, aiohttp.ClientError, ValueError) as error:
+                finder.directory.failed(url, time.monotonic(), probe=False)
+                if not _was_not_sent(error):
+                    self.trouble = f"the host of {agent} at {url}: {describe(error)}"
+                    raise Refused(UNKNOWN_OUTCOME, self.trouble) from None
         turn = self._turn
         url = entrance.urls[turn % len(entrance.urls)]
         name = entrance.name or f"coordinator {url.partition('//')[2]}"
         try:
-            async with (await self._session(entrance)).request(
-                method,
-                f"{url}/v1/{path}",
-                params=query,
-                data=None if body is None else io.BytesIO(msgspec.json.encode(body)),
-                headers={"Authorization": f"Bearer {entrance.token}", "Content-Type": "application/json"},
-                ssl=entrance.tls or True,
-                allow_redirects=False,
-            ) as response:
+            async with await self._send(entrance, method, f"{url}/v1/{path}", query, data) as response:
                 if response.status >= 300:
                     raise self._refusal(turn, name, response.status, await response.read())
                 self._answered(turn, len(entrance.urls), response.headers.get("Cleancut-Leader"))
@@ -144,9 +184,77 @@ class ApiLink:
             why = f"{name} has a certificate that is not trusted ({error.certificate_error}): is ca_file the cluster's?"
             raise self._failed(turn, Refused(NOT_REACHED, why)) from None
         except (TimeoutError, aiohttp.ClientError, ValueError) as error:
-            not_sent = isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError | _NoProgram)
             why = f"{name} {error}" if isinstance(error, _NoProgram) else f"{name}: {describe(error)}"
-            raise self._failed(turn, Refused(NOT_REACHED if not_sent else UNKNOWN_OUTCOME, why)) from None
+            raise self._failed(turn, Refused(NOT_REACHED if _was_not_sent(error) else UNKNOWN_OUTCOME, why)) from None
+
+    async def _send(
+        self,
+        entrance: Entrance,
+        method: str,
+        url: str,
+        query: Mapping[str, str] | None,
+        data: bytes | None = None,
+        to_host: HostFinder | None = None,
+    ) -> aiohttp.ClientResponse:
+        headers = {"Authorization": f"Bearer {entrance.token}", "Content-Type": "application/json"}
+        if to_host is not None and to_host.directory.hosts is not None:
+            headers[CLUSTER_HEADER] = to_host.directory.hosts.cluster
+        return await (await self._session(entrance)).request(
+            method,
+            url,
+            params=query,
+            data=io.BytesIO(data) if data and len(data) > _SMALL_BYTES else data,
+            headers=headers,
+            ssl=(entrance.tls if to_host is None else to_host.tls) or True,
+            allow_redirects=False,
+        )
+
+    async def _refused_by_host(self, finder: HostFinder, url: str, response: aiohttp.ClientResponse) -> None:
+        """Raise what a host has answered. Return if nothing has happened, and the coordinators may know better."""
+        if HOST_HEADER not in response.headers:
+            raise ValueError(f"it answers with HTTP status {response.status}, and not as a participant does")
+        if response.status == 421:
+            finder.directory.misdirected()
+        elif response.status == 401:
+            finder.directory.failed(url, time.monotonic(), probe=False)  # another cluster may have that port by now
+        else:
+            raise self._refusal(-1, url, response.status, await response.read())
+
+    async def _list_hosts(self) -> tuple[Hosts, bool]:
+        try:
+            entrance = self._entrance or self._find()
+        except ConfigError as error:
+            raise Refused(NOT_REACHED, str(error)) from None
+        plain = all(map(is_plain_loopback, entrance.urls))
+        if self._hosts is not None:
+            return await self._hosts(plain), plain
+        first = self._turn % len(entrance.urls)
+        for url in entrance.urls[first:] + entrance.urls[:first]:
+            with suppress(Refused):
+                return await self._get_hosts(entrance, url, {"tls": str(int(not plain))}, _LIST_SECONDS), plain
+        raise Refused(NOT_REACHED, "no coordinator says who hosts what")
+
+    async def _probe(self, url: str, agent: str) -> None:
+        await self._get_hosts(self._entrance or self._find(), url, {"agent": agent}, _PROBE_SECONDS, self._finder)
+
+    async def _get_hosts(
+        self, entrance: Entrance, url: str, query: Mapping[str, str], seconds: float, to_host: HostFinder | None = None
+    ) -> Hosts:
+        import aiohttp
+
+        try:
+            async with (
+                asyncio.timeout(seconds),
+                await self._send(entrance, "GET", f"{url}/v1/hosts", query, None, to_host) as response,
+            ):
+                if response.status == 404 and to_host is not None and HOST_HEADER in response.headers:
+                    return Hosts(cluster="", hosts=())  # the agent has just left, and the host may have others
+                if response.status != 200:
+                    said = response.headers.get("Cleancut-Refusal", "")[:200]
+                    raise Refused(NOT_REACHED, f"{url} answers with HTTP status {response.status} {said}".rstrip())
+                return msgspec.json.decode(await response.read(), type=Hosts)
+        except (TimeoutError, aiohttp.ClientError, ValueError, msgspec.DecodeError) as error:
+            raise Refused(NOT_REACHED, f"{url}: {describe(error)}") from None
 
     def _refusal(self, turn: int, name: str, status: int, answer: bytes) -> Refused | Overloaded:
         try:
@@ -217,8 +325,16 @@ class ApiLink:
 
     async def close(self) -> None:
         """Close the connections of this event loop."""
+        if self._finder is not None:
+            await self._finder.close()
         if kept := self._sessions.pop((os.getpid(), asyncio.get_running_loop()), None):
             await kept[1].aclose()
+
+
+def _was_not_sent(error: Exception) -> bool:
+    import aiohttp
+
+    return isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError | _NoProgram)
 
 
 def _leave_to_parent() -> None:

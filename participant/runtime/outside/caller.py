@@ -1,6 +1,6 @@
 """`Participant.call`: takes the message as input, and waits for the reply wherever the agent is.
 
-Channels lead only to agents. So the reply of an agent at another participant is fetched over the coordinators' API.
+Channels lead only to agents. So the reply of an agent at another participant is fetched over the HTTP API.
 Only an agent's host knows its current turn, so orders to cancel and input with ``when_busy`` go there that way, too.
 """
 
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from participant.agents.streaming import Event
     from participant.runtime.control.connection import Control
     from participant.runtime.core import Core
+    from participant.runtime.outside.host_api import HostApi
     from participant.runtime.outside.input_gate import InputGate
     from participant.runtime.outside.replies import Replies
     from participant.runtime.outside.streams import Streams
@@ -52,19 +53,19 @@ class OutsideCaller(Part):
         replies: Has the replies of the agents here.
         streams: Has what is streamed for the calls to them.
         control: Knows the coordinators' addresses.
-        token: For the coordinators' API.
+        host_api: Knows the other hosts, and the token for the API.
     """
 
     def __init__(
-        self, core: Core, *, gate: InputGate, replies: Replies, streams: Streams, control: Control, token: str
+        self, core: Core, *, gate: InputGate, replies: Replies, streams: Streams, control: Control, host_api: HostApi
     ) -> None:
         self._core = core
         self._gate = gate
         self._replies = replies
         self._streams = streams
         self._control = control
-        self._token = token
-        self._link = ApiLink(self._entrance)
+        self._token = host_api.keys.participant_token(core.id)
+        self._link = ApiLink(self._entrance, hosts=lambda plain: host_api.hosts(plain=plain))
 
     async def take(self, agent: str, message: object, token: str, when_busy: WhenBusy, *, call: bool = False) -> Taken:
         """See `Participant.ingest`."""

@@ -1,4 +1,4 @@
-"""Input, replies and streams of an agent in another process, as requests to the API."""
+"""Input, replies and streams of an agent in another process, as requests to its host or the coordinators."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import base64
 import json
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import quote
 
 from participant.agents.streaming import Event
@@ -31,28 +31,55 @@ _NEVER: Final = frozenset({"wrong-token", "wrong-role", "bad-value"})
 """Refusals that waiting does not mend."""
 
 
+class Awaited(NamedTuple):
+    """A call that is taken, and has had no reply in time."""
+
+    id: bytes
+    """Of its message."""
+
+
 class Remote:
     """One agent."""
 
     def __init__(self, link: ApiLink, agent: str) -> None:
         self.link = link
+        self.agent = agent
         self.path = f"agents/{quote(agent, safe='')}"
 
     async def post(
-        self, encoded: tuple[str, int, bytes], *, seconds: float | None, **settings: str | bool
-    ) -> Taken | Outcome:
-        """Give the agent a message. A read has its outcome at once."""
+        self,
+        encoded: tuple[str, int, bytes],
+        *,
+        seconds: float | None,
+        wait: float = 0,
+        once: bool = False,
+        **settings: str | bool,
+    ) -> Taken | Outcome | Awaited:
+        """Give the agent a message. A read has its outcome at once.
+
+        With `wait`, the same request waits so long for the reply of a call. A second attempt does not: if too many wait
+        already, the input must still get in, since it may be what they wait for. `once`: nobody else knows the token.
+        """
         name, version, body = encoded
         document = {"type": name, "version": version, "encoded": base64.b64encode(body).decode(), **settings}
         repeatable = bool(settings.get("token") or settings.get("read"))
+        query = {"wait": f"{wait * 1000:.0f}ms", "raw": "1", "once": f"{once:d}"} if wait else None
         try:
             found = await self.link.ask(
-                "POST", f"{self.path}/messages", body=document, repeatable=repeatable, seconds=seconds
+                "POST",
+                f"{self.path}/messages",
+                agent=self.agent,
+                first_query=query,
+                body=document,
+                repeatable=repeatable,
+                seconds=seconds,
             )
         except Refused as error:
-            if error.code != "read-failed":
+            if error.code not in _ENDS:
                 raise
-            return Outcome(FAILED, reason=str(error))
+            return Outcome(_ENDS[error.code], reason=str(error))
+        if found.get("state") == PENDING:
+            return Awaited(bytes.fromhex(found["message"]))
         if "position" not in found:
             return _answered(found["reply"])
         taken = Taken(MessageId(bytes.fromhex(found["message"])), found["position"], found["duplicate"])
@@ -64,14 +91,16 @@ class Remote:
     async def cancel(self, token: str | None, seconds: float | None) -> bool:
         """See `Participant.cancel`."""
         body = {} if token is None else {"token": token}
-        found = await self.link.ask("POST", f"{self.path}/cancel", body=body, repeatable=bool(body), seconds=seconds)
+        found = await self.link.ask(
+            "POST", f"{self.path}/cancel", agent=self.agent, body=body, repeatable=bool(body), seconds=seconds
+        )
         return bool(found["cancelled"])
 
     async def reply(self, request: bytes, token: str, seconds: int = WAIT_SECONDS) -> Outcome:
         """Ask once how a call stands. If that does not help, the outcome is pending, with the reason."""
         query = {"wait": f"{seconds}s", **_query(token)}
         try:
-            found = await self.link.ask("GET", f"{self.path}/replies/{request.hex()}", query=query)
+            found = await self.link.ask("GET", f"{self.path}/replies/{request.hex()}", agent=self.agent, query=query)
         except (Overloaded, Refused) as error:
             return await self.after_refusal(error)
         if found["state"] == ANSWERED:
@@ -149,7 +178,7 @@ class Feed:
         while outcome.state == PENDING:
             path, query = f"{remote.path}/streams/{request.hex()}", {"after": after, **_query(self._token)}
             try:
-                async with remote.link.open("GET", path, query=query) as response:
+                async with remote.link.open("GET", path, agent=remote.agent, query=query) as response:
                     buffer, last = bytearray(), None
                     async for piece in response.content.iter_any():
                         frames = whole_events(buffer, piece).split(b"\n\n")
@@ -163,7 +192,7 @@ class Feed:
                 outcome = await remote.after_refusal(error)
                 continue
             if last is None:
-                await remote.link.pause()  # the coordinator is ending
+                await remote.link.pause()  # the server is ending, or the agent has left it
             elif last.name == "failed":
                 outcome = await remote.after_refusal(Refused(last.data["code"], last.data["message"]))
             else:

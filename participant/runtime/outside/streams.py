@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     from participant.runtime.transports.peer_link import PeerLink
     from protocol.channels.frames import FrameHeader
     from protocol.control.messages import Consult
-    from protocol.control.operator_requests import ReadStreams
+    from protocol.control.operator_requests import Listener, ReadStreams
     from protocol.envelope import Envelope
 
 _Passed = tuple[str, str, bytes, Record]
@@ -285,6 +285,11 @@ class Streams(Part):
     async def read(self, agent: str, call: bytes, last_id: str, seconds: float) -> list[Event]:
         """The next events of a stream here. If there are none, this waits at most so long."""
         return await self._wait((call,), asyncio.Event(), seconds, lambda: self._after(agent, call, last_id))
+
+    async def page(self, listener: Listener, seconds: float) -> bytes:
+        """As `read`, in JSON."""
+        events = await self.read(listener.agent, listener.message, listener.after, seconds)
+        return msgspec.json.encode([_shown(event, raw=listener.raw) for event in events])
 
     async def serve(self, asked: Consult, what: ReadStreams) -> Consulted:
         """Answer a coordinator. Its question has all its listeners, so the one before need not wait any longer."""

@@ -206,18 +206,32 @@ def test_threads_share_a_blocking_client_through_a_kill_of_the_program(tmp_path)
             assert team.cancel("talker/cy")
 
 
-def test_a_stream_goes_on_when_the_leader_is_killed(tmp_path):
+def test_streams_and_calls_go_on_when_the_leader_is_killed_and_then_all_coordinators(tmp_path):
     folder, gate = tmp_path / "cluster", tmp_path / "gate"
-    with closing(CliCluster(folder, 3)) as cluster, BlockingClient(folder=folder) as team:
+    with (
+        closing(CliCluster(folder, 3, "--https", "--durability", "turn")) as cluster,
+        BlockingClient(folder=folder) as team,
+        BlockingClient(folder=folder, direct=False) as indirect,
+    ):
         for name in ("c1", "c2", "c3"):
             cluster.start(name)
         with program(folder):
-            stream = team.stream("talker/ann", Speak(str(gate)), timeout=120)
+            stream = indirect.stream("talker/ann", Speak(str(gate)), timeout=120)
             items = iter(stream)
             assert next(items) == HELLO
+            assert team.call("talker/bob", Say("before")) == Line(1, "before")
             cluster.end(block_until(lambda: cluster.document("status")["leader"]), signal.SIGKILL)
+            assert team.call("talker/bob", Say("election"), token="e") == Line(2, "election")
             gate.touch()
             assert (list(items)[-1], stream.reply) == (WORLD, "hello world")
+            assert indirect.call("talker/bob", Say("election"), token="e") == Line(2, "election")
+
+            cluster.close()
+            assert team.call("talker/bob", Say("alone")) == Line(3, "alone")
+            assert not team.ingest("talker/bob", Say("input")).duplicate
+            stream = team.stream("talker/cy", Speak(str(gate)), timeout=120)
+            assert (list(stream), stream.reply) == ([HELLO, WORLD], "hello world")
+            assert team.call("talker/bob", History())[2] == Line(3, "alone")
 
 
 @pytest.mark.parametrize(

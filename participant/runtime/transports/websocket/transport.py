@@ -12,6 +12,8 @@ tries a second connection. If the peer answers there while the first is still si
 
 Large frames travel in pieces (`large_frames`). While they arrive, the acceptor shows that it lives (`protocol.system.slow_links`).
 
+Clients' requests for the agents here come to the same port (`shared_port`).
+
 There is no compression, and the dialer's mask is zero: both would cost much of the throughput.
 """
 
@@ -39,6 +41,7 @@ from participant.runtime.transports.large_frames import (
     pieces,
 )
 from participant.runtime.transports.own_address import is_wildcard, own_address
+from participant.runtime.transports.shared_port import ServeRequests, SharedPort
 from participant.runtime.transports.websocket.connection import CLOSE_SECONDS, WebSocket
 from participant.runtime.transports.websocket.framing import ABNORMAL, POLICY_VIOLATION, TRY_AGAIN_LATER, Closed
 from participant.runtime.transports.websocket.opening import NotUpgraded, accept, connect
@@ -156,6 +159,7 @@ class WebSocketTransport:
         self._tasks = TaskSet(self._task_failed)
         self._accepted: set[WebSocket] = set()
         self._server: asyncio.Server | None = None
+        self._shared: SharedPort | None = None
         self._counts = dict.fromkeys(
             ("frames_sent", "frames_received", "frames_dropped", "connections", "disconnections", "refused"), 0
         )
@@ -164,6 +168,10 @@ class WebSocketTransport:
     def address(self) -> str:
         """``ws://host:port``."""
         return f"ws://{address_text(*self._advertised)}"
+
+    def share_port(self, serve: ServeRequests) -> None:
+        """See `shared_port.Shares`."""
+        self._shared = SharedPort(self._tasks, peer=self._websocket, requests=serve)
 
     async def start(self, sink: FrameSink) -> None:
         """Bind and listen.
@@ -255,6 +263,8 @@ class WebSocketTransport:
         for socket in self._accepted:  # their tasks were cancelled before they began
             socket.abort()
         self._accepted.clear()
+        if self._shared is not None:
+            self._shared.close()
         self._dialing.clear()
         await self._stop_accepting()
 
@@ -287,10 +297,14 @@ class WebSocketTransport:
     def _protocol(self) -> asyncio.BaseProtocol:
         if self._sink is None:
             return _TurnedAway()
-        if len(self._accepted) + len(self._dialing) >= max(files_max() - _FILES_KEPT, files_max() / 2):
+        unsorted = 0 if self._shared is None else len(self._shared.unsorted)
+        if len(self._accepted) + len(self._dialing) + unsorted >= max(files_max() - _FILES_KEPT, files_max() / 2):
             self._counts["refused"] += 1
             self._shortage.tell()
             return _TurnedAway()
+        return self._websocket() if self._shared is None else self._shared.protocol()
+
+    def _websocket(self) -> asyncio.BaseProtocol:
         socket = WebSocket(client=False, bytes_max=handshake.HANDSHAKE_BYTES_MAX)
         self._accepted.add(socket)
         self._tasks.spawn(self._serve(socket), name="accepted connection")

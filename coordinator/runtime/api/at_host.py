@@ -1,0 +1,185 @@
+"""The routes for input, replies and streams, served by a participant for its own agents.
+
+The participant loads this by name when the first request comes, because the two packages do not import each other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from aiohttp import web
+
+from coordinator.runtime.api.agent_messages import add_ingest_routes
+from coordinator.runtime.api.replies import PAUSE_SECONDS, no_reply
+from coordinator.runtime.http.access import AccessCounts, access_middleware
+from coordinator.runtime.http.errors import BODY_BYTES_MAX, ApiError, errors_middleware
+from coordinator.runtime.http.leader_client import LeaderClient
+from coordinator.runtime.http.order_log import log_orders
+from coordinator.runtime.participants.requests import Unanswered
+from protocol.calls import NO_REPLY, PENDING
+from protocol.control.hosts import (
+    CLUSTER_HEADER,
+    HOST_CONNECTIONS_MAX,
+    HOST_HEADER,
+    HTTP_HANDSHAKE_SECONDS,
+    HTTP_IDLE_SECONDS,
+    NOT_HERE,
+)
+from protocol.control.operator_requests import ReadReply
+from protocol.lazy import import_quickly
+from protocol.system.failpoints import is_loopback
+from protocol.system.open_files import Shortage, files_max
+
+if TYPE_CHECKING:
+    import socket
+    import ssl
+    from collections.abc import Callable
+
+    from protocol.control.hosts import Hosting
+    from protocol.control.messages import Ingest, Ingested
+    from protocol.control.operator_requests import Listener
+    from protocol.ids import AgentId
+    from protocol.keys import ClusterKeys
+    from protocol.members import Member
+
+log = logging.getLogger("cleancut.api")
+
+
+def not_here(participant: str, what: str) -> ApiError:
+    """The refusal of a request that another process has to answer."""
+    return ApiError(
+        421,
+        "not-here",
+        f"{participant} does not answer for {what} now",
+        "send it to a coordinator, or ask GET /v1/hosts again",
+    )
+
+
+class _NoWayOn(LeaderClient):
+    async def pass_on(self, request: web.Request, *_: object, **__: object) -> web.Response:
+        raise not_here(self._me, request.match_info.get("agent", "any agent"))
+
+
+class AtHost:
+    """A `coordinator.runtime.api.way.Way` and a `protocol.control.hosts.HostServer`.
+
+    Args:
+        hosting: The participant.
+        name: The name or address under which it is reached.
+    """
+
+    relays = False
+
+    def __init__(self, hosting: Hosting, name: str) -> None:
+        self._hosting = hosting
+        self._name = name
+        # Most files are for peers, logs, the store and the user's code.
+        self._connections_max = int(min(HOST_CONNECTIONS_MAX, files_max() / 3))
+        self.waiting_max = self._connections_max * 3 // 4  # the others may bring what these wait for
+        self.forward = _NoWayOn(hosting.id, lambda: None, seconds_max=0)
+        self.closed = False
+        self._tls: ssl.SSLContext | None = None
+        self._opening = 0
+        self._preparing = asyncio.Lock()
+        guard = access_middleware(hosting.keys, [name], AccessCounts(), at_host=self.check)
+        app = web.Application(client_max_size=BODY_BYTES_MAX, middlewares=[log_orders, errors_middleware(log), guard])
+        app.on_response_prepare.append(self._say_who_answers)
+        add_ingest_routes(app, self)
+        self._runner = web.AppRunner(app, access_log=None, keepalive_timeout=HTTP_IDLE_SECONDS, shutdown_timeout=1.0)
+
+    # --- connections --------------------------------------------------------------------------------------------------
+
+    async def serve(self, connected: socket.socket, *, tls: bool) -> None:
+        """See `HostServer`."""
+        async with self._preparing:
+            if self._runner.server is None:
+                await self._runner.setup()
+            if tls and self._tls is None:
+                certificates = await asyncio.to_thread(import_quickly, "protocol.host_certificates")
+                self._tls = certificates.server_context(self._hosting.keys, self._name)
+        loop, server = asyncio.get_running_loop(), self._runner.server
+        assert server is not None
+        if self._opening + len(server.connections) >= self._connections_max:
+            Shortage.of(loop).tell()
+            connected.close()
+            return
+        self._opening += 1
+        try:
+            with suppress(OSError):  # the client has gone, or does not trust us
+                await loop.connect_accepted_socket(
+                    server,
+                    connected,
+                    ssl=self._tls if tls else None,
+                    ssl_handshake_timeout=HTTP_HANDSHAKE_SECONDS if tls else None,
+                    ssl_shutdown_timeout=1.0 if tls else None,
+                )
+        finally:
+            self._opening -= 1
+
+    async def close(self) -> None:
+        """See `HostServer`."""
+        self.closed = True
+        if (server := self._runner.server) is not None:
+            transports = [each.transport for each in server.connections if each.transport is not None]
+            await self._runner.cleanup()
+            for transport in transports:
+                transport.abort()  # an orderly end of TLS waits for the client, and the event loop may end before
+            await asyncio.sleep(0)
+
+    def check(self, request: web.Request) -> None:
+        """The guards that only a host has."""
+        if not request.secure and not is_loopback(request.get_extra_info("sockname", ("",))[0]):
+            raise ApiError(
+                403, "needs-tls", "a host speaks plain HTTP only on loopback", "use the url that GET /v1/hosts gives"
+            )
+        if (meant := request.headers.get(CLUSTER_HEADER)) not in {None, self._hosting.cluster}:
+            raise not_here(self._hosting.id, f"the cluster {meant!a:.80}")
+
+    async def _say_who_answers(self, _: web.Request, response: web.StreamResponse) -> None:
+        response.headers[HOST_HEADER] = self._hosting.id
+        response.headers["X-Content-Type-Options"] = "nosniff"
+
+    # --- the way ------------------------------------------------------------------------------------------------------
+
+    def cluster(self) -> tuple[str, ClusterKeys, list[Member]]:
+        """See `Way`."""
+        return self._hosting.cluster, self._hosting.keys, list(self._hosting.members)
+
+    def reaches(self, agent: str = "") -> bool:
+        """See `Way`."""
+        return self._hosting.has(agent)
+
+    def demand_host(self, agent: str) -> None:
+        """Whoever gets so far has found it."""
+
+    async def hand_over(
+        self, _: web.Request, agent: AgentId, make: Callable[[int, int], Ingest], __: int
+    ) -> tuple[str, Ingested]:
+        """See `Way`."""
+        answer = await self._hosting.take(make(0, 0))
+        if answer is None:
+            raise Unanswered("it ends, or goes back to an epoch")
+        if answer.code in {NOT_HERE, "leaving"}:
+            raise not_here(self._hosting.id, agent)
+        return self._hosting.id, answer
+
+    async def ask(self, what: ReadReply) -> dict[str, Any]:
+        """See `Way`."""
+        return await self._hosting.reply(what)
+
+    async def find(self, token: str, end: float) -> dict[str, Any]:
+        """Only a coordinator can say that nobody has the call."""
+        while "agent" not in (found := await self.ask(ReadReply(token=token))):
+            if found["state"] == NO_REPLY:
+                raise no_reply()
+            if found["state"] != PENDING or asyncio.get_running_loop().time() >= end or not self.reaches():
+                raise not_here(self._hosting.id, f"the token {token[:80]!a}")
+            await asyncio.sleep(PAUSE_SECONDS)
+        return found
+
+    async def read(self, listener: Listener, seconds: float) -> list[dict[str, Any]] | None:
+        """See `Way`."""
+        return await self._hosting.events(listener, seconds)

@@ -1,0 +1,210 @@
+"""A coordinator's way to the agents' hosts, for those who do not go there themselves.
+
+The leader has the control connections; another coordinator passes the request on, once. The leader's machine and the ledger have
+no part in it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from coordinator.runtime.api.agent_messages import DEPLOY_SECONDS_MAX
+from coordinator.runtime.api.replies import GRACE_SECONDS, PAUSE_SECONDS, no_reply
+from coordinator.runtime.api.takeover import answered_calls
+from coordinator.runtime.http.errors import ApiError
+from coordinator.runtime.http.leader_client import LeaderClient, was_passed_on
+from coordinator.runtime.participants.inputs import TRY_AGAIN
+from coordinator.runtime.participants.stream_readers import StreamReader
+from protocol.calls import NO_REPLY, PENDING
+from protocol.control.answered import AnsweredCall
+from protocol.control.messages import Consult, Consulted
+from protocol.control.operator_requests import ReadReply
+from protocol.limits import REPLY_WAITING_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from aiohttp import web
+
+    from coordinator.runtime.api.ledger_reader import LedgerReader
+    from coordinator.runtime.api.running import RunningCoordinator
+    from coordinator.runtime.participants.stream_readers import Events
+    from protocol.control.messages import Ingest, Ingested
+    from protocol.control.operator_requests import Listener
+    from protocol.ids import AgentId
+    from protocol.keys import ClusterKeys
+    from protocol.members import Member
+
+DEPLOY_WAITING_MAX: Final = 1_024
+_LOOK_SECONDS: Final = 1.0
+"""A listener that waits looks so often whether its agent has moved."""
+
+
+class ThroughLeader:
+    """A `coordinator.runtime.api.way.Way`."""
+
+    waiting_max = REPLY_WAITING_MAX
+    relays = True
+
+    def __init__(self, service: RunningCoordinator, reader: LedgerReader) -> None:
+        self._service = service
+        self._reader = reader
+        self._deploy_waiting = 0
+        self._version = -1
+        self._sessions: dict[str, int] = {}
+        """Agent -> session of its host, in that version of the topology."""
+        self._readers: dict[int, StreamReader] = {}
+        service.driver.hub.answered_now = partial(answered_calls, service)
+
+    @property
+    def forward(self) -> LeaderClient:
+        """See `Way`."""
+        return self._service.forward
+
+    @property
+    def closed(self) -> bool:
+        """See `Way`."""
+        return self._service.events.closed
+
+    def cluster(self) -> tuple[str, ClusterKeys, list[Member]]:
+        """See `Way`."""
+        self._reader.demand_ready()
+        service = self._service
+        lost = {each.id for each in service.ledger.participants.lost_members()}
+        members = [each for each in service.ledger.state.topology.members if each.id not in lost]
+        return service.config.cluster, service.keys, members
+
+    def reaches(self, agent: str = "") -> bool:
+        """The leader reaches all agents."""
+        return self._service.leads
+
+    def demand_host(self, agent: str) -> None:
+        """See `Way`."""
+        if not self._session_of(agent) and self._all_are_there():
+            raise ApiError(404, "no-agent", f"no participant hosts {agent}")
+
+    async def hand_over(
+        self, request: web.Request, agent: AgentId, make: Callable[[int, int], Ingest], size: int
+    ) -> tuple[str, Ingested]:
+        """See `Way`."""
+        hub, leaving, end = self._service.driver.hub, 0, asyncio.get_running_loop().time() + DEPLOY_SECONDS_MAX
+        while True:
+            member = await self._host(agent, but=leaving, end=end)
+            if member is None:
+                hint = "`cleancut participants` says who is here" if not was_passed_on(request) else ""
+                details = {"starting": True} if self._is_starting() else {}
+                raise ApiError(404, "no-agent", f"no participant hosts {agent}", hint, details=details)
+            answer = await hub.ingests.hand_over(hub, member.session, partial(make, member.session), size)
+            if answer.code != "leaving":
+                return member.id, answer
+            leaving = member.session
+
+    def _is_starting(self) -> bool:
+        """Whether an agent that nobody hosts may well have a host in a moment."""
+        members, hub = self._service.ledger.state.topology.members, self._service.driver.hub
+        return not (members and self._all_are_there() and all(hub.connected(each.session) for each in members))
+
+    async def _host(self, agent: AgentId, *, but: int, end: float) -> Member | None:
+        """The member that hosts an agent. While it is handed over, or the session `but` has it, wait until the time `end`."""
+        ledger = self._service.ledger
+        version, member, away = -1, None, False
+
+        def settled() -> bool:
+            nonlocal version, member, away
+            state = ledger.state
+            if version != state.topology.version:
+                version = state.topology.version
+                member = next((each for each in state.topology.members if each.holds(agent)), None)
+                if member is None:
+                    away = any(part.holds(agent) for part in state.suspended)
+                else:
+                    away = member.leaving or member.session == but or agent in member.releasing
+            return not away
+
+        if not settled() and self._deploy_waiting < DEPLOY_WAITING_MAX:
+            self._deploy_waiting += 1
+            try:
+                await self._service.changes.wait_until(settled, end - asyncio.get_running_loop().time())
+            finally:
+                self._deploy_waiting -= 1
+        if away:
+            text = f"the participant of {agent} is leaving or has left, and no other has the agent yet"
+            raise ApiError(503, "leaving", text, TRY_AGAIN, headers={"Retry-After": "1"})
+        return member
+
+    async def ask(self, what: ReadReply) -> dict[str, Any]:
+        """See `Way`."""
+        found = await self._ask(self._session_of(what.agent), what)
+        if "unsaved" in found:
+            answered_calls(self._service).add(what.message, msgspec.convert(found["unsaved"], AnsweredCall))
+        return found
+
+    async def find(self, token: str, end: float) -> dict[str, Any]:
+        """Ask all participants who has the call with a token."""
+        while True:
+            topology = self._service.ledger.state.topology
+            version, what = topology.version, ReadReply(token=token)
+            answers = await asyncio.gather(*(self._ask(member.session, what) for member in topology.members))
+            if found := next((each for each in answers if "agent" in each), None):
+                return found
+            states = {each["state"] for each in answers}
+            unchanged = version == self._service.ledger.state.topology.version
+            if PENDING not in states and unchanged and self._all_are_there():
+                if NO_REPLY in states:
+                    raise no_reply()
+                raise ApiError(404, "no-input", f"no agent has an input with the token {token[:80]!a}", "post it again")
+            if asyncio.get_running_loop().time() >= end or not self._service.leads:
+                text = "a participant that may have this input is away or starts"
+                raise ApiError(503, "not-found-yet", text, "try again", headers={"Retry-After": "1"})
+            await asyncio.sleep(PAUSE_SECONDS)
+
+    def _all_are_there(self) -> bool:
+        """Whether no participant is lost or being deployed."""
+        ledger = self._service.ledger
+        return not ledger.state.suspended and not ledger.participants.lost_members()
+
+    def _session_of(self, agent: str) -> int:
+        """The session of an agent's host; 0: it has none."""
+        topology = self._service.ledger.state.topology
+        if self._version != topology.version:
+            self._version = topology.version
+            self._sessions = {each: member.session for member in topology.members for each in member.agents}
+        by_shard = (member.session for member in topology.members if agent in member.shards)
+        return self._sessions.get(agent) or next(by_shard, 0)
+
+    async def _ask(self, session: int, what: ReadReply) -> dict[str, Any]:
+        """Ask one participant. Without an answer the call counts as pending."""
+        hub = self._service.driver.hub
+        try:
+            answer = await hub.asks.ask(
+                hub,
+                session,
+                lambda number: Consult(session=session, request=number, what=what),
+                what.wait_ms / 1000 + GRACE_SECONDS,
+            )
+        except ApiError:
+            return {"state": PENDING}
+        return dict(json.loads(answer.body)) if isinstance(answer, Consulted) else {"state": PENDING}
+
+    async def read(self, listener: Listener, seconds: float) -> Events | None:
+        """See `Way`."""
+        if not (session := self._session_of(listener.agent)):
+            return None
+        if session not in self._readers:
+            self._readers = {number: each for number, each in self._readers.items() if each.waiting}
+            self._readers[session] = StreamReader(self._service.driver.hub, session)
+        loop, future = asyncio.get_running_loop(), self._readers[session].read(listener)
+        end = loop.time() + seconds
+        try:
+            while seconds and not future.done():
+                if loop.time() >= end or session != self._session_of(listener.agent) or self.closed:
+                    return []
+                await asyncio.wait({future}, timeout=min(_LOOK_SECONDS, end - loop.time()))
+            return await future
+        finally:
+            future.cancel()

@@ -1,0 +1,178 @@
+"""Answers clients that come straight to this participant: input, replies, reads and streams of the agents here.
+
+The routes and their guards are the coordinators' own. They are loaded with the first request, so a start does not pay for them.
+
+Rules:
+    * Input is taken, and a reply leaves, only for an agent that is here and stays, and only once it is known that no other
+      participant has got it (`LeaseKeeper.confirm`). Whoever is refused goes to the coordinators.
+    * The leader is told of the calls that were answered and that no epoch has. It names them if a takeover undoes them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import urlsplit
+
+from participant.runtime.base.part import Part
+from participant.runtime.base.threads import in_thread
+from participant.runtime.transports.shared_port import Shares
+from protocol.calls import ELSEWHERE
+from protocol.control.hosts import NOT_HERE, Hosts, hosts_of, keeps, needs_authority
+from protocol.control.messages import CallsAnswered, Consult, Ingested
+from protocol.lazy import import_quickly
+
+if TYPE_CHECKING:
+    import socket
+    from collections.abc import Sequence
+
+    from participant.machine.events import EnterTopology
+    from participant.runtime.build import Resources
+    from participant.runtime.core import Core
+    from participant.runtime.lease import LeaseKeeper
+    from participant.runtime.outside.input_gate import InputGate
+    from participant.runtime.outside.replies import Replies
+    from participant.runtime.outside.streams import Streams
+    from protocol.control.hosts import HostServer
+    from protocol.control.messages import Ingest
+    from protocol.control.operator_requests import Listener, ReadReply
+    from protocol.members import Member
+
+_ROUTES: Final = "coordinator.runtime.api.at_host"
+"""Loaded by name, because the two packages do not import each other."""
+_DOUBT_NS: Final = 1_000_000_000
+"""If it could not be confirmed that the agents are still here, requests are refused at once for so long."""
+_LOOK_SECONDS: Final = 1.0
+"""A listener that waits looks so often whether its agent has left."""
+_TELL_SECONDS: Final = 0.02
+"""At least so long lies between two messages about answered calls."""
+_TELL_AGAIN_SECONDS: Final = 0.5
+_TOLD_AT_ONCE: Final = 1_000
+
+
+class HostApi(Part):
+    """A `protocol.control.hosts.Hosting`."""
+
+    def __init__(
+        self, core: Core, resources: Resources, lease: LeaseKeeper, gate: InputGate, replies: Replies, streams: Streams
+    ) -> None:
+        self.id: str = core.id
+        self.cluster: str = core.cluster
+        self.keys = resources.keys
+        self._core = core
+        self._control = resources.control
+        self._wire = resources.wire
+        self._lease = lease
+        self._gate = gate
+        self._replies = replies
+        self._streams = streams
+        self._server: HostServer | None = None
+        self._loading = asyncio.Lock()
+        self._authority = ""
+        self._running = False
+        self._doubted_until = 0
+        self._untold: dict[bytes, None] = {}
+        self._telling: asyncio.TimerHandle | None = None
+        self._counts = dict.fromkeys(("direct_inputs", "direct_replies"), 0)
+        if isinstance(self._wire, Shares):
+            self._wire.share_port(self._serve)
+
+    async def _serve(self, connected: socket.socket, *, tls: bool) -> None:
+        async with self._loading:
+            if self._server is None:
+                routes = await in_thread(import_quickly, _ROUTES)
+                self._server = routes.AtHost(self, urlsplit(self._wire.address).hostname)
+        await self._server.serve(connected, tls=tls)
+
+    @property
+    def members(self) -> Sequence[Member]:
+        """See `Hosting`."""
+        topology = self._core.machine.topology
+        return () if topology is None else topology.members
+
+    async def hosts(self, *, plain: bool) -> Hosts:
+        """Who hosts what, for this participant's own calls."""
+        hosts = hosts_of(self.members, plain=plain)
+        if needs_authority(hosts) and not self._authority:
+            self._authority = (await in_thread(import_quickly, "protocol.host_certificates")).authority(self.keys)
+        return Hosts(cluster=self.cluster, hosts=hosts, authority=self._authority or None)
+
+    def has(self, agent: str) -> bool:
+        """See `Hosting`."""
+        core = self._core
+        running = self._running and core.lifetime.member.is_set() and not core.lifetime.ended.is_set()
+        if not running or core.clock.now() < self._doubted_until:
+            return False
+        topology = core.machine.topology
+        me = None if topology is None else topology.member(core.id)
+        return me is not None and (not agent or (core.machine.router.is_here(agent) and keeps(me, agent)))
+
+    async def _is_current(self) -> bool:
+        if not (current := await self._lease.confirm()):
+            self._doubted_until = self._core.clock.now() + _DOUBT_NS
+        return current
+
+    async def take(self, asked: Ingest) -> Ingested | None:
+        """See `Hosting`."""
+        if not (await self._is_current() and self.has(asked.agent)):
+            return Ingested(session=0, request=0, code=NOT_HERE)
+        self._counts["direct_inputs"] += 1
+        return await self._gate.take_asked(asked)
+
+    async def reply(self, what: ReadReply) -> dict[str, Any]:
+        """See `Hosting`."""
+        answer = await self._replies.read(Consult(session=0, request=0, what=what), what)
+        found: dict[str, Any] = json.loads(answer.body.decode())
+        if not await self._is_current():
+            return {"state": ELSEWHERE}
+        self._counts["direct_replies"] += "reply" in found
+        if "unsaved" in found:
+            self._untold[what.message] = None
+            if self._telling is None:
+                self._tell()
+        return found
+
+    async def events(self, listener: Listener, seconds: float) -> list[dict[str, Any]]:
+        """See `Hosting`. Items promise nothing, so they need no confirmation."""
+        loop = asyncio.get_running_loop()
+        end = loop.time() + seconds
+        while True:
+            left = max(0.0, end - loop.time())
+            events: list[dict[str, Any]] = json.loads(await self._streams.page(listener, min(left, _LOOK_SECONDS)))
+            if events or loop.time() >= end or not self.has(listener.agent):
+                return events
+
+    def _tell(self) -> None:
+        self._telling = None
+        unsaved, pause = self._replies.answered.unsaved, _TELL_SECONDS
+        some = list(islice(self._untold, _TOLD_AT_ONCE))
+        if not some or self._core.lifetime.closed:
+            return
+        calls = tuple((each, unsaved[each]) for each in some if each in unsaved)
+        if not calls or self._control.send(CallsAnswered(session=self._core.machine.session, calls=calls)):
+            for each in some:
+                del self._untold[each]
+        else:
+            pause = _TELL_AGAIN_SECONDS
+        self._telling = asyncio.get_running_loop().call_later(pause, self._tell)
+
+    def entered(self, effect: EnterTopology) -> None:
+        """See `Part`."""
+        self._running, self._doubted_until = True, 0
+
+    def halt(self) -> None:
+        """See `Part`."""
+        self._running = False
+
+    def statistics(self) -> dict[str, int]:
+        """See `Part`."""
+        return dict(self._counts)
+
+    async def close(self) -> None:
+        """See `Part`."""
+        if self._telling is not None:
+            self._telling.cancel()
+        if self._server is not None:
+            await self._server.close()

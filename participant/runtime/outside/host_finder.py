@@ -1,0 +1,127 @@
+"""Finds the way to an agent's host: fetches the list of hosts and probes them, beside the requests (`Directory`)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import logging
+import os
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+from participant.machine.directory import Directory
+from protocol.errors import Overloaded, Refused
+
+if TYPE_CHECKING:
+    import ssl
+    from collections.abc import Awaitable, Callable, Coroutine
+
+    from protocol.control.hosts import Host, Hosts
+
+log = logging.getLogger("cleancut.client")
+
+_FIRST_SECONDS: Final = 0.5
+"""Requests wait at most so long after the first list was asked for, and after the first probe of a host has left."""
+_LIST: Final = ""
+
+
+class HostFinder:
+    """Any event loop of any process may use it.
+
+    Args:
+        fetch: Returns the list, and whether it has come over plain loopback.
+        probe: Gets a host's URL and one of its agents. Both functions raise `Refused` if they fail.
+        advice: What people can do about hosts that are not reached; "": nothing needs doing about those without a port.
+    """
+
+    def __init__(
+        self,
+        fetch: Callable[[], Awaitable[tuple[Hosts, bool]]],
+        probe: Callable[[str, str], Awaitable[None]],
+        advice: str,
+    ) -> None:
+        self.directory = Directory()
+        self.tls: ssl.SSLContext | None = None
+        """Trusts the hosts' authority, and no other."""
+        self._fetch = fetch
+        self._probe = probe
+        self._advice = advice
+        self._authority = ""
+        self._said = self._list_failed = False
+        self._looks: dict[tuple[int, asyncio.AbstractEventLoop, str], tuple[asyncio.Task[None], float]] = {}
+        """By process, loop and URL: the task, and until when requests wait for it."""
+
+    async def url(self, agent: str) -> str:
+        """Where to send a request for this agent; "": to the coordinators."""
+        directory = self.directory
+        host = directory.host_of(agent)
+        if directory.wants_list(host, time.monotonic()):
+            self._begin(_LIST, lambda: self._get_list(agent))
+        if url := directory.url(host):
+            return url
+        if directory.hosts is None and not self._list_failed:
+            await self._wait(_LIST)
+        host = self._probe_host_of(agent)
+        if host is not None and host.url and directory.is_promising(host):
+            await self._wait(host.url)
+        return directory.url(host)
+
+    def _probe_host_of(self, agent: str) -> Host | None:
+        host = self.directory.host_of(agent)
+        if host is not None and host.url is None and self._advice and not host.address.startswith("memory"):
+            self._say(f"{host.participant} has no port, since it is reached through a broker")
+        if host is not None and host.url and self.directory.wants_probe(host, time.monotonic()):
+            url = host.url
+            self._begin(url, lambda: self._try(host.participant, url, agent))
+        return host
+
+    def _begin(self, url: str, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        key = os.getpid(), asyncio.get_running_loop(), url
+        if key not in self._looks:
+            task = asyncio.create_task(work(), name="look for an agent's host", context=contextvars.Context())
+            self._looks[key] = task, time.monotonic() + _FIRST_SECONDS
+            task.add_done_callback(lambda _: self._looks.pop(key, None))
+
+    async def _wait(self, url: str) -> None:
+        task, until = self._looks.get((os.getpid(), asyncio.get_running_loop(), url), (None, 0))
+        if task is not None and (left := until - time.monotonic()) > 0:
+            await asyncio.wait({task}, timeout=left)
+
+    async def _get_list(self, agent: str) -> None:
+        try:
+            hosts, plain = await self._fetch()
+        except (Refused, Overloaded):
+            self._list_failed = True  # the request itself says what is wrong with the coordinators
+            return
+        if hosts.authority and hosts.authority != self._authority:
+            import ssl
+
+            self._authority, self.tls = hosts.authority, ssl.create_default_context(cadata=hosts.authority)
+        self.directory.listed(hosts, plain=plain)
+        self._probe_host_of(agent)
+
+    async def _try(self, participant: str, url: str, agent: str) -> None:
+        try:
+            await self._probe(url, agent)
+        except (Refused, Overloaded) as error:
+            if self.directory.failed(url, time.monotonic(), probe=True):
+                self._say(f"{participant} is not reached ({error})")
+        else:
+            self.directory.reached(url)
+
+    def _say(self, why: str) -> None:
+        if not self._said:
+            self._said = True
+            log.warning(
+                "%s. Requests for its agents go through the coordinators, so they take longer and wait out elections%s",
+                why,
+                self._advice,
+            )
+
+    async def close(self) -> None:
+        """End the tasks of this event loop."""
+        here = os.getpid(), asyncio.get_running_loop()
+        if tasks := [task for key, (task, _) in list(self._looks.items()) if key[:2] == here]:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)

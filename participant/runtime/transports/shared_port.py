@@ -1,0 +1,115 @@
+"""Lets peers and clients use one port. The first bytes of a connection tell who has opened it.
+
+These bytes stay unread, since TLS can only begin on a socket that still has them. An event loop gives no way to look without
+reading. So the socket is taken from it at once, and given back when it is known for whom.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import socket
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, Protocol, cast, runtime_checkable
+
+from protocol.control.hosts import HTTP_IDLE_SECONDS
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from participant.runtime.base.tasks import TaskSet
+
+_TLS: Final = b"\x16"
+_REQUEST: Final = re.compile(rb"[A-Z]{3,7} /v1/")
+_TOO_SHORT: Final = re.compile(rb"[A-Z]{1,7}( (/(v1?)?)?)?")
+_PAUSE_SECONDS: Final = 0.02
+
+
+class ServeRequests(Protocol):
+    """See `protocol.control.hosts.HostServer.serve`."""
+
+    async def __call__(self, connected: socket.socket, *, tls: bool) -> None:
+        """Take over a client's connection."""
+        ...
+
+
+@runtime_checkable
+class Shares(Protocol):
+    """A transport that has a port."""
+
+    def share_port(self, serve: ServeRequests) -> None:
+        """Give the connections of clients to this function."""
+        ...
+
+
+class SharedPort:
+    """Sorts the connections of one port.
+
+    Args:
+        tasks: Of the transport.
+        peer: Makes the protocol for a connection that is no client's.
+        requests: Gets those of clients.
+    """
+
+    def __init__(self, tasks: TaskSet, *, peer: Callable[[], asyncio.BaseProtocol], requests: ServeRequests) -> None:
+        self._tasks = tasks
+        self._peer = peer
+        self._requests = requests
+        self._closed = False
+        self.unsorted: set[socket.socket] = set()
+
+    def protocol(self) -> asyncio.BaseProtocol:
+        """For a connection that was just accepted."""
+        return _Accepted(self._accepted)
+
+    def close(self) -> None:
+        """End the connections that nobody has yet. Call this when the tasks have ended."""
+        self._closed = True
+        while self.unsorted:
+            self.unsorted.pop().close()
+
+    def _accepted(self, transport: asyncio.Transport) -> None:
+        with suppress(OSError):  # no more files can be opened
+            if not self._closed:
+                self.unsorted.add(connected := transport.get_extra_info("socket").dup())
+                self._tasks.spawn(self._sort(connected), name="new connection")
+        transport.abort()
+
+    async def _sort(self, connected: socket.socket) -> None:
+        try:
+            async with asyncio.timeout(HTTP_IDLE_SECONDS / 3):
+                first = await _first_bytes(connected)
+            if first.startswith(_TLS) or _REQUEST.match(first):
+                await self._requests(connected, tls=first.startswith(_TLS))
+            elif first:
+                await asyncio.get_running_loop().connect_accepted_socket(self._peer, connected)
+            else:
+                connected.close()  # coordinators connect without a word, to see whether this process lives
+        except BaseException as error:
+            connected.close()
+            if not isinstance(error, OSError):
+                raise
+        finally:
+            self.unsorted.discard(connected)
+
+
+class _Accepted(asyncio.Protocol):
+    def __init__(self, accepted: Callable[[asyncio.Transport], None]) -> None:
+        self._accepted = accepted
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._accepted(cast("asyncio.Transport", transport))
+
+
+async def _first_bytes(connected: socket.socket) -> bytes:
+    """Enough of them to tell; none if the other end has hung up."""
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    connected.setblocking(False)  # noqa: FBT003 (the shape of the standard library)
+    loop.add_reader(connected.fileno(), readable.set)
+    try:
+        await readable.wait()
+    finally:
+        loop.remove_reader(connected.fileno())
+    while _TOO_SHORT.fullmatch(first := connected.recv(16, socket.MSG_PEEK)):  # noqa: ASYNC110 - unread bytes keep it readable
+        await asyncio.sleep(_PAUSE_SECONDS)
+    return first

@@ -1,0 +1,142 @@
+"""Who hosts which agent, as those are told who go straight to a host; and what a host's API needs of its participant. Pure.
+
+A host answers requests for its own agents on the port where its peers connect. It speaks plain HTTP only on loopback, and
+TLS everywhere (`protocol.host_certificates`).
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, Protocol
+from urllib.parse import urlsplit
+
+import msgspec
+
+from protocol.shards import NO_SHARDS, Shards
+from protocol.system.failpoints import is_loopback
+
+if TYPE_CHECKING:
+    import socket  # noqa: TID251 - only its name
+    from collections.abc import Iterable, Sequence
+
+    from protocol.control.messages import Ingest, Ingested
+    from protocol.control.operator_requests import Listener, ReadReply
+    from protocol.keys import ClusterKeys
+    from protocol.members import Member
+
+HOST_HEADER: Final = "Cleancut-Host"
+"""On every answer of a host: its id."""
+CLUSTER_HEADER: Final = "Cleancut-Cluster"
+"""On a request: the cluster that is meant. A fork may have the same secret and agents, and later the same port."""
+NOT_HERE: Final = "not-here"
+
+HOST_CONNECTIONS_MAX: Final = 4_096
+"""Connections of clients at one participant, and at most a third of its open files. Three quarters may wait for replies."""
+HTTP_IDLE_SECONDS: Final = 30.0
+"""A connection must bring a complete request within this time. Otherwise slow clients could take all connections."""
+HTTP_HANDSHAKE_SECONDS: Final = 5.0
+"""From a connection to the end of its TLS handshake."""
+
+
+class Host(msgspec.Struct, frozen=True, kw_only=True):
+    """A participant with agents."""
+
+    participant: str
+    """Its id."""
+    url: str | None
+    """Where it answers requests for its agents. None: it has no port, so only the coordinators pass requests on to it."""
+    address: str
+    """Where other participants reach it."""
+    agents: tuple[str, ...] = ()
+    """Those that it hosts by name. With ``agent`` in the query: only that one."""
+    shards: Shards = NO_SHARDS
+    """Those of its agents on demand. With ``agent`` in the query: none."""
+
+
+class Hosts(msgspec.Struct, frozen=True, kw_only=True):
+    """Who hosts which agent."""
+
+    cluster: str
+    """Its name."""
+    hosts: tuple[Host, ...]
+    """Without those that are lost or leaving."""
+    authority: str | None = None
+    """The certificate that has signed those of the hosts, as PEM. None: no ``url`` begins with ``https``."""
+
+
+def is_plain_loopback(url: str) -> bool:
+    """Whether requests to this address stay on this machine, without TLS."""
+    parts = urlsplit(url)
+    return parts.scheme in {"http", "ws"} and is_loopback(parts.hostname or "")
+
+
+def keeps(member: Member, agent: str) -> bool:
+    """Whether a member that has this agent is not about to hand it over."""
+    return not member.leaving and agent not in member.releasing
+
+
+def hosts_of(members: Iterable[Member], *, plain: bool, agent: str = "") -> tuple[Host, ...]:
+    """The members that take input now.
+
+    Args:
+        members: Of a topology.
+        plain: Whoever asks has come over loopback without TLS. For all others ``127.0.0.1`` may be another machine, and
+            their token must not go to whatever listens there.
+        agent: Only its host.
+    """
+    found = []
+    for member in members:
+        if member.leaving or not (member.agents or member.shards):
+            continue
+        if agent and not (member.holds(agent) and keeps(member, agent)):
+            continue
+        scheme = "http" if plain and is_plain_loopback(member.address) else "https"
+        url = scheme + member.address[2:] if member.address.startswith("ws://") else None
+        agents, shards = ((agent,), NO_SHARDS) if agent else (member.agents, member.shards - member.releasing)
+        found.append(Host(participant=member.id, url=url, address=member.address, agents=agents, shards=shards))
+    return tuple(found)
+
+
+def needs_authority(hosts: Iterable[Host]) -> bool:
+    """Whether one of them is reached with TLS."""
+    return any(each.url and each.url.startswith("https:") for each in hosts)
+
+
+class Hosting(Protocol):
+    """A participant, as the routes that it serves see it."""
+
+    id: str
+    cluster: str
+    keys: ClusterKeys
+
+    @property
+    def members(self) -> Sequence[Member]:
+        """Of its topology."""
+        ...
+
+    def has(self, agent: str) -> bool:
+        """Whether it answers for this agent now. "": for any."""
+        ...
+
+    async def take(self, asked: Ingest) -> Ingested | None:
+        """Take an input, or refuse it. None: nobody knows whether it was taken."""
+        ...
+
+    async def reply(self, what: ReadReply) -> dict[str, Any]:
+        """How a call stands, as a coordinator would be told."""
+        ...
+
+    async def events(self, listener: Listener, seconds: float) -> list[dict[str, Any]]:
+        """The next events of a stream."""
+        ...
+
+
+class HostServer(Protocol):
+    """Serves the routes of one `Hosting`."""
+
+    async def serve(self, connected: socket.socket, *, tls: bool) -> None:
+        """Take over a connection of which nothing has been read."""
+        ...
+
+    async def close(self) -> None:
+        """End all connections."""
+        ...
