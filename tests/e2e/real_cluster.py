@@ -55,7 +55,7 @@ class RealCluster(LocalCluster):
     store_folder: Path | None = None
     takes: bool = False
     """Participants take the agents of those that stay away."""
-    calm: bool = False
+    busy: bool = False
     alone: list[children.Child] = field(default_factory=list)
     """Participants that nobody waited for."""
     started_alone: int = 0
@@ -120,7 +120,7 @@ class RealCluster(LocalCluster):
                 advertise=advertise,
                 local=str(self.folder / "local"),
                 takes=self.takes,
-                calm=self.calm,
+                calm=not self.busy,
                 durability=policy.get("durability", "epoch"),
             )
         await asyncio.gather(*(self.join(name) for name in self.specs))
@@ -295,7 +295,7 @@ async def real_cluster(
     variables: dict[str, str] | None = None,
     store: Path | None = None,
     takes: bool = False,
-    calm: bool = False,
+    busy: bool = False,
 ) -> AsyncIterator[RealCluster]:
     """A cluster that works.
 
@@ -311,7 +311,7 @@ async def real_cluster(
         variables: For every process.
         store: The store's folder, if not in `folder`.
         takes: Participants take the agents of those that stay away.
-        calm: Less money moves. For tests of coordinators that wait long: the usual traffic takes almost half a core.
+        busy: Five times as much money moves, as in the demo. For tests of what is in flight: it takes almost half a core.
     """
     cluster = RealCluster(
         folder,
@@ -319,7 +319,7 @@ async def real_cluster(
         store_folder=store,
         variables=dict(variables or {}),
         takes=takes,
-        calm=calm,
+        busy=busy,
     )
     if lease_ms:
         cluster.variables["CLEANCUT_LEASE_MS"] = str(lease_ms)

@@ -50,7 +50,7 @@ async def test_clock_that_jumps_an_hour_back_and_forth_during_epochs_changes_no_
     folder.mkdir()
     clock = tmp_path / "clock"
     variables = faked(clock)
-    async with real_cluster(folder, participants=2, lease_ms=20_000, variables=variables, calm=True) as cluster:
+    async with real_cluster(folder, participants=2, lease_ms=20_000, variables=variables) as cluster:
         records = [await cluster.commit_one()]
         for offset in (-3600, +3600, 0):
             held = cluster.participants["bank-1"]
@@ -85,9 +85,7 @@ async def test_a_durable_timer_keeps_its_time_when_the_clocks_are_set_by_an_hour
     clock = tmp_path / "clock"
     policy = {"recovery": "auto", "durability": durability}
     odd = {"bank-2": [("alarm", "one")]}
-    async with real_cluster(
-        folder, participants=2, policy=policy, odd=odd, variables=faked(clock), calm=True
-    ) as cluster:
+    async with real_cluster(folder, participants=2, policy=policy, odd=odd, variables=faked(clock)) as cluster:
         left, since = await _left(cluster), time.monotonic()
         assert 0 < left <= ALARM_SECONDS
         clock.write_text(f"{offset:+}\n")
@@ -123,7 +121,7 @@ async def _believes(cluster, offset):
 
 async def test_two_triggers_at_one_instant_never_share_a_number(tmp_path):
     """Numbers come from the log, not from a clock: one trigger starts an epoch, the other is refused or gets the next number."""
-    async with real_cluster(tmp_path, participants=1, calm=True) as cluster:
+    async with real_cluster(tmp_path, participants=1) as cluster:
         await cluster.commit_one()
         started = []
         for _ in range(5):

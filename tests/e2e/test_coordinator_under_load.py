@@ -36,7 +36,7 @@ async def _sessions(cluster):
 async def test_idle_connections_to_the_http_port_do_not_stop_epochs(tmp_path):
     """They are silent, prove nothing and cost nothing to open; and a process starts with 1,024 open files at most."""
     with _few_files(1024):
-        opened = real_cluster(tmp_path, participants=2, calm=True)
+        opened = real_cluster(tmp_path, participants=2)
         cluster = await opened.__aenter__()
     try:
         await cluster.commit_one()
@@ -55,7 +55,7 @@ async def test_idle_connections_to_the_http_port_do_not_stop_epochs(tmp_path):
 
 
 async def test_a_flood_of_triggers_starts_one_epoch_after_the_other_and_loses_no_participant(tmp_path):
-    async with real_cluster(tmp_path, participants=2, calm=True) as cluster:
+    async with real_cluster(tmp_path, participants=2) as cluster:
         before = await _sessions(cluster)
         await cluster.call("PUT", "/v1/policy", {"kind": "periodic", "interval_ms": 500, "keep_all": True})
         answers = {"started": 0, "refused": 0}
@@ -89,7 +89,7 @@ async def _nothing_open(cluster):
 
 async def test_leader_that_sleeps_longer_than_all_leases_costs_nobody_its_session(tmp_path):
     """Participants go over to the next leader within their leases; the sleeper wakes up with old clocks and fences nobody."""
-    async with real_cluster(tmp_path, coordinators=3, participants=3, calm=True) as cluster:
+    async with real_cluster(tmp_path, coordinators=3, participants=3) as cluster:
         await cluster.commit_one()
         before = await _sessions(cluster)
         sleeper = await cluster.leader()
@@ -115,7 +115,7 @@ async def test_leader_that_sleeps_longer_than_all_leases_costs_nobody_its_sessio
 
 async def test_only_coordinator_that_sleeps_longer_than_all_leases_costs_nobody_its_session(tmp_path):
     """Nobody takes over: on waking, its timers are due before it has read what lies in its sockets."""
-    async with real_cluster(tmp_path, participants=2, calm=True) as cluster:
+    async with real_cluster(tmp_path, participants=2) as cluster:
         await cluster.commit_one()
         before = await _sessions(cluster)
         [only] = cluster.coordinators

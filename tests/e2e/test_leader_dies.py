@@ -32,7 +32,7 @@ async def cluster(tmp_path_factory):
     """Three coordinators and three participants for all steps of this file."""
     folder = tmp_path_factory.mktemp("leaders")
     points = dict.fromkeys([*STEPS, "start.before_propose", "abort.applied"], "exit")
-    async with real_cluster(folder, coordinators=3, points=points, policy={"deadline_ms": 20_000}, calm=True) as made:
+    async with real_cluster(folder, coordinators=3, points=points, policy={"deadline_ms": 20_000}) as made:
         await made.commit_one()
         yield made
 

@@ -21,7 +21,7 @@ async def test_leader_that_sleeps_after_all_reports_wakes_up_deposed(tmp_path):
     epoch all the same, and no read that it answers as a leader.
     """
     points = {"cut.before_assemble": "sleep:1500", "manifest.before_put": "sleep:1500"}
-    async with real_cluster(tmp_path, coordinators=3, participants=2, points=points, calm=True) as cluster:
+    async with real_cluster(tmp_path, coordinators=3, participants=2, points=points) as cluster:
         for point, state in (("cut.before_assemble", "started"), ("manifest.before_put", "sealed")):
             await cluster.commit_one()
             sleeper = await cluster.leader()
@@ -79,7 +79,7 @@ async def _never_answers_as_leader(cluster, sleeper, newest):
 async def test_coordinator_that_dies_at_a_step_of_its_journal_comes_back_with_all_that_was_acknowledged(tmp_path):
     """One coordinator, so that nobody else knows: what was committed before the crash is what it starts with (I34)."""
     points = ["journal.before_sync", "journal.after_sync", "journal.before_vote_sync"]
-    async with real_cluster(tmp_path, participants=1, points=dict.fromkeys(points, "exit"), calm=True) as cluster:
+    async with real_cluster(tmp_path, participants=1, points=dict.fromkeys(points, "exit")) as cluster:
         [only] = cluster.coordinators
         committed = await cluster.commit_one()
         for point in points:

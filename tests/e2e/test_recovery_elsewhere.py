@@ -22,7 +22,7 @@ AUTO = {"recovery": "auto", "takeover_after_ms": 0, "max_rollbacks": 0}
 
 async def test_what_was_taken_on_six_hosts_is_restored_on_two_and_then_on_twelve(tmp_path):
     """In-flight messages come once, in order per original channel: every sum holds, and every cut verifies offline."""
-    async with real_cluster(tmp_path, participants=6, policy=AUTO, takes=True) as cluster:
+    async with real_cluster(tmp_path, participants=6, policy=AUTO, takes=True, busy=True) as cluster:
         record = await cluster.commit_one()
         while not record["in_flight"]:
             record = await cluster.commit_one()

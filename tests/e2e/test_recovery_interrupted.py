@@ -139,7 +139,7 @@ async def test_participant_and_leader_that_are_killed_in_the_same_restore(tmp_pa
 async def test_crash_loop_ends_as_recovery_stopped_which_the_command_shows_and_resumes(tmp_path):
     """One participant dies of every restore. After three rollbacks in a row nobody tries again by himself."""
     policy = {**AUTO, "max_rollbacks": 3, "rollback_window_ms": 600_000}
-    async with real_cluster(tmp_path, policy=policy, lease_ms=LEASE_MS, calm=True) as cluster:
+    async with real_cluster(tmp_path, policy=policy, lease_ms=LEASE_MS) as cluster:
         epoch = (await cluster.commit_one())["epoch"]
         await kill(cluster, VICTIM)
         sound = dict(cluster.variables)

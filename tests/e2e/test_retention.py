@@ -110,7 +110,7 @@ def test_a_full_disk_is_freed_although_the_ledger_lies_on_it(start, cleancut, tm
 
 async def test_the_next_leader_finishes_a_collection_and_the_one_that_slept_does_no_harm(tmp_path):
     points = {"retire.applied": "exit", "collector.before_delete": "sleep:1500"}
-    async with real.real_cluster(tmp_path, coordinators=3, participants=2, points=points, calm=True) as cluster:
+    async with real.real_cluster(tmp_path, coordinators=3, participants=2, points=points) as cluster:
         store, everybody = cluster.open_store(), cluster.coordinators
 
         async def keep(count):
@@ -151,8 +151,6 @@ async def test_the_next_leader_finishes_a_collection_and_the_one_that_slept_does
 
 
 async def test_a_new_cluster_begins_with_the_rules_in_its_configuration(tmp_path):
-    async with real.real_cluster(
-        tmp_path, participants=1, policy={"keep_last": 5, "keep_within_ms": "2h"}, calm=True
-    ) as cluster:
+    async with real.real_cluster(tmp_path, participants=1, policy={"keep_last": 5, "keep_within_ms": "2h"}) as cluster:
         shown = await cluster.call("GET", "/v1/policy")
         assert (shown["keep_last"], shown["keep_within_ms"], shown["keep_daily"]) == (5, 7_200_000, 7)

@@ -27,7 +27,7 @@ POINTS = {
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory):
     folder = tmp_path_factory.mktemp("sealed")
-    async with real_cluster(folder, coordinators=3, points=POINTS, policy={"deadline_ms": 20_000}, calm=True) as made:
+    async with real_cluster(folder, coordinators=3, points=POINTS, policy={"deadline_ms": 20_000}) as made:
         await made.commit_one()
         yield made
 

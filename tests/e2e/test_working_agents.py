@@ -24,7 +24,7 @@ ODD = {
 async def cluster(tmp_path_factory):
     """One coordinator and three participants under traffic for all of this file."""
     folder = tmp_path_factory.mktemp("working")
-    async with real_cluster(folder, odd=ODD, points={"pack.before_put": "sleep:2000"}) as made:
+    async with real_cluster(folder, odd=ODD, points={"pack.before_put": "sleep:2000"}, busy=True) as made:
         yield made
 
 

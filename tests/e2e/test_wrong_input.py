@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.timeout(120), pytest.mark.asyncio(loop_scope="module")
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory):
     """Two participants at work, for all of this file."""
-    async with real_cluster(tmp_path_factory.mktemp("wrong"), participants=2, calm=True) as made:
+    async with real_cluster(tmp_path_factory.mktemp("wrong"), participants=2) as made:
         yield made
 
 

@@ -11,7 +11,7 @@ async def test_a_cluster_loses_a_participant_and_its_leader_but_no_money(tmp_pat
     # With this much patience a crowded machine aborts no epoch and fences nobody. A kill is noticed at once all the same.
     policy = {"recovery": "auto", "deadline_ms": 60_000}
     patient = {"CLEANCUT_LEASE_MS": "30000", "CLEANCUT_TIMING": "slow"}
-    async with real_cluster(tmp_path, coordinators=3, policy=policy, variables=patient) as cluster:
+    async with real_cluster(tmp_path, coordinators=3, policy=policy, variables=patient, busy=True) as cluster:
         before = await cluster.commit_one()
 
         victim = cluster.participants["bank-2"]
