@@ -6,9 +6,12 @@ methods block; asyncio drivers call them in a thread.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from enum import Enum
-from typing import Protocol, runtime_checkable
+from typing import Protocol, TypeVar, runtime_checkable
+
+_Item = TypeVar("_Item")
+_Result = TypeVar("_Result")
 
 
 class PutResult(Enum):
@@ -62,6 +65,40 @@ class ObjectStore(Protocol):
     def delete(self, key: str) -> None:
         """Remove an object; a missing one is fine."""
         ...
+
+
+class Distant(Protocol):
+    """The attribute ``distant`` of a store at which each request costs a round trip.
+
+    Other stores are read one request after the other: a local folder gains nothing from threads, and a simulation must have none.
+    """
+
+    def side_by_side(self, work: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:
+        """The results, in the order of the items. After an error no further item is begun, and that of the earliest is raised."""
+        ...
+
+    def index(self, pack: str) -> tuple[int, bytes] | None:
+        """A pack's size, and its bytes from the index on, if they are remembered. The pack may have been repacked since."""
+        ...
+
+    def remember(self, pack: str, size: int, end: bytes) -> None:
+        """Keep that for a while."""
+        ...
+
+    def forget(self, pack: str) -> None:
+        """What is remembered of this pack may be wrong."""
+        ...
+
+
+def distant(store: ObjectStore) -> Distant | None:
+    """See `Distant`."""
+    return getattr(store, "distant", None)
+
+
+def side_by_side(store: ObjectStore, work: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:
+    """Do work that reads this store for each item: all at once if the store is distant."""
+    far = distant(store)
+    return list(map(work, items)) if far is None else far.side_by_side(work, items)
 
 
 class FrameSink(Protocol):

@@ -3,15 +3,14 @@
 import threading
 from contextlib import contextmanager
 
-from protocol.limits import BUCKET_READS_MAX
 from protocol.storage import MemoryStore
+from protocol.storage.distant import DistantReads
 
 
 class DistantStore(MemoryStore):
-    reads_at_once = BUCKET_READS_MAX
-
     def __init__(self):
         super().__init__("test")
+        self.distant = DistantReads()
 
     @contextmanager
     def round_trips(self, *sizes):

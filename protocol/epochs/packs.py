@@ -45,8 +45,7 @@ from protocol.epochs.digests import DIGEST_PREFIX, check_digest, digest, pack_ke
 from protocol.errors import LimitExceeded, ObjectCorrupt, ObjectTooLarge, StoreError
 from protocol.ids import Digest
 from protocol.limits import CHUNK_BYTES_MAX, DECOMPRESSED_BYTES_MAX, KIB, MIB, PACK_TARGET_BYTES
-from protocol.storage.pack_indexes import PackIndexes
-from protocol.storage.side_by_side import reads_at_once, side_by_side
+from protocol.ports import distant, side_by_side
 
 if sys.version_info < (3, 14):
     from backports import zstd
@@ -103,7 +102,6 @@ _WINDOW_LOG_MAX: Final = 23
 """8 MiB: no honest frame needs a larger window."""
 _SMALL_BYTES: Final = 64
 """Shorter chunks are stored: zstd's own frame would eat the gain."""
-_indexes: Final = PackIndexes()
 
 
 class PackEntry(NamedTuple):
@@ -277,8 +275,8 @@ class StoreSource:
 
 def remember_index(store: ObjectStore, name: str, data: bytes) -> None:
     """This whole pack is in the store. `ChunkReader.expect` then needs no request for its index."""
-    if len(data) > READ_AHEAD_BYTES and reads_at_once(store) > 1:
-        _indexes.add(name, len(data), data[_FOOTER.unpack(data[-_FOOTER.size :])[1] :])
+    if len(data) > READ_AHEAD_BYTES and (far := distant(store)):
+        far.remember(name, len(data), data[_FOOTER.unpack(data[-_FOOTER.size :])[1] :])
 
 
 class PackReader:
@@ -325,7 +323,7 @@ class PackReader:
             size = store.size(key)
         else:
             return cls(source)
-        if size > READ_AHEAD_BYTES and reads_at_once(store) > 1:
+        if size > READ_AHEAD_BYTES and distant(store):
             with suppress(ObjectCorrupt):
                 end = store.get_range(key, size - READ_AHEAD_BYTES, READ_AHEAD_BYTES)
                 return cls(StoreSource(store, pack, size, end))
@@ -529,7 +527,7 @@ class ChunkReader:
 
     def expect(self, refs: Iterable[ChunkRef]) -> ChunkReader:
         """These chunks are read next, in about this order. A distant store is then asked for many of them side by side."""
-        if reads_at_once(self._store) > 1:
+        if distant(self._store):
             self._fetched = {}
             self._expected = OrderedDict(((ref.pack, ref.digest), ref.bytes) for ref in refs)
         return self
@@ -586,13 +584,14 @@ class ChunkReader:
 
     def _fetch_pack(self, wanted: dict[str, list[str]], pack: str) -> PackReader | None:
         """Runs beside that of other packs. Returns the pack's reader if it has worked."""
-        store, reader = self._store, self._readers.get(pack)
+        store, reader, far = self._store, self._readers.get(pack), distant(self._store)
+        assert far is not None, "nothing is expected of another store"
         try:
             if reader is None:
-                known = _indexes.get(pack)
+                known = far.index(pack)
                 reader = PackReader(StoreSource(store, pack, *known)) if known else PackReader.open(store, pack)
                 if not known and (end := reader.large_end()):
-                    _indexes.add(pack, *end)
+                    far.remember(pack, *end)
             spans = reader.spans(wanted[pack])
             for chunks in side_by_side(store, reader.read_span, spans):
                 self._fetched.update({(pack, name): data for name, data in chunks.items()})
@@ -604,7 +603,7 @@ class ChunkReader:
             self._fetched.update({(pack, name): error for name in wanted[pack]})
             return reader
         # The index may be out of date, or a chunk damaged. To read the chunks one by one tells which.
-        _indexes.forget(pack)
+        far.forget(pack)
         return None
 
     def _chunk(self, ref: ChunkRef) -> bytes:

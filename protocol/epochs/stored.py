@@ -16,7 +16,7 @@ from protocol.epochs.digests import manifest_key, snapshot_key
 from protocol.epochs.outlines import decode_rows
 from protocol.errors import ObjectCorrupt, printable
 from protocol.limits import MANIFEST_BYTES_MAX, SNAPSHOT_OBJECT_BYTES_MAX
-from protocol.storage.side_by_side import side_by_side
+from protocol.ports import side_by_side
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -15,8 +15,8 @@ from protocol.epochs.packs import PACK_BYTES_MAX, ChunkReader, is_pack, remember
 from protocol.epochs.stored import StoredEpoch, read_objects, read_outline
 from protocol.errors import ObjectCorrupt, ObjectMissing
 from protocol.limits import SLEEPERS_FALLBACK_NS_MAX
+from protocol.ports import distant, side_by_side
 from protocol.shards import Shards
-from protocol.storage.side_by_side import reads_at_once, side_by_side
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator
@@ -69,7 +69,7 @@ def find_damage(
         if pack in unread:
             del unread[pack]
             group.append(pack)
-        if unread and len(group) < min(_PACKS_AT_ONCE, reads_at_once(store)):
+        if unread and distant(store) and len(group) < _PACKS_AT_ONCE:
             continue
         whole = side_by_side(store, partial(_is_whole, store), group)
         suspects.update(each for each, is_whole in zip(group, whole, strict=True) if not is_whole)

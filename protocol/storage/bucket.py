@@ -15,9 +15,10 @@ from typing import Final, TypeVar
 
 from protocol.errors import ObjectConflict, ObjectCorrupt, ObjectMissing, ObjectTooLarge
 from protocol.ids import ClusterName
-from protocol.limits import BUCKET_READS_MAX, MIB
+from protocol.limits import MIB
 from protocol.ports import PutResult
 from protocol.storage.bucket_client import BucketClient, Client, RequestFailed
+from protocol.storage.distant import DistantReads
 from protocol.storage.names import SEGMENT, check_key, check_prefix
 
 T = TypeVar("T")
@@ -28,12 +29,10 @@ _PAGE_KEYS: Final = 1000
 class BucketStore:
     """Objects of one cluster below ``<prefix>/<cluster>/``, laid out as in a folder. Thread safe."""
 
-    reads_at_once = BUCKET_READS_MAX
-    """See `protocol.storage.side_by_side`."""
-
     def __init__(self, client: BucketClient, cluster: ClusterName) -> None:
         self._client = client
         self._cluster = cluster
+        self.distant = DistantReads()
 
     @property
     def url(self) -> str:

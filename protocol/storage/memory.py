@@ -29,10 +29,7 @@ class MemoryStore:
     Attributes:
         operations: The last operations with their keys, oldest first.
         before_operation: Called with operation and key before each one, outside the lock: a place for delays and faults.
-        reads_at_once: Raise it to have the store read as a bucket is (`protocol.storage.side_by_side`).
     """
-
-    reads_at_once = 1
 
     def __init__(self, cluster: ClusterName, *, name: str = "") -> None:
         self._url = f"memory:{name}"

@@ -9,8 +9,8 @@ from protocol.epochs.digests import pack_key
 from protocol.epochs.manifest import ChunkRef
 from protocol.epochs.packs import ChunkReader, PackBuilder, remember_index, repack
 from protocol.errors import ObjectCorrupt, ObjectMissing, StoreError
-from protocol.storage import pack_indexes
-from protocol.storage.side_by_side import side_by_side
+from protocol.ports import side_by_side
+from protocol.storage import distant
 from tests.distant_store import DistantStore
 
 
@@ -59,7 +59,7 @@ def test_much_state_is_read_a_part_at_a_time(monkeypatch):
 
 
 def test_only_the_newest_indexes_are_remembered(monkeypatch):
-    monkeypatch.setattr(pack_indexes, "INDEXES_BYTES_MAX", 6000)
+    monkeypatch.setattr(distant, "INDEXES_BYTES_MAX", 6000)
     store = DistantStore()
     old, middle, new = every = [stored(store, 30) for _ in range(3)]
     for data, refs, _ in every:

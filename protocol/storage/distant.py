@@ -1,0 +1,93 @@
+"""How a bucket is read with few round trips: requests go side by side, and the indexes of large packs are remembered."""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from protocol.limits import BUCKET_READS_MAX, KIB, MIB, READ_THREADS_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+_Item = TypeVar("_Item")
+_Result = TypeVar("_Result")
+
+INDEXES_BYTES_MAX: Final = 16 * MIB
+"""The indexes of 340,000 chunks."""
+
+
+class DistantReads:
+    """A `protocol.ports.Distant`. Thread safe."""
+
+    def __init__(self) -> None:
+        self._spare_threads = threading.Semaphore(READ_THREADS_MAX)
+        self._indexes: dict[str, tuple[int, bytes]] = {}
+        """The one that was used last comes last."""
+        self._bytes = 0
+        self._lock = threading.RLock()
+
+    def side_by_side(self, work: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:
+        """See `Distant`. The caller's thread works, too. So `work` may call this again, and nobody waits for a free thread."""
+        waiting = deque(enumerate(items))
+        results: dict[int, _Result] = {}
+        errors: dict[int, Exception] = {}
+
+        def take_items() -> None:
+            while not errors:
+                try:
+                    number, item = waiting.popleft()
+                except IndexError:
+                    return
+                try:
+                    results[number] = work(item)
+                except Exception as error:  # noqa: BLE001 - it is raised in the caller's thread
+                    errors[number] = error
+
+        def help_out() -> None:
+            try:
+                take_items()
+            finally:
+                self._spare_threads.release()
+
+        count, helpers = len(waiting), []
+        for _ in range(min(count, BUCKET_READS_MAX) - 1):
+            if not waiting or not self._spare_threads.acquire(blocking=False):
+                break
+            helper = threading.Thread(target=help_out, name="store-read", daemon=True)  # a store may hang for ever
+            try:
+                helper.start()
+            except RuntimeError:  # the system gives no more threads
+                self._spare_threads.release()
+                break
+            helpers.append(helper)
+        take_items()
+        for helper in helpers:
+            helper.join()
+        if errors:
+            raise errors[min(errors)]
+        return [results[number] for number in range(count)]
+
+    def index(self, pack: str) -> tuple[int, bytes] | None:
+        """See `Distant`."""
+        with self._lock:
+            if pack in self._indexes:
+                self._indexes[pack] = self._indexes.pop(pack)
+            return self._indexes.get(pack)
+
+    def remember(self, pack: str, size: int, end: bytes) -> None:
+        """See `Distant`. The indexes that were not used for the longest time make room."""
+        with self._lock:
+            self.forget(pack)
+            if len(end) + KIB <= INDEXES_BYTES_MAX:
+                self._indexes[pack] = size, end
+                self._bytes += len(end) + KIB
+            while self._bytes > INDEXES_BYTES_MAX:
+                self.forget(next(iter(self._indexes)))
+
+    def forget(self, pack: str) -> None:
+        """See `Distant`."""
+        with self._lock:
+            known = self._indexes.pop(pack, None)
+            self._bytes -= len(known[1]) + KIB if known else 0
