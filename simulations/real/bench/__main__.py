@@ -20,7 +20,10 @@ def main() -> int:
     """Entry point."""
     name, settings, file = sys.argv[1:]
     logging.basicConfig(level=logging.ERROR, format="%(levelname)s %(name)s %(message)s")
-    rows = asyncio.run(run_benchmark(name, msgspec.json.decode(settings, type=Settings)))
+    try:
+        rows = asyncio.run(run_benchmark(name, msgspec.json.decode(settings, type=Settings)))
+    except KeyboardInterrupt:  # the command has got it, too, and says so
+        return 130
     Path(file).write_bytes(msgspec.json.encode(rows))
     return 0
 

@@ -176,8 +176,10 @@ def _tell(name: str, rows: list[Row], took: float) -> None:
 
     click.echo(f"\n{name}: {title_of(name).partition(': ')[2] or title_of(name)} ({took:.0f} s)")
     for row in rows:
+        ratios = [row.low, row.ratio, row.high]
+        figure = table.spread(ratios, row.unit) if row.metric == row.unit else f"{row.metric} = {table.spread(ratios)}"
         bar = "" if row.bar is None else f"; {table.bar_of(row)}"
-        click.echo(f"  {row.case}: {row.metric} = {table.spread([row.low, row.ratio, row.high])}{bar}")
+        click.echo(f"  {row.case}: {figure}{bar}")
         if notes := ("; ".join(table.sides(row)) if row.against else row.notes):
             click.echo(f"      {notes}")
 

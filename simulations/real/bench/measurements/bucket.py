@@ -13,17 +13,18 @@ from __future__ import annotations
 
 import asyncio
 import importlib.util
+import os
 import sys
 import time
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Any, Final
 
-from participant import Participant
+from participant import Agent, Context, Participant, handler, value
 from protocol.errors import Refused
 from protocol.ids import ClusterName
 from protocol.storage import connect
 from simulations.real.bench.measure import Row, Settings, row_alone, row_of
-from simulations.real.bench.programs.counter import Add, Counter
+from simulations.real.bench.programs.counter import Add
 from simulations.real.bench.slow_bucket import Bucket, in_a_row, slow_bucket
 from simulations.real.bench.systems import systems
 
@@ -38,8 +39,19 @@ _PATIENCE_SECONDS: Final = 120
 _POLL_SECONDS: Final = 0.01
 
 
-class Sleeper(Counter, kind="sleeper"):
-    """A counter on demand."""
+class Node(Agent, kind="node"):
+    """Has 1 kB of state that no other agent has. Equal states would share their bytes in the store, and in caches."""
+
+    content = value(bytes, default=b"")
+
+    @handler
+    async def on_add(self, ctx: Context, add: Add) -> None:
+        """Replace the state."""
+        self.content = os.urandom(1000)
+
+
+class Sleeper(Node, kind="sleeper"):
+    """The same on demand."""
 
 
 async def run(settings: Settings) -> list[Row]:
@@ -54,7 +66,7 @@ async def run(settings: Settings) -> list[Row]:
             team = _Team(cluster, bucket, delay)
             for number in range(size):
                 member = Participant(
-                    Counter(str(number)),
+                    Node(str(number)),
                     hosts=[] if number else [Sleeper],
                     id=f"p{number}",
                     folder=cluster.folder,
@@ -133,7 +145,7 @@ class _Team:
         return await self._slowly(asyncio.to_thread(store.get, key, size_max=1))
 
     async def _call_all(self) -> None:
-        await asyncio.gather(*(member.call(f"counter/{number}", Add(0)) for number, member in enumerate(self.members)))
+        await asyncio.gather(*(member.call(f"node/{number}", Add(0)) for number, member in enumerate(self.members)))
 
     async def _slowly(self, work: Awaitable[Any]) -> float:
         """Do something while the bucket is slow. Returns its milliseconds."""
