@@ -109,10 +109,12 @@ class Systems:
         return cluster
 
     async def cleancut(self, durability: str) -> Program:
-        """A cluster with the default policy, one host, and a caller over HTTP."""
+        """A cluster with the default policy, one host, and a caller that goes straight to that host."""
         cluster = await self.cluster({"durability": durability})
-        await self.start(python_program("counter", "counter", cluster.folder, durability))
-        port = cluster.coordinators[0].http.rpartition(":")[2]
+        program = await self.start(python_program("counter", "counter", cluster.folder, durability))
+        await self.median_ms(program, 0)  # after its first reply, it is known to host the counters
+        (host,) = (await cluster.call("GET", "/v1/hosts?agent=counter/k0"))["hosts"]
+        port = host["url"].rpartition(":")[2]
         return await self.start(python_program("http_caller", "cleancut", port, cluster.keys.token("participant")))
 
     async def restate(self, peer: Peer) -> Program:
