@@ -21,7 +21,7 @@ NAME = "call-folder"
 async def run(settings: Settings) -> list[Row]:
     """Start all systems, and call them in turns."""
     peers, rows = settings.peers, []
-    seconds, cycles = settings.pick((0.0, 1), (0.8, 5), (3.0, 15))
+    seconds, cycles = settings.pick((0.0, 1), (0.6, 5), (3.0, 15))
     async with systems() as each:
         cases = [("a call in one folder", 0, 0, 0.25)]
         if await each.control_syncs():

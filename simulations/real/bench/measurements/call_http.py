@@ -20,7 +20,7 @@ NAME = "call-http"
 async def run(settings: Settings) -> list[Row]:
     """Start all systems, and call them in turns."""
     peers, clients = settings.peers, settings.pick(4, 64, 64)
-    seconds, long = settings.pick((0.0, 0.0), (1.0, 10.0), (3.0, 10.0))
+    seconds, long = settings.pick((0.0, 0.0), (0.7, 10.0), (3.0, 10.0))
     async with systems() as each:
         callers = {durability: await each.cleancut(durability) for durability in ("turn", "epoch")}
         if "Restate" in peers:
