@@ -317,7 +317,8 @@ class Participant:
         )
         resources = await start_with_room(asyncio.sleep, opening, self._given_up)
         if not self._names_durability and self._is_real:
-            told = await clusters_durability(self.config, resources, self._given_up)
+            serves = self._serves and folder is None  # a folder's description is a good guess
+            told = await clusters_durability(self.config, resources, self._given_up, serves=serves)
             self.config = self.config if told == self.config.durability else replace(self.config, durability=told)
         self._driver = Driver(
             self.config,

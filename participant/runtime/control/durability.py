@@ -8,10 +8,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from participant.runtime.control.connection import CONNECT_SECONDS, ControlClient
 from participant.runtime.transports.websocket.opening import NotUpgraded, connect
+from protocol.errors import ConfigError
+from protocol.system.folder import read_description
 
 if TYPE_CHECKING:
     import ssl
@@ -29,11 +32,13 @@ AWAY_SECONDS: Final = 0.5
 _REFUSED: Final = "refused"
 
 
-async def clusters_durability(config: ParticipantConfig, resources: Resources, given_up: Callable[[], bool]) -> str:
+async def clusters_durability(
+    config: ParticipantConfig, resources: Resources, given_up: Callable[[], bool], *, serves: bool
+) -> str:
     """The cluster's durability; that of `config` if no coordinator tells it.
 
-    A program may start before its coordinators, so this does not wait for them. Only a participant that has a log of turns
-    does, since with a guess of ``epoch`` it would most likely be refused.
+    A program may start its coordinators only after its participant, so this does not always wait for them. It does if a guess
+    of ``epoch`` would most likely be refused; and at the first start of one that `serves`, since no code waits for that.
     """
     control, folder = resources.control, resources.folder
     if folder is None or not isinstance(control, ControlClient):
@@ -42,18 +47,31 @@ async def clusters_durability(config: ParticipantConfig, resources: Resources, g
     while not (told := await _ask_all(control, token)) and config.durability != "turn" and not given_up():
         from participant.runtime.turn_log.base import BASE_NAME
 
-        if not await asyncio.to_thread(folder.has, BASE_NAME):
+        if await asyncio.to_thread(folder.has, BASE_NAME):
+            why = "has a log of turns"
+        elif not resources.entered and (serves or await asyncio.to_thread(_was_made_with_turn, config)):
+            why = "starts for the first time"
+        else:
             break
         if not warned:
             warned = True
             log.warning(
-                "%s has a log of turns, and waits for a coordinator to tell the cluster's durability (%s); "
-                "with durability='turn' it starts without",
+                "%s %s, and waits for a coordinator to tell the cluster's durability (%s); "
+                "one that names its durability starts without",
                 config.id,
+                why,
                 ", ".join(control.urls),
             )
         await asyncio.sleep(AWAY_SECONDS)
     return told if told in {"epoch", "turn"} else config.durability
+
+
+def _was_made_with_turn(config: ParticipantConfig) -> bool:
+    """Whether the secret lies in a folder of ``cleancut keys init --durability turn``. Blocks."""
+    with suppress(ConfigError):
+        described = read_description("secret_file", Path(config.secret_file).parent) if config.secret_file else {}
+        return (described.get("cluster"), described.get("durability")) == (config.cluster, "turn")
+    return False
 
 
 async def _ask_all(control: ControlClient, token: str) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import signal
 import socket
 
@@ -10,6 +11,7 @@ import pytest
 
 from participant import Participant
 from protocol.errors import Refused
+from tests.integration.coordinators import CLUSTER
 from tests.integration.in_process.test_calls import Price, Pricer, Quote
 from tests.operator_world import shop
 from tests.waiting import until
@@ -32,6 +34,25 @@ async def test_it_goes_on_from_its_log_also_if_it_starts_again_before_the_coordi
         await world.made.c1.start()
         one = await joining
         assert await one.call("pricer/main", Price("b")) == Quote("b", 2)
+
+
+async def test_a_first_start_waits_for_the_cluster_if_it_serves_or_the_folder_of_its_secret_says_turn(tmp_path, caplog):
+    async with shop(tmp_path, durability="turn") as world:
+        made = world.made
+        await made.c1.end()
+        place = {"cluster": CLUSTER, "coordinators": [made.c1.http], "store": made.store_url, "local": str(world.local)}
+        one = Participant(id="one", secret_file=str(made.secret_file), **place)
+        serving = asyncio.ensure_future(one.run())
+        await until(lambda: "one starts for the first time, and waits" in caplog.text)
+        (made.secret_file.parent / "cleancut.json").write_text(json.dumps({"cluster": CLUSTER, "durability": "turn"}))
+        joining = asyncio.ensure_future(world.join("two", Pricer("main")))
+        await until(lambda: "two starts for the first time, and waits" in caplog.text)
+        await made.c1.start()
+        two = await joining
+        await one.wait_member()
+        assert one.config.durability == two.config.durability == "turn"
+        await one.leave()
+        await serving
 
 
 async def test_it_follows_a_change_of_the_policy_and_a_named_durability_is_never_replaced(tmp_path):
