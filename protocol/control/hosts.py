@@ -65,13 +65,16 @@ class Hosts(msgspec.Struct, frozen=True, kw_only=True):
 
 def is_plain_loopback(url: str) -> bool:
     """Whether requests to this address stay on this machine, without TLS."""
-    parts = urlsplit(url)
+    try:
+        parts = urlsplit(url)
+    except ValueError:
+        return False
     return parts.scheme in {"http", "ws"} and is_loopback(parts.hostname or "")
 
 
 def keeps(member: Member, agent: str) -> bool:
     """Whether a member that has this agent is not about to hand it over."""
-    return not member.leaving and agent not in member.releasing
+    return not member.leaving and not (member.releasing and agent in member.releasing)
 
 
 def hosts_of(members: Iterable[Member], *, plain: bool, agent: str = "") -> tuple[Host, ...]:

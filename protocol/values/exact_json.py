@@ -28,7 +28,7 @@ def loads(text: str | bytes) -> Any:  # noqa: ANN401 - JSON
         ValueError: It is none; ``NaN`` and ``Infinity`` are none either.
         RecursionError: It is nested too deeply.
     """
-    return json.loads(text, parse_float=Digits, parse_constant=_refuse)
+    return _decode(text if isinstance(text, str) else text.decode(json.detect_encoding(text), "surrogatepass"))
 
 
 def dumps(document: Any) -> bytes:  # noqa: ANN401 - JSON
@@ -50,4 +50,5 @@ def _written(value: object) -> decimal.Decimal:
     raise TypeError(f"{type(value).__name__} is no JSON")
 
 
+_decode: Final = json.JSONDecoder(parse_float=Digits, parse_constant=_refuse).decode
 _encode: Final = msgspec.json.Encoder(enc_hook=_written, decimal_format="number").encode

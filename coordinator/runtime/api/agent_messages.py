@@ -129,6 +129,8 @@ class AgentMessages:
         )
 
     async def _receive(self, request: web.Request) -> bytes:
+        if request.content.is_eof() and request.content.total_bytes <= BODY_BYTES_MAX:
+            return as_signed(request, request.content.read_nowait())  # it has come with the head, and needs no timer
         data, began = bytearray(), asyncio.get_running_loop().time()
         try:
             async with asyncio.timeout(BODY_SECONDS_MAX) as limit:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from aiohttp import web
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
     from protocol.members import Member
 
 log = logging.getLogger("cleancut.api")
+_is_loopback = lru_cache(64)(is_loopback)
 
 
 def not_here(participant: str, what: str) -> ApiError:
@@ -131,7 +133,7 @@ class AtHost:
 
     def check(self, request: web.Request) -> None:
         """The guards that only a host has."""
-        if not request.secure and not is_loopback(request.get_extra_info("sockname", ("",))[0]):
+        if not request.secure and not _is_loopback(request.get_extra_info("sockname", ("",))[0]):
             raise ApiError(
                 403, "needs-tls", "a host speaks plain HTTP only on loopback", "use the url that GET /v1/hosts gives"
             )

@@ -38,7 +38,8 @@ class HostList:
             `Hosts`.
         """
         agent = request.query.get("agent", "")
-        plain = not query_flag(request, "tls") and is_plain_loopback(f"{request.scheme}://{request.host}")
+        asked_at = f"{request.scheme}://{request.headers.get('Host', '')}"
+        plain = not query_flag(request, "tls") and is_plain_loopback(asked_at)
         cluster, keys, members = self._way.cluster()
         hosts = hosts_of(members, plain=plain, agent=agent and checked_agent(agent))
         if agent and not hosts:

@@ -6,6 +6,7 @@ import asyncio
 import json
 import re
 from contextlib import contextmanager
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
@@ -36,8 +37,11 @@ def wait_wanted(request: web.Request) -> float | None:
         wait: How long to wait for the reply: ``30s``, ``500ms``, at most ``5m``.
     """
     text = request.query.get("wait")
-    if text is None:
-        return None
+    return None if text is None else _seconds(text)
+
+
+@lru_cache(64)
+def _seconds(text: str) -> float:
     seconds = read_duration_ms("wait", text, unit="s") / 1000
     if seconds > REPLY_WAIT_SECONDS_MAX:
         raise ApiError(400, "bad-value", f"wait is {text[:40]!a}", f"give 0s to {REPLY_WAIT_SECONDS_MAX}s, such as 30s")
@@ -142,8 +146,10 @@ class ReplyRequests:
             raise no_reply()
         answered = found["state"] == ANSWERED
         # Clients take "." and ".." out of a path.
-        by_id = f"/v1/agents/{quote(agent)}/replies/{message}"
-        location = f"/v1/inputs/{quote(token, safe='')}" if token.strip(".") else by_id
+        if token.strip("."):
+            location = f"/v1/inputs/{quote(token, safe='')}"
+        else:
+            location = f"/v1/agents/{quote(agent)}/replies/{message}"
         response = json_answer(
             {
                 "agent": agent,  # its id

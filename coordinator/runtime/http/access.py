@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import ipaddress
 import re
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
 from aiohttp import web
@@ -40,7 +41,7 @@ _REPLY_PATH: Final = re.compile(
     r"/v1/hosts|/v1/(inputs|streams)/.+|/v1/agents/.+/(replies|streams)/([0-9a-f]+|\{message\})"
 )
 """Who may make a call may find its host, and read its stream and its reply. The reference asks with the route's own pattern."""
-_TOKEN_PARAMETERS: Final = ("token", "access_token", "authorization", "auth")
+_TOKEN_PARAMETERS: Final = frozenset({"token", "access_token", "authorization", "auth"})
 
 
 class AccessCounts:
@@ -113,7 +114,7 @@ def access_middleware(
         origin = request.headers.get("Origin")
         if origin is not None and origin.lower() not in {f"http://{host}".lower(), f"https://{host}".lower()}:
             raise refuse(403, "foreign-origin", f"requests from pages of {origin[:80]!a} are not taken")
-        if any(name in request.query for name in _TOKEN_PARAMETERS):
+        if not _TOKEN_PARAMETERS.isdisjoint(request.query):
             raise refuse(
                 400, "token-in-url", "a token in a URL ends up in logs", "send it as `Authorization: Bearer TOKEN`"
             )
@@ -153,6 +154,7 @@ def _check_token(
         request[PARTICIPANT_KEY] = keys.participant_of(token)
 
 
+@lru_cache(64)
 def _is_ours(host: str, names: frozenset[str]) -> bool:
     name = host.rpartition(":")[0] if host.rpartition(":")[2].isdigit() else host
     name = name.removeprefix("[").removesuffix("]").lower()

@@ -40,6 +40,7 @@ BODY_BYTES_MAX: Final = 64 << 10
 BODY_SECONDS_MAX: Final = 10.0
 """A body must be complete after this long."""
 
+_encode: Final = json.JSONEncoder(separators=(",", ":")).encode
 _HTTP_CODES: Final = {
     400: "bad-request",
     403: "forbidden",
@@ -82,7 +83,7 @@ class ApiError(Exception):
 def json_answer(document: object, *, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:
     """A JSON document; never cached."""
     return web.Response(
-        body=json.dumps(document, separators=(",", ":")).encode(),
+        body=_encode(document).encode(),
         status=status,
         content_type="application/json",
         headers={"Cache-Control": "no-store", **(headers or {})},
@@ -245,4 +246,5 @@ def query_number(request: web.Request, name: str, default: int, most: int) -> in
 
 def query_flag(request: web.Request, name: str) -> bool:
     """A flag from the query string: ``?fresh=1``."""
-    return read_bool(name, request.query.get(name) or False)
+    text = request.query.get(name)
+    return read_bool(name, text) if text else False

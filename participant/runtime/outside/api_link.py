@@ -20,6 +20,7 @@ from participant.runtime.outside.host_finder import HostFinder
 from protocol.control.hosts import CLUSTER_HEADER, HOST_HEADER, Hosts, is_plain_loopback
 from protocol.errors import ConfigError, Overloaded, Refused, describe
 from protocol.streams import Pace
+from protocol.system.slow_links import seconds_for
 
 if TYPE_CHECKING:
     import socket
@@ -39,6 +40,8 @@ _QUIET_SECONDS: Final = 10.0
 """A client's trouble goes into the log when it has lasted so long. An election and most restarts take less."""
 _HOSTS_COME_SECONDS: Final = 10.0
 """A client that has seen a cluster start waits so long after the first participant for the one that it needs."""
+_HOST_SECONDS: Final = 4.0
+"""A host gets so long to answer an input that can be sent again. It may be frozen, and its agents elsewhere by now."""
 _LIST_SECONDS: Final = 3.0
 _PROBE_SECONDS: Final = 10.0
 """A host loads its routes with the first request."""
@@ -103,12 +106,13 @@ class ApiLink:
         first_query: Mapping[str, str] | None = None,
         body: Mapping[str, object] | None = None,
         repeatable: bool = True,
+        brief: bool = False,
         seconds: float | None = 0,
     ) -> dict[str, Any]:
         """The answer to a request, which is tried for so many seconds. None: without a limit.
 
         Unless it is `repeatable`, it is sent again only if it cannot have arrived. A `first_query` is for the first
-        attempt only. For `agent`, see `open`.
+        attempt only. For `agent` and `brief`, see `open`.
 
         Raises:
             Refused: With the API's code, `NOT_REACHED` or `UNKNOWN_OUTCOME`.
@@ -119,7 +123,8 @@ class ApiLink:
         hosts_come_until = 0.0
         while True:
             try:
-                async with self.open(method, path, agent=agent, query=first_query or query, body=body) as response:
+                opened = self.open(method, path, agent=agent, query=first_query or query, body=body, brief=brief)
+                async with opened as response:
                     return dict(json.loads((await response.read()).decode()))
             except (Overloaded, Refused) as error:
                 first_query = None
@@ -146,10 +151,11 @@ class ApiLink:
         agent: str = "",
         query: Mapping[str, str] | None,
         body: Mapping[str, object] | None = None,
+        brief: bool = False,
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         """One attempt: at the host of `agent`, or if nothing happens there, at one coordinator.
 
-        It raises as `ask` does, also while the answer is read.
+        It raises as `ask` does, also while the answer is read. If the request is `brief`, a silent host is soon given up.
         """
         import aiohttp
 
@@ -160,7 +166,9 @@ class ApiLink:
         data, finder = None if body is None else msgspec.json.encode(body), self._finder
         if agent and finder is not None and entrance.connect is None and (url := await finder.url(agent)):
             try:
-                async with await self._send(entrance, method, f"{url}/v1/{path}", query, data, finder) as response:
+                silence = _HOST_SECONDS + seconds_for(len(data or b"")) if brief else 0
+                sending = self._send(entrance, method, f"{url}/v1/{path}", query, data, finder, silence)
+                async with await sending as response:
                     if response.status < 300 and HOST_HEADER in response.headers:
                         self.trouble = ""
                         yield response
@@ -195,7 +203,10 @@ class ApiLink:
         query: Mapping[str, str] | None,
         data: bytes | None = None,
         to_host: HostFinder | None = None,
+        silence: float = 0,
     ) -> aiohttp.ClientResponse:
+        import aiohttp
+
         headers = {"Authorization": f"Bearer {entrance.token}", "Content-Type": "application/json"}
         if to_host is not None and to_host.directory.hosts is not None:
             headers[CLUSTER_HEADER] = to_host.directory.hosts.cluster
@@ -207,6 +218,7 @@ class ApiLink:
             headers=headers,
             ssl=(entrance.tls if to_host is None else to_host.tls) or True,
             allow_redirects=False,
+            timeout=aiohttp.ClientTimeout(sock_connect=2, sock_read=silence or WAIT_SECONDS + 5),
         )
 
     async def _refused_by_host(self, finder: HostFinder, url: str, response: aiohttp.ClientResponse) -> None:
@@ -312,7 +324,6 @@ class ApiLink:
         # Each waiting call and each stream has a connection. With a limit, they would hold up the calls that end them.
         session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=0) if entrance.connect is None else _connector(entrance.connect),
-            timeout=aiohttp.ClientTimeout(sock_connect=2, sock_read=WAIT_SECONDS + 5),
             cookie_jar=aiohttp.DummyCookieJar(),
         )
         _OPEN.add(session)

@@ -72,6 +72,7 @@ class Remote:
                 first_query=query,
                 body=document,
                 repeatable=repeatable,
+                brief=repeatable,
                 seconds=seconds,
             )
         except Refused as error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -16,6 +17,7 @@ from protocol.offline.reader import shown
 
 if TYPE_CHECKING:
     from participant.agents.agent import Agent
+    from participant.state.encoding.schema import Schema
     from protocol.calls import Answer
 
 
@@ -39,13 +41,18 @@ def _datum(value: object) -> object:
 
 def _json(cls: type[Agent], answer: Answer) -> object:
     """A reply in the form in which the API takes messages."""
-    handlers = [entry.function for entry in cls.__cleancut_handlers__.values()]
     try:
-        declared = type_named(answer.type, map(returned_by, handlers), {each.__module__: 0 for each in handlers})
-        value = schema_of(declared).decode(answer.value)
+        value = _schema_named(cls, answer.type).decode(answer.value)  # type: ignore[arg-type]  # a class is hashable
         return msgspec.Raw(msgspec.json.encode(value, enc_hook=model_json, order="deterministic"))
     except Exception:  # noqa: BLE001 - the class has changed since, or JSON has no form for the value
         return shown(decode_value(answer.value, "reply"))
+
+
+@lru_cache(1024)
+def _schema_named(cls: type[Agent], name: str) -> Schema:
+    """Looking through the handlers' modules would be a tenth of a call's CPU."""
+    handlers = [entry.function for entry in cls.__cleancut_handlers__.values()]
+    return schema_of(type_named(name, map(returned_by, handlers), {each.__module__: 0 for each in handlers}))
 
 
 def model_json(model: Any) -> object:  # noqa: ANN401 - a pydantic model or a protobuf message

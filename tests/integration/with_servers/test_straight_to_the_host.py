@@ -89,7 +89,7 @@ async def test_a_host_answers_and_refuses_as_a_coordinator_does(tmp_path, monkey
         assert await send(made, f"{url}/v1/agents/nobody/here/messages", say("hi")) == NOT_HERE
         assert await send(made, f"{url}{ANN}/messages", say("hi"), headers={"Cleancut-Cluster": "fork"}) == NOT_HERE
         with monkeypatch.context() as patched:
-            patched.setattr(at_host, "is_loopback", lambda _: False)
+            patched.setattr(at_host, "_is_loopback", lambda _: False)
             assert await send(made, f"{url}{ANN}/messages", say("hi")) == (403, "needs-tls")
 
         secure = await made.get("/v1/hosts?tls=1")
@@ -187,4 +187,9 @@ async def test_a_client_that_does_not_reach_a_host_goes_through_the_coordinators
         assert host.statistics()["direct_inputs"] == 0
         firewall.heal()
         await until_direct(team, host, "talker/ann", Say("hi"))
+        monkeypatch.setattr(api_link, "_HOST_SECONDS", 0.1)
+        firewall.stall()
+        assert await team.call("talker/bob", Say("once")) == Line(1, "once")
+        firewall.heal()
+        assert await team.call("talker/bob", Say("next")) == Line(2, "next")
     assert caplog.text.count("go through the coordinators") == 1
