@@ -151,6 +151,8 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     steps_max: int = 2_000_000
     disk: bool = False
     """The store is the product's filesystem store on a disk that may fail."""
+    bucket: bool = False
+    """The store is read as a bucket is (`protocol.ports.Distant`), but one request after the other."""
     deep: bool = True
     """Every fourth manifest is also judged by the product's own `verify`: down to the chunks; False: without them."""
     recovery: bool = False

@@ -12,7 +12,8 @@ leader makes the same bytes, whatever the order in which the reports came (I8). 
 Of format 2 only heads are read, so the work does not grow with the agents. The manifest has format 2 if any local snapshot has.
 Participants write no other, but an epoch of format 1 may be open in a stored ledger. If it is sealed, it needs the same bytes again.
 
-A driver runs `assemble_from_store` in a thread. It reads, decodes and checks. The machine decides on retries and deadlines.
+A driver runs `assemble_from_store` in a thread. It reads, decodes and checks. The machine decides on retries and deadlines, and
+which objects need not be read (`coordinator.leader.known_objects`).
 
 Invariants: I1, I2, I7, I8.
 """
@@ -39,6 +40,7 @@ from protocol.ids import ParticipantId, TopologyVersion
 from protocol.keys import ClusterKeys
 from protocol.limits import SNAPSHOT_OBJECT_BYTES_MAX
 from protocol.members import Member
+from protocol.ports import distant, side_by_side
 from protocol.shards import NO_SHARDS
 from protocol.snapshot.cut import Violation
 from protocol.snapshot.topology import Topology
@@ -71,7 +73,9 @@ class AssemblyRequest:
     suspended: tuple[ManifestMember, ...] = ()
     """Rows of suspended agents. Their objects are among `snapshots`."""
     unchanged: bool = False
-    """The newest committed epoch has the same local snapshots. The manifest does not depend on this."""
+    """The newest committed epoch has the same local snapshots."""
+    sealed: str = ""
+    """Digest of the manifest, if the epoch is sealed. It tells whether that has its members in a table."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,6 +88,8 @@ class Assembled:
     digest: str
     table: bytes = b""
     """The member table, if the manifest names one."""
+    newest: int = 0
+    """The epoch that has written the newest of its local snapshots."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -123,6 +129,7 @@ def request_for(state: LedgerState, record: EpochRecord) -> AssemblyRequest:
         snapshots=tuple(sorted(snapshots.items())),
         suspended=suspended,
         unchanged=unchanged,
+        sealed="" if record.state == "started" else record.manifest,
         identity=state.identity,
     )
 
@@ -159,6 +166,8 @@ def assemble(
     objects: Mapping[str, LocalSnapshot],
     keys: ClusterKeys,
     heads: Mapping[str, Head] | None = None,
+    *,
+    inline: bool = False,
 ) -> Assembled | Refusal:
     """Check the cut and make its manifest.
 
@@ -168,6 +177,7 @@ def assemble(
             order; those of others than the members are refused.
         keys: Signs the manifest.
         heads: Of the objects that have format 2, which come without their agents.
+        inline: The manifest names no member table, however many members it has.
 
     Returns:
         The manifest and its bytes, or the first thing wrong in the order of participants, then of channels.
@@ -206,13 +216,19 @@ def assemble(
         merkle_root="",
         identity=request.identity or msgspec.UNSET,
     )
-    data = (sign_outline if layered else sign_manifest)(manifest, keys)
+    data = sign_outline(manifest, keys, inline=inline) if layered else sign_manifest(manifest, keys)
     return Assembled(
-        manifest=manifest, data=data, digest=digest(data), table=member_table(manifest.members) if layered else b""
+        manifest=manifest,
+        data=data,
+        digest=digest(data),
+        table=member_table(manifest.members) if layered and not inline else b"",
+        newest=max((each.epoch for each in objects.values()), default=0),
     )
 
 
-def assemble_objects(request: AssemblyRequest, data: Mapping[str, bytes], keys: ClusterKeys) -> Assembled | Refusal:
+def assemble_objects(
+    request: AssemblyRequest, data: Mapping[str, bytes], keys: ClusterKeys, *, inline: bool = False
+) -> Assembled | Refusal:
     """`assemble` on the objects' bytes: digests are compared before anything is decoded."""
     heads: dict[str, Head] = {}
     decoder = _head_decoder(request.cluster, request.topology)
@@ -224,32 +240,50 @@ def assemble_objects(request: AssemblyRequest, data: Mapping[str, bytes], keys: 
         except (ObjectCorrupt, UnsupportedVersion) as error:
             return Refusal(participant=participant, cause=str(error))
     layered = {name: head for name, head in heads.items() if head.snapshot.format == LAYERED}
-    return assemble(request, {name: head.snapshot for name, head in heads.items()}, keys, layered)
+    return assemble(request, {name: head.snapshot for name, head in heads.items()}, keys, layered, inline=inline)
 
 
 def assemble_from_store(
-    request: AssemblyRequest, store: ObjectStore, keys: ClusterKeys
+    request: AssemblyRequest, store: ObjectStore, keys: ClusterKeys, at_hand: Mapping[str, bytes] | None = None
 ) -> CutAssembled | CutRefused | SnapshotsUnreadable:
-    """Read the objects, check, answer. Blocks; for a driver's thread.
+    """Read the objects that are not at hand, check, answer. Blocks; for a driver's thread.
 
     Returns:
         The event to feed to the machine; `took_ns` is the driver's to fill in.
     """
-    data: dict[str, bytes] = {}
-    for participant, named in request.snapshots:
-        try:
-            data[participant] = store.get(snapshot_key(named), size_max=SNAPSHOT_OBJECT_BYTES_MAX)
-        except ObjectCorrupt as error:
+    known, names, far = at_hand or {}, dict(request.snapshots), distant(store) is not None
+    data = {participant: known[named] for participant, named in names.items() if named in known}
+
+    def read(participant: str) -> None:
+        data[participant] = store.get(snapshot_key(names[participant]), size_max=SNAPSHOT_OBJECT_BYTES_MAX)
+
+    try:
+        side_by_side(store, read, [participant for participant in names if participant not in data])
+    except StoreError as error:
+        participant = next(each for each in names if each not in data)
+        if isinstance(error, ObjectCorrupt):
             return CutRefused(epoch=request.epoch, participant=participant, cause=str(error))
-        except StoreError as error:
-            gone = isinstance(error, ObjectMissing)
-            return SnapshotsUnreadable(epoch=request.epoch, participant=participant, cause=str(error), gone=gone)
-    result = assemble_objects(request, data, keys)
+        gone = isinstance(error, ObjectMissing)
+        return SnapshotsUnreadable(epoch=request.epoch, participant=participant, cause=str(error), gone=gone)
+    # A member table is put after the snapshots and before the manifest. Only an idle epoch has a round trip to spare for that.
+    inline = far and not request.unchanged
+    result = assemble_objects(request, data, keys, inline=inline)
+    if isinstance(result, Assembled) and request.sealed not in ("", result.digest):
+        result = assemble_objects(request, data, keys, inline=not inline)  # its leader may have chosen otherwise
     if isinstance(result, Refusal):
         return CutRefused(epoch=request.epoch, participant=result.participant, cause=result.cause)
-    table = b"" if result.table and request.unchanged and _is_whole(store, result.table) else result.table
+    objects, table = {named: data[participant] for participant, named in names.items()}, result.table
+    is_first = far and result.newest == request.epoch - 1
+    if table and request.unchanged and (digest(table) in known or (not is_first and _is_whole(store, table))):
+        objects[digest(table)], table = table, b""
     return CutAssembled(
-        epoch=request.epoch, previous=request.previous, manifest=result.data, digest=result.digest, table=table
+        epoch=request.epoch,
+        previous=request.previous,
+        manifest=result.data,
+        digest=result.digest,
+        table=table,
+        objects=objects if far else {},
+        sessions=frozenset(member.session for member in request.members if far),
     )
 
 

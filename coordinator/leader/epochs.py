@@ -38,6 +38,7 @@ from coordinator.leader import markers
 from coordinator.leader.assembler import request_for
 from coordinator.leader.blame import judge_deadline, missing, waiting_notes
 from coordinator.leader.events import AssembleCut, ForsakeManifest, StoreManifest
+from coordinator.leader.known_objects import KnownObjects
 from coordinator.leader.progress import EpochNotes, begin_notes
 from coordinator.ledger import (
     AbortCommand,
@@ -50,7 +51,14 @@ from coordinator.ledger import (
 )
 from coordinator.ledger.commands import sentence, word
 from coordinator.ledger.records import COMMITTED, SEALED, STARTED
-from protocol.control.messages import AbortEpoch, EpochCommitted, EpochSealed, ReportRefused, StartEpoch
+from protocol.control.messages import (
+    REPORTED_HEAD_BYTES_MAX,
+    AbortEpoch,
+    EpochCommitted,
+    EpochSealed,
+    ReportRefused,
+    StartEpoch,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -82,11 +90,13 @@ class Epochs:
         """Epoch -> notes, for the epochs that this leader knows as open; oldest first."""
         self.last_ended: Instant | None = None
         """When this leader saw an epoch end."""
+        self._known = KnownObjects()
 
     def begin(self) -> None:
         """This leader's own entry is applied."""
         self.notes.clear()
         self.last_ended = None
+        self._known = KnownObjects()
 
     def end(self) -> None:
         """Leadership is over. An operator who waits for an epoch to be forsaken is told that the outcome is not known."""
@@ -137,6 +147,8 @@ class Epochs:
             return
         if not notes.reports.take(report, now):
             self._refuse_report(lease.session, message.epoch, "it conflicts with an earlier report")
+        elif 0 < len(message.head) <= REPORTED_HEAD_BYTES_MAX:
+            notes.heads[lease.participant] = message.head
 
     def failed(self, lease: Lease, message: EpochFailed, now: Instant) -> None:
         """A participant cannot complete its part: the epoch aborts at once, not at its deadline."""
@@ -207,6 +219,7 @@ class Epochs:
             notes.refused("", f"the manifest made here is {event.digest}, but {record.manifest} is sealed", now)
             return
         notes.assembled = event
+        self._known.assembled(event)
         notes.refusals, notes.refused_since = 0, None
         notes.trouble = ""
         notes.phases["assemble"] = event.took_ns
@@ -249,6 +262,8 @@ class Epochs:
         record = self._context.ledger.epochs.get(event.epoch)
         if notes is None or record is None or event.digest != record.manifest:
             return
+        if notes.assembled is not None and notes.forsaking is None:
+            self._known.stored(notes.assembled.table)
         notes.storing = False
         notes.stored = True
         notes.forsaking = None
@@ -419,7 +434,8 @@ class Epochs:
         if not notes.assembling and not refused and notes.may_try(now):
             notes.assembling = True
             request = request_for(self._context.ledger.state, self.with_reports(record))
-            self._context.out.append(AssembleCut(epoch=record.epoch, request=request))
+            at_hand = self._known.at_hand(request, notes.heads, now)
+            self._context.out.append(AssembleCut(epoch=record.epoch, request=request, at_hand=at_hand))
 
     def _keep_sealed(self, record: EpochRecord, notes: EpochNotes, now: Instant) -> None:
         context = self._context

@@ -136,6 +136,10 @@ class CutAssembled(Plain, frozen=True, kw_only=True):
     took_ns: int = 0
     table: bytes = b""
     """See `StoreManifest`."""
+    objects: Mapping[str, bytes] = {}
+    """By digest: the heads of this cut, and the member table if it is in the store. Empty unless the store is distant."""
+    sessions: frozenset[int] = frozenset()
+    """Of the members. Empty likewise."""
 
 
 class CutRefused(Plain, frozen=True, kw_only=True):
@@ -407,6 +411,8 @@ class AssembleCut(Plain, frozen=True, kw_only=True):
 
     epoch: int
     request: AssemblyRequest
+    at_hand: Mapping[str, bytes] = {}
+    """Objects that need not be read, by digest (`coordinator.leader.known_objects`)."""
 
 
 class StoreManifest(Plain, frozen=True, kw_only=True):

@@ -52,6 +52,8 @@ class EpochNotes:
     deadline: Instant
     progress: dict[str, ParticipantProgress] = field(default_factory=dict)
     reports: Reports = field(default_factory=Reports)
+    heads: dict[str, bytes] = field(default_factory=dict)
+    """`LocalReport.head` by participant. The ledger never gets them."""
     phases: dict[str, int] = field(default_factory=dict)
     """The leader's own phases -> ns."""
     marked: MarkedChannels | None = None

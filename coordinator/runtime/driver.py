@@ -18,6 +18,8 @@ import time
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final, TypeVar, assert_never
 
+from msgspec.structs import replace
+
 from coordinator.leader.assembler import assemble_from_store
 from coordinator.leader.events import (
     AbortRequested,
@@ -389,14 +391,7 @@ class Driver:
             event = CutRefused(epoch=order.epoch, participant="", cause=f"the objects cannot be checked: {error!a}")
         if isinstance(event, CutAssembled):
             fp("cut.assembled")
-            event = CutAssembled(
-                epoch=event.epoch,
-                previous=event.previous,
-                manifest=event.manifest,
-                digest=event.digest,
-                table=event.table,
-                took_ns=self._clock.now() - begun,
-            )
+            event = replace(event, took_ns=self._clock.now() - begun)
         elif isinstance(event, SnapshotsUnreadable):
             self.counts["store_failures"] += 1
             log.warning("epoch %d: snapshots unreadable: %s", order.epoch, event.cause)
@@ -486,7 +481,7 @@ class Driver:
     def _assemble_now(self, order: AssembleCut) -> CutAssembled | CutRefused | SnapshotsUnreadable:
         """In a thread."""
         fp("cut.before_assemble")
-        return assemble_from_store(order.request, self._store, self._keys)
+        return assemble_from_store(order.request, self._store, self._keys, order.at_hand)
 
     def _store_now(self, order: StoreManifest) -> None:
         """In a thread."""

@@ -236,6 +236,7 @@ class Cuts:
             new_bytes=event.new_bytes,
             in_flight=event.in_flight,
             timings=dict(event.timings),
+            head=event.head,
         )
         self._epochs.reported(event.epoch, report, now)
         out.append(SendControl(message=report))

@@ -100,6 +100,8 @@ class LocalPersisted(Plain, frozen=True, kw_only=True):
     timings: Mapping[str, int]
     repeated: Positions | None = None
     """Set if the snapshot was written for an earlier epoch."""
+    head: bytes = b""
+    """See `LocalReport.head`."""
 
 
 class LocalFailed(Plain, frozen=True, kw_only=True):

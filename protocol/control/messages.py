@@ -147,6 +147,10 @@ class EpochProgress(Control, frozen=True, kw_only=True, tag="epoch-progress"):
     """In the first one of an epoch: targets of the channels that got a marker at the cut. The others were idle. None: all get one."""
 
 
+REPORTED_HEAD_BYTES_MAX: Final = 256 * 1024
+"""The object with the head of a local snapshot travels in the report up to this size. Heartbeats wait behind it."""
+
+
 class LocalReport(Control, frozen=True, kw_only=True, tag="local-report"):
     """The local snapshot of one participant is durable in the store."""
 
@@ -164,6 +168,8 @@ class LocalReport(Control, frozen=True, kw_only=True, tag="local-report"):
     """See `Heartbeat.base`."""
     timings: dict[str, int] = {}
     """Phase -> nanoseconds since this participant's cut (``record`` itself: duration)."""
+    head: bytes = b""
+    """The object that `snapshot` names, if it is new and small and the store is distant. The leader then need not read it."""
 
 
 class EpochFailed(Control, frozen=True, kw_only=True, tag="epoch-failed"):

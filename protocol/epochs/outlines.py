@@ -2,7 +2,7 @@
 
 It has no channels, packs or Merkle root, and lists only suspended agents. `protocol.epochs.stored` fills in the rest.
 
-``members`` maps each participant to ``[session, snapshot]``; other fields of its row come third. If that map is long, it is an object of
+``members`` maps each participant to ``[session, snapshot]``; other fields of its row come third. If that map is long, it may be an object of
 its own beside the local snapshots, the *member table*, and ``members`` is its digest. Epochs with the same snapshots share it.
 A row whose only other field is its shards may have them third, as ranges: ``customer:0-511,700-700 teller:0-1023``.
 """
@@ -47,12 +47,12 @@ def member_table(members: Iterable[ManifestMember]) -> bytes:
     return data if len(data) > MEMBERS_BYTES_MAX else b""
 
 
-def sign_outline(manifest: Manifest, keys: ClusterKeys) -> bytes:
-    """The final bytes of a manifest. Its `member_table` must be durable before they are stored."""
+def sign_outline(manifest: Manifest, keys: ClusterKeys, *, inline: bool = False) -> bytes:
+    """The final bytes of a manifest. Its `member_table` must be durable before they are stored, unless that is `inline`."""
     document = msgspec.to_builtins(msgspec.structs.replace(manifest, members=(), channels=(), packs=()))
     for name in ("channels", "packs", "merkle_root", "table", "ed25519"):
         document.pop(name, None)
-    table = member_table(manifest.members)
+    table = b"" if inline else member_table(manifest.members)
     document.update(
         format=LAYERED,
         members=digest(table) if table else _rows(manifest.members),

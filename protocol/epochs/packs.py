@@ -90,6 +90,8 @@ _MAGIC: Final = b"CLPK"
 _END_MAGIC: Final = b"KPLC"
 _REPACKED: Final = _MAGIC + bytes((PACK_VERSION, 1, 0, 0))
 _STAMP_BYTES: Final = 32
+_CHUNK_COST_BYTES: Final = 512
+"""What even the smallest chunk takes in memory while it waits to be read."""
 _GAP_BYTES_MAX: Final = 64 * KIB
 """Chunks that are at most so far apart share a request."""
 _SPAN_BYTES_MAX: Final = 2 * MIB
@@ -525,11 +527,22 @@ class ChunkReader:
         """Pack and digest of chunks that will be read -> their bytes."""
         self._fetched: dict[tuple[str, str], bytes | StoreError] = {}
 
-    def expect(self, refs: Iterable[ChunkRef]) -> ChunkReader:
-        """These chunks are read next, in about this order. A distant store is then asked for many of them side by side."""
-        if distant(self._store):
-            self._fetched = {}
-            self._expected = OrderedDict(((ref.pack, ref.digest), ref.bytes) for ref in refs)
+    def expect(self, refs: Iterable[ChunkRef], later: Iterable[ChunkRef] = ()) -> ChunkReader:
+        """These chunks are read next, in about this order. A distant store is then asked for many of them side by side.
+
+        If that needs a request, the first of those that are expected `later` come with them.
+        """
+        if not distant(self._store):
+            return self
+        wanted = OrderedDict(((ref.pack, ref.digest), ref.bytes) for ref in refs if ref.pack not in self._at_hand)
+        if not all(isinstance(self._fetched.get(each), bytes) for each in wanted):
+            room = EXPECTED_BYTES_MAX - sum(wanted.values())
+            for ref in later:
+                if (room := room - max(ref.bytes, _CHUNK_COST_BYTES)) < 0:
+                    break
+                if ref.pack not in self._at_hand:
+                    wanted[ref.pack, ref.digest] = ref.bytes
+            self._expected, self._fetched = wanted, {}
         return self
 
     def pack(self, name: str) -> PackReader:
@@ -572,8 +585,7 @@ class ChunkReader:
         while self._expected and room > 0 and len(wanted) < READERS_REMEMBERED_MAX:
             (pack, name), size = self._expected.popitem(last=False)
             room -= size
-            if pack not in self._at_hand:
-                wanted.setdefault(pack, []).append(name)
+            wanted.setdefault(pack, []).append(name)
         self._fetched = {}
         opened = side_by_side(self._store, partial(self._fetch_pack, wanted), wanted)
         for pack, reader in zip(wanted, opened, strict=True):

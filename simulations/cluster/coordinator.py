@@ -42,6 +42,7 @@ from simulations.cluster.stores import ProcessStore
 from simulations.cluster.threads import SimulatedThreads
 from simulations.mutants.planted import on
 from simulations.oracles.reports import HeardReports
+from simulations.oracles.stored.heads import HeadsRead
 from simulations.oracles.stored.rot import check_noticed
 from simulations.workloads.outside.bank import SinkFence
 from simulations.world.event_queue import Process
@@ -120,16 +121,33 @@ class WatchedDriver(Driver):
     """The product's driver. It also tells the oracles what it has read from the store."""
 
     life: CoordinatorLife
+    heads: HeadsRead
+    _leaderships = 0
+    _at_rest: AssembleCut | None = None
+
+    def leadership_changed(self, leads: bool, term: int) -> None:  # noqa: FBT001 - as its base
+        """See `Driver`."""
+        self._leaderships += leads
+        super().leadership_changed(leads, term)
+
+    async def _assemble(self, order: AssembleCut) -> None:
+        # In a later leadership it has forgotten what the judge has seen.
+        if self._leaderships == 1 and self.heads.is_at_rest(order.request, self.life.ledger.state.committed):
+            self._at_rest = order
+        await super()._assemble(order)
 
     def _assemble_now(self, order: AssembleCut) -> CutAssembled | CutRefused | SnapshotsUnreadable:
         cluster, rotten = self.life.cluster, self.life.store.rotten
         rotten.clear()
+        self.life.store.got.clear()
         found = super()._assemble_now(order)
         if rotten:
             cluster.rotten_reads.add(order.epoch)
             cluster.probes.hit("rot.noticed_by_assembler")
         if isinstance(found, CutAssembled):
             check_noticed(cluster, order.epoch, list(rotten))
+            if cluster.options.bucket:
+                self.heads.passed(order.request, self.life.store.got, at_rest=order is self._at_rest)
         return found
 
 
@@ -243,7 +261,7 @@ class CoordinatorLife(Process):
             probe=self._probe_address,
             keep_ages=self._keep_ages,
         )
-        self.driver.life = self
+        self.driver.life, self.driver.heads = self, HeadsRead(cluster.probes)
         self.driver.collecting.repack_bytes_min = 0
         self.number = number
         self.stopping = False

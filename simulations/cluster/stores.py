@@ -3,19 +3,30 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from protocol.errors import StoreError
+from protocol.storage.distant import DistantReads
 from simulations.cluster.loop import Killed
 from simulations.storage.object_store import DiedInPut
 from simulations.world.event_queue import SECOND
 from simulations.world.prng import stream
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from protocol.ports import PutResult
     from simulations.cluster.cluster import SimulatedCluster
+
+_Item = TypeVar("_Item")
+_Result = TypeVar("_Result")
+
+
+class _InTurn(DistantReads):
+    """A world has one thread."""
+
+    def side_by_side(self, work: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:
+        return list(map(work, items))
 
 
 class ProcessStore:
@@ -26,6 +37,9 @@ class ProcessStore:
         self._name = name
         self.rotten: list[str] = []
         """Keys of which it was given wrong bytes. The oracles read and clear it."""
+        self.got: set[str] = set()
+        """Keys that were read whole; likewise."""
+        self.distant = _InTurn() if cluster.options.bucket else None
         self._random = stream(cluster.options.seed, f"store:{name}:{life}")
 
     @property
@@ -62,6 +76,7 @@ class ProcessStore:
     def get(self, key: str, *, size_max: int) -> bytes:
         """See `ObjectStore`."""
         self._trouble("get", key)
+        self.got.add(key)
         reader = self._cluster.store.reader()
         try:
             return reader.get(key, size_max=size_max)

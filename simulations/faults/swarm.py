@@ -458,9 +458,10 @@ def draw_run(
         deploys: Whether participants leave in order and come back, which needs recovery; None: the seed says, if nothing else is asked for.
     """
     policy: Literal["periodic", "event", "adaptive"] = "periodic"
-    collects = checkpoints = False
+    collects = checkpoints = bucket = False
     if deploys is None and (recovery, workload, turns, elsewhere) == (None, None, None, None):
         collects = bool(stream(seed, "collects").chance(1, 2))
+        bucket = bool(stream(seed, "bucket").chance(1, 3))
         checkpoints = bool(stream(seed, "has checkpoints").chance(1, 2))
         policies = stream(seed, "policy")
         if policies.chance(1, 4):
@@ -477,7 +478,7 @@ def draw_run(
         turns = bool(stream(seed, "deploys with turns").chance(1, 2)) if turns is None else turns
         recovery = deploys = True
     options = draw_options(seed)
-    options.policy, options.collects = policy, collects
+    options.policy, options.collects, options.bucket = policy, collects, bucket and not options.disk
     recovers = recovery or turns or (recovery is None and stream(seed, "recovers").chance(1, 3))
     if recovers and recovery is None and workload is None and turns is None:
         if stream(seed, "outside").chance(1, OUTSIDE_ONE_OF):

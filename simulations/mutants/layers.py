@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from coordinator.leader import assembler
+from coordinator.leader.known_objects import KnownObjects
 from participant.agents.host import AgentHost
 from participant.snapshots import capture, objects, table
 from participant.snapshots.agents import FrozenAgent
@@ -45,6 +46,16 @@ def patch_empty(patcher: Patcher) -> None:
 def table_not_stored(patcher: Patcher) -> None:
     """The manifest is stored without its member table."""
     patcher.method(assembler, "member_table", lambda _: lambda members: b"")
+
+
+def head_believed(patcher: Patcher) -> None:
+    """The leader takes the head in each report, though it has never seen that the participant writes to its store."""
+    patcher.method(KnownObjects, "_is_believed", lambda _: lambda self, member: True)
+
+
+def head_forgotten(patcher: Patcher) -> None:
+    """The leader reads the heads of idle members in each epoch."""
+    patcher.method(KnownObjects, "_is_believed", lambda _: lambda self, member: False)
 
 
 def busy_overlooked(patcher: Patcher) -> None:

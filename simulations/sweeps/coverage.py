@@ -15,6 +15,7 @@ WANTED_PROBES: Final = (
     "agent.resumed",
     "chunk.of_older_epoch",
     "manifest.member_table",
+    "snapshot.not_read",
     "snapshot.of_layers",
     "snapshot.repeated",
     "clock.stepped_back",

@@ -14,10 +14,13 @@ from protocol.epochs.digests import (
     FENCES_PREFIX,
     PACKS_PREFIX,
     SNAPSHOTS_PREFIX,
+    digest,
     epoch_of_key,
     manifest_key,
     pack_key,
+    snapshot_key,
 )
+from protocol.epochs.outlines import member_table
 from protocol.epochs.packs import PackReader, repack, repacked_size
 from protocol.epochs.stored import read_outline
 from protocol.epochs.tombstones import TOMBSTONE_BYTES_MAX, TOMBSTONES_KEPT, decode_tombstone
@@ -106,6 +109,7 @@ class StoreWork:
         for epoch, manifest in job.kept.items():
             try:
                 yield from marks.add(walk_epoch(marks.store, epoch, expected=manifest, seen=marks.seen))
+                marks.add_table(epoch)
             except (ObjectMissing, ObjectCorrupt) as error:
                 damaged[epoch] = error
         unknown = stored - job.kept.keys() - job.retired
@@ -235,6 +239,12 @@ class _Marks:
         self.chunks: defaultdict[str, set[str]] = defaultdict(set)
         """By pack."""
         self.seen = Seen()
+
+    def add_table(self, epoch: int) -> None:
+        """A manifest may have its members in itself. An idle epoch after it names their table, so that must not be deleted late."""
+        outline = read_outline(self.store, epoch)
+        if outline.parts and (table := member_table(outline.members)):
+            self.keys.add(snapshot_key(digest(table)))
 
     def add(self, walk: Iterable[Named]) -> Iterator[None]:
         for number, named in enumerate(walk, 1):

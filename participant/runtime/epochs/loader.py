@@ -264,8 +264,9 @@ class EpochLoader:
         asleep = self._sleepers(sources, restore)
         if ledger and not self._covers(ledger):
             asleep = {agent: with_ledgers(each, (ledger,)) for agent, each in asleep.items()}
-        for batch in _batches(sources, asleep):
-            for (source, snapshot), saved in zip(batch, _read_batch(batch, reader), strict=True):
+        batches = list(_batches(sources, asleep))
+        for number, batch in enumerate(batches):
+            for (source, snapshot), saved in zip(batch, _read_batch(batches, number, reader), strict=True):
                 hosts[snapshot.id] = hosts.get(snapshot.id) or self._on_demand(snapshot)
                 self._load_one(hosts[snapshot.id], source, snapshot, saved, sources, restore)
                 if ledger and not self._covers(ledger):
@@ -295,11 +296,11 @@ class EpochLoader:
         ahead: asyncio.Future[list[SavedAgent]] | None = None
         try:
             for number, batch in enumerate(batches):
-                saved = await (ahead or self._retried(partial(_read_batch, batch, reader)))
+                saved = await (ahead or self._retried(partial(_read_batch, batches, number, reader)))
                 ahead = None
                 if self._begin is not None and number + 1 < len(batches):
                     # A thread reads the next batch while the event loop loads this one.
-                    ahead = self._begin(self._retried(partial(_read_batch, batches[number + 1], reader)))
+                    ahead = self._begin(self._retried(partial(_read_batch, batches, number + 1, reader)))
                     ahead.add_done_callback(_retrieve)
                 for (source, snapshot), part in zip(batch, saved, strict=True):
                     hosts[snapshot.id] = hosts.get(snapshot.id) or self._on_demand(snapshot)
@@ -380,7 +381,7 @@ class EpochLoader:
         """Refuse code that does not fit now, and not when the agents wake."""
         for record in samples(asleep.values()):
             try:
-                (saved,) = await self._retried(partial(_read_batch, [("", record)], reader))
+                (saved,) = await self._retried(partial(_read_batch, [[("", record)]], 0, reader))
             except (ObjectCorrupt, ObjectMissing):
                 self.damaged.append(record.id)
                 continue
@@ -470,10 +471,10 @@ class EpochLoader:
             own.asleep.update(_in_store(self._quiet(own.snapshot, shards, cut), packs))
         await self._check_sleepers(own.asleep, [base] if base else [], None)
         await self._try_samples(own.asleep, reader, allowed)
-        agents = [agent for agent in own.snapshot.agents if agent.id not in own.asleep]
-        for start in range(0, len(agents), BATCH_AGENTS):
-            batch = [(str(self._participant), agent) for agent in agents[start : start + BATCH_AGENTS]]
-            saved = await self._retried(partial(_read_batch, batch, reader))
+        agents = [(str(self._participant), agent) for agent in own.snapshot.agents if agent.id not in own.asleep]
+        batches = [agents[start : start + BATCH_AGENTS] for start in range(0, len(agents), BATCH_AGENTS)]
+        for number, batch in enumerate(batches):
+            saved = await self._retried(partial(_read_batch, batches, number, reader))
             for (_, snapshot), part in zip(batch, saved, strict=True):
                 host = self._on_demand(snapshot) if snapshot.id in shards else self._host_of(snapshot.id)
                 own.hosts.append(host)
@@ -807,10 +808,14 @@ def _batches(sources: _Sources, asleep: Mapping[str, AgentSnapshot]) -> Iterator
         yield batch
 
 
-def _read_batch(batch: Batch, reader: ChunkReader) -> list[SavedAgent]:
-    """Read a batch of agents. Runs in a thread."""
-    reader.expect(ref for _, snapshot in batch for ref in agent_refs(snapshot))
-    return [read_agent(snapshot, partial(_join, reader)) for _, snapshot in batch]
+def _read_batch(batches: Sequence[Batch], number: int, reader: ChunkReader) -> list[SavedAgent]:
+    """Read one batch of agents. Runs in a thread."""
+
+    def refs(start: int, end: int) -> Iterator[ChunkRef]:
+        return (ref for each in range(start, end) for _, snapshot in batches[each] for ref in agent_refs(snapshot))
+
+    reader.expect(refs(number, number + 1), refs(number + 1, len(batches)))
+    return [read_agent(snapshot, partial(_join, reader)) for _, snapshot in batches[number]]
 
 
 def _shared_refs(snapshots: Iterable[LocalSnapshot]) -> Iterator[ChunkRef]:

@@ -25,10 +25,12 @@ from participant.runtime.base.part import Part
 from participant.runtime.base.threads import in_thread
 from participant.snapshots.capture import Capturer
 from participant.snapshots.packing import EncodingLimits, join
+from protocol.control.messages import REPORTED_HEAD_BYTES_MAX
 from protocol.epochs.digests import DIGEST_PREFIX, snapshot_key
 from protocol.epochs.packs import remember_index
 from protocol.errors import ObjectConflict, SnapshotError, StoreError
 from protocol.limits import CAPTURE_SLICE_NS, UPLOAD_RETRY_NS, UPLOADS_MAX
+from protocol.ports import distant
 from protocol.shards import NO_SHARDS, Shards
 from protocol.storage.repair import put_content
 from protocol.system.failpoints import fp, fp_store
@@ -330,6 +332,7 @@ class EpochWriter(Part):
         new_bytes = part.frozen.new_bytes
         self._counts["state_bytes"] = snapshot.state_bytes
         self._counts["new_bytes"] += new_bytes
+        head = objects.get(name, b"") if distant(self._store) else b""
         return LocalPersisted(
             epoch=record.epoch,
             snapshot=name,
@@ -338,6 +341,7 @@ class EpochWriter(Part):
             in_flight=sum(channel.messages for channel in snapshot.incoming),
             timings=part.timings,
             repeated=None if objects else _positions(part),
+            head=head if len(head) <= REPORTED_HEAD_BYTES_MAX else b"",
         )
 
     def _put_once(self, key: str, data: bytes) -> None:

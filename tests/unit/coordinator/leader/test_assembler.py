@@ -1,5 +1,7 @@
 """The cut assembler: what it refuses, by name, and that its bytes are a function of ledger and objects."""
 
+from dataclasses import replace
+
 import pytest
 
 from coordinator.leader.assembler import (
@@ -252,4 +254,4 @@ def test_request_is_the_same_whoever_leads_before_and_after_the_seal():
     assert [m.id for m in before.members] == ["a", "b"]
     assert before.policy == "manual"
     world.run(until=lambda: world.state_of(1) == "sealed")
-    assert request_for(world.ledger.state, world.epoch(1)) == before
+    assert request_for(world.ledger.state, world.epoch(1)) == replace(before, sealed=world.epoch(1).manifest)
