@@ -378,8 +378,11 @@ LOG_RECORD_BYTES_MAX: Final = LOG_BATCH_BYTES_MAX - 16 * MIB
 """One record, or all records with which a log begins anew: they are one batch."""
 LOG_BATCH_TARGET_BYTES: Final = 4 * MIB
 """A batch that waits for the disk takes no more than this, so that the write after it can begin sooner."""
+LOG_UNSYNCED_SECONDS: Final = 0.02
+"""So long the end of a step waits for the next record that must be durable, to share its sync. Only a power cut within this time
+leaves the step in doubt."""
 LOG_SEGMENT_BYTES: Final = 16 * MIB
-"""From this size on a log continues in a new segment. Whole segments are deleted when an epoch has what is in them."""
+"""From this size on a log continues in a new segment. Records are dropped segment by segment."""
 OWN_CHECKPOINT_BYTES: Final = 8 * MIB
 """Default of ``own_checkpoints``. So much of a log of turns is replayed in well under a second."""
 CHECKPOINT_IDLE_NS: Final = 2_000_000_000

@@ -1,15 +1,20 @@
 """A log on a simulated disk, and how tests read it."""
 
+from pathlib import Path
+
 import msgspec
 
+from participant.effects.ledger import Fenced, encode_change
+from participant.logs.parts import Life, PartName, Run
 from participant.logs.recovery import LogIdentity
-from participant.runtime.disk.durable_log import DurableLog
-from participant.runtime.disk.folder import Life, Owner
-from protocol.system.files import Files
+from participant.runtime.disk.folder import LocalFolder, Owner
+from participant.runtime.disk.log_files import LogFiles
+from protocol.system.files import Files, FolderFiles
 from simulations.small.raft.prng import Prng
 from simulations.storage.log_disk import SimulatedFiles
 
-IDENTITY = LogIdentity("turns", "demo", "p1")
+IDENTITY = LogIdentity("demo", "p1")
+INPUTS, TURNS, EFFECTS = PartName
 
 
 def disk(seed: int = 7) -> SimulatedFiles:
@@ -17,30 +22,54 @@ def disk(seed: int = 7) -> SimulatedFiles:
 
 
 def record(number: int, size: int = 0) -> bytes:
-    return msgspec.msgpack.encode([number, bytes(size)])
+    return msgspec.msgpack.encode([number, b"x" * size])
 
 
 def opened(
     files: Files, *, session: int = 1, incarnation: int = 1, after: int = 0, owner: Owner | None = None, **settings
-) -> tuple[DurableLog, list[int]]:
-    """A log that can be written, and the numbers in the records that it held when it was opened."""
-    log = DurableLog(files, IDENTITY, owner=owner, now=lambda: 42, **settings)
-    found = [item[0] for batch in log.recover(after=after) for item in msgspec.msgpack.decode(batch.body)]
+) -> tuple[LogFiles, list[int]]:
+    """A log that can be written, and the numbers in the turns that it held when it was opened."""
+    log = LogFiles(files, IDENTITY, owner=owner, now=lambda: 42, **settings)
     log.begin(Life(incarnation, session))
-    return log, found
+    return log, numbers_in(log, TURNS, after or None)
 
 
-def write_all(log: DurableLog) -> None:
-    while (job := log.take()) is not None:
-        log.write(job)
+def numbers_in(log: LogFiles, part: PartName, after: int | None = None) -> list[int]:
+    batches = log.read(part, log.extent(part).first - 1 if after is None else after)
+    records = (each for batch in batches for each in enumerate(msgspec.msgpack.decode(batch.body), batch.first))
+    return [item[0] for number, item in records if number > (after or 0)]
 
 
-def written(log: DurableLog, *numbers: int, size: int = 0) -> None:
-    """One batch of these."""
-    for number in numbers:
-        log.append(record(number, size))
-    write_all(log)
+def written(
+    log: LogFiles, *numbers: int, size: int = 0, parts=(TURNS,), anew: int | None = None, sync: bool = True
+) -> None:
+    """One batch with these records in each of the parts. `anew` is the number with which they begin anew."""
+    data = b"".join(record(number, size) for number in numbers)
+    log.write({part: Run(anew or log.extent(part).next, len(numbers), data, bool(anew)) for part in parts}, sync=sync)
 
 
-def found_in(files: Files, after: int = 0) -> list[int]:
-    return opened(files, after=after)[1]
+def found_in(files: Files, after: int = 0, part: PartName = TURNS) -> list[int]:
+    log = LogFiles(files, IDENTITY)
+    log.open()
+    return numbers_in(log, part, after or None)
+
+
+def damage(folder: Path, part: PartName) -> None:
+    """Flip a bit in the newest record of a part, in the log of a participant's folder."""
+    log = LogFiles(FolderFiles(folder / "log"), None)
+    log.open()
+    *_, batch = log.read(part, log.extent(part).first - 1)
+    wanted = bytes(msgspec.msgpack.decode(batch.body, type=list[msgspec.Raw])[-1])
+    path = max(each for each in (folder / "log").glob("*.log") if wanted in each.read_bytes())
+    data = bytearray(path.read_bytes())
+    data[data.rindex(wanted) + len(wanted) // 2] ^= 1
+    path.write_bytes(data)
+
+
+def lose_steps(folder: Path) -> None:
+    """Take the effect ledger out of a participant's folder, as if it had been elsewhere."""
+    log = LogFiles(FolderFiles(folder / "log"), LogIdentity("test", folder.name))
+    log.begin(LocalFolder(folder.parent, folder.name).highest())
+    log.write({EFFECTS: Run(1, 1, encode_change(Fenced(folder.name, 1, 1)), anew=True)}, sync=True)
+    log.close()
+    (folder / "log/name.json").unlink()

@@ -10,10 +10,11 @@ import msgspec
 
 from participant import Agent, Context, Participant, Retry, handler, value
 from participant.agents.failures.policies import Backoff
+from participant.logs.parts import PartName, Run
 from participant.logs.recovery import LogIdentity
 from participant.logs.turns.records import EndedRecord, TurnRecord, encode_record
-from participant.runtime.disk.durable_log import DurableLog
 from participant.runtime.disk.folder import Life
+from participant.runtime.disk.log_files import LogFiles
 from participant.state.changes import NOTHING
 from protocol.envelope import Envelope
 from protocol.epochs.journal import FinishedStep
@@ -184,22 +185,13 @@ def log_turns(participant: Path, agent: str, count: int, *, segment_bytes: int =
         segment_bytes: A segment is closed at this size.
         payload: Bytes that each output has on top.
     """
-    log = DurableLog(
-        FolderFiles.made(participant / "turns"),
-        LogIdentity("turns", CLUSTER, participant.name),
-        segment_bytes=segment_bytes,
+    log = LogFiles(
+        FolderFiles.made(participant / "log"), LogIdentity(CLUSTER, participant.name), segment_bytes=segment_bytes
     )
-    assert list(log.recover()) == []
     log.begin(Life(1, 1))
     for number in range(count):
-        log.append(turn_record(agent, number, payload))
-        job = log.take()
-        assert job is not None
-        log.write(job)
+        log.write({PartName.TURNS: Run(number + 1, 1, turn_record(agent, number, payload))}, sync=True)
     reason = EndedRecord(agent, bytes(16), "p9", count + 1, stopped=False, reason="ValueError: no", message_type="Order",
                          sender="buyer/other", attempts=3, at=1_796_000_001_000_000_000)  # fmt: skip
-    log.append(encode_record(reason))
-    job = log.take()
-    assert job is not None
-    log.write(job)
+    log.write({PartName.TURNS: Run(count + 1, 1, encode_record(reason))}, sync=True)
     log.close()

@@ -15,7 +15,7 @@ from blake3 import blake3
 from participant.logs.inputs import IndexState
 
 if TYPE_CHECKING:
-    from participant.logs.recovery import LogMap
+    from participant.logs.parts import Extent
 
 SUMMARY_NAME: Final = "input.summary"
 
@@ -25,18 +25,17 @@ class Summary(msgspec.Struct, array_like=True, frozen=True):
 
     through: int
     """Number of the last record in it, which is durable."""
-    chain: bytes
-    """With which one of the log's segments begins. It tells this log from any other."""
+    unused: bytes
     index: IndexState
 
 
-def encode_summary(through: int, index: IndexState, log: LogMap) -> bytes:
+def encode_summary(through: int, index: IndexState) -> bytes:
     """The file's bytes."""
-    data = msgspec.msgpack.encode(Summary(through, log.segments[-1].start.chain, index))
+    data = msgspec.msgpack.encode(Summary(through, b"", index))
     return blake3(data).digest() + data
 
 
-def decode_summary(data: bytes | None, log: LogMap) -> Summary | None:
+def decode_summary(data: bytes | None, log: Extent) -> Summary | None:
     """None: the file is missing or damaged, or does not fit the log. The log has all the same."""
     if data is None or blake3(data[32:]).digest() != data[:32]:
         return None
@@ -44,5 +43,4 @@ def decode_summary(data: bytes | None, log: LogMap) -> Summary | None:
         found = msgspec.msgpack.decode(data[32:], type=Summary)
     except msgspec.ValidationError:
         return None  # another version wrote it
-    fits = found.through + 1 >= log.first and any(each.start.chain == found.chain for each in log.segments)
-    return found if fits else None
+    return found if log.first <= found.through + 1 <= log.next else None

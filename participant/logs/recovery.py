@@ -1,41 +1,48 @@
-"""Finds out which segments of a log count, and reads their batches. The result depends on the files alone.
+"""Finds out which segments of a log count, and what they hold of each part. The result depends on the files alone.
+
+A batch has one item for each part (`participant.logs.parts`): nil, or a run of records with a checksum of its own. So damage
+in the records of one part leaves the others readable.
 
 Rules:
-    * The log begins with the newest segment that is a base. Segments before it are left over from an interrupted
-      deletion.
-    * After the base, ordinals have no gaps. Each segment names the chain, the number and the size at which the one
-      before it ends. Anything else is a hole.
+    * Each number from 1 to the newest belongs to a segment. One that was written again stands for a range of numbers; other
+      files in that range are left over from an interrupted deletion. Anything else is a hole.
+    * Each segment names the chain and the size at which the one before it ends, and where each part stands.
     * (incarnation, session) never goes down from one segment to the next: an older process cannot write after a newer
       one.
-    * Segments that a committed epoch covers may be gone. The caller says which record it needs first.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+import struct
+import zlib
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from participant.logs.segment import (
-    Batch,
-    CorruptLog,
-    End,
-    SegmentHeader,
-    decode_segment_header,
-    ordinal_of,
-    read_batches,
-)
+import msgspec
+
+from participant.logs.parts import PartName, Run
+from participant.logs.segment import CorruptLog, End, SegmentHeader, decode_segment_header, ordinal_of, read_batches
 from protocol.errors import StoreError
 from protocol.limits import LOG_HEADER_BYTES_MAX, LOG_SEGMENTS_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator, Mapping
 
-_HEAD_BYTES = LOG_HEADER_BYTES_MAX + 64
+KIND: Final = "log"
+_HEAD_BYTES: Final = LOG_HEADER_BYTES_MAX + 64
+_JOINED_BYTES: Final = 256 * 1024
+"""Short runs are joined up to this size when they are read."""
+_NUMBERS: Final = struct.Struct(">QQ")
+_NIL: Final = msgspec.msgpack.encode(None)
+
+_Item = tuple[int, int, int, bytes] | None
+"""Number of the first record, how many there are, the checksum, and the records."""
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode: Final = msgspec.msgpack.Decoder(tuple[_Item, _Item, _Item]).decode
 
 
 class LogIdentity(NamedTuple):
     """Says to whom a log belongs. Another one's log is refused."""
 
-    kind: str
     cluster: str
     participant: str
 
@@ -49,119 +56,148 @@ class Segment(NamedTuple):
     """Where the segment's batches begin."""
 
 
-class LogMap:
-    """The segments of a log that count.
+class Contents(NamedTuple):
+    """What a segment holds."""
+
+    runs: tuple[list[Run], ...]
+    """By part."""
+    damage: dict[PartName, CorruptLog]
+    """The parts of which runs are missing."""
+    end: End
+
+
+def encode_runs(runs: Mapping[PartName, Run]) -> list[bytes]:
+    """The items of a batch."""
+    items = [_NIL] * len(PartName)
+    for part, (first, count, data, _) in runs.items():
+        items[part] = _encode((first, count, _checksum(first, count, data), data))
+    return items
+
+
+def _checksum(first: int, count: int, data: bytes) -> int:
+    return zlib.crc32(data, zlib.crc32(_NUMBERS.pack(first, count)))
+
+
+def newest_first(
+    names: Iterable[str], read_head: Callable[[str, int], bytes], identity: LogIdentity | None, where: str
+) -> Iterator[Segment]:
+    """The segments of a log, as far as the caller goes back. Damage in older ones does not matter.
 
     Args:
         names: Files in the log's folder, in any order. Those that are no segments are skipped.
         read_head: Returns the first bytes of a file: at least the given number, or all if there are fewer.
-        identity: The log must belong to this participant.
+        identity: The log must belong to this participant; None: to any.
         where: The folder, for messages.
 
     Raises:
         CorruptLog: A segment's header cannot be read, or the segments do not follow each other.
         StoreError: It is another participant's log, or has far too many segments.
     """
-
-    def __init__(
-        self, names: Iterable[str], read_head: Callable[[str, int], bytes], identity: LogIdentity, where: str
-    ) -> None:
-        self._where = where
-        found = sorted(name for name in names if ordinal_of(name) is not None)
-        if len(found) > LOG_SEGMENTS_MAX:
-            raise StoreError("open", where, f"{len(found)} segments; at most {LOG_SEGMENTS_MAX} are read")
-        segments: list[Segment] = []
-        leftovers: list[str] = []
-        # Go from the newest back to the base. Damage before the base does not matter.
-        for name in reversed(found):
-            if segments and segments[-1].header.base:
-                leftovers.append(name)
-                continue
-            path = f"{where}/{name}"
-            header, start = decode_segment_header(read_head(name, _HEAD_BYTES), path)
-            _check_identity(header, identity, path)
-            if header.ordinal != ordinal_of(name):
-                raise CorruptLog(path, 0, f"it says that it is segment {header.ordinal}")
-            segments.append(Segment(name, header, start))
-        segments.reverse()
-        self.segments: tuple[Segment, ...] = tuple(segments)
-        self.leftovers: tuple[str, ...] = tuple(reversed(leftovers))
-        """Names of files that do not count any more, oldest first."""
-        self._check_order()
-        self.torn_bytes = 0
-        """Bytes that were cut off at the end. Known when `batches` has finished."""
-        self.end: End | None = None
-        """End of the newest segment; None: there is no segment, or `batches` has not finished."""
-
-    @property
-    def first(self) -> int:
-        """Number of the first record in the log. In an empty log, the number that it would have."""
-        return self.segments[0].header.first if self.segments else 1
-
-    @property
-    def newest(self) -> SegmentHeader | None:
-        """Header of the newest segment."""
-        return self.segments[-1].header if self.segments else None
-
-    def batches(self, read: Callable[[str], bytes], *, after: int = 0) -> Iterator[Batch]:
-        """All batches that hold a record with a higher number than `after`. Only one segment is in memory at a time.
-
-        Args:
-            read: Returns a whole file.
-            after: Number of the last record that is not needed. The first batch may begin before it.
-
-        Raises:
-            CorruptLog: There is damage that is no torn tail, or the record after `after` is not in the log any more.
-        """
-        if self.segments and self.first > after + 1 and not (self.segments[0].header.base and after == 0):
-            raise CorruptLog(
-                f"{self._where}/{self.segments[0].name}", 0, f"begins with record {self.first}; {after + 1} is needed"
+    found = sorted(((ordinal, name) for name in names if (ordinal := ordinal_of(name)) is not None), reverse=True)
+    if len(found) > LOG_SEGMENTS_MAX:
+        raise StoreError("open", where, f"{len(found)} segments; at most {LOG_SEGMENTS_MAX} are read")
+    later: SegmentHeader | None = None
+    for ordinal, name in found:
+        if later is not None and ordinal >= oldest_in(later):
+            continue
+        path = f"{where}/{name}"
+        header, start = decode_segment_header(read_head(name, _HEAD_BYTES), path)
+        if identity is not None and (header.cluster, header.participant) != identity:
+            raise StoreError(
+                "open",
+                path,
+                f"this is the log of participant {header.participant} in cluster {header.cluster}; that of "
+                f"{identity.participant} in {identity.cluster} was looked for. Each participant has a local folder of its own",
             )
-        end: End | None = None
-        for index, segment in enumerate(self.segments):
-            following = self.segments[index + 1].header if index + 1 < len(self.segments) else None
-            if following is not None and following.first <= after + 1:
-                continue
-            path = f"{self._where}/{segment.name}"
-            data = read(segment.name)
-            size = None if following is None else following.size
-            batches, end = read_batches(data, segment.start, path, size=size)
-            if following is None:
-                self.torn_bytes = len(data) - end.size
-            elif (end.chain, end.next) != (following.chain, following.first):
-                raise CorruptLog(path, end.size, "the segment after it was begun behind other records")
-            for batch in batches:
-                if batch.first + batch.records_count > after + 1:
-                    yield batch
-        self.end = end
-        if end is not None and end.next <= after:
-            raise CorruptLog(
-                f"{self._where}/{self.segments[-1].name}",
-                end.size,
-                f"the log ends with record {end.next - 1}; an epoch was taken after record {after}",
+        if header.ordinal != ordinal:
+            raise CorruptLog(path, 0, f"it says that it is segment {header.ordinal}")
+        if later is not None and ordinal != oldest_in(later) - 1:
+            raise CorruptLog(path, 0, f"segment {later.ordinal} follows segment {ordinal}; what was between is gone")
+        if later is not None and (later.incarnation, later.session) < (header.incarnation, header.session):
+            raise CorruptLog(path, 0, "an older life's segment follows a newer one's")
+        yield Segment(name, header, start)
+        later = header
+
+
+def oldest_in(header: SegmentHeader) -> int:
+    """The lowest number for which a segment stands."""
+    return header.since or header.ordinal
+
+
+def segments_of(
+    names: Iterable[str], read_head: Callable[[str, int], bytes], identity: LogIdentity | None, where: str
+) -> list[Segment]:
+    """All segments that count, oldest first. See `newest_first`."""
+    segments = list(newest_first(names, read_head, identity, where))[::-1]
+    for name, header, _ in segments:
+        if header.kind != KIND or len(header.marks) != len(PartName):
+            raise CorruptLog(f"{where}/{name}", 0, f"it belongs to a log of {header.kind}, which has another form")
+    if segments and oldest_in(segments[0].header) != 1:
+        raise CorruptLog(f"{where}/{segments[0].name}", 0, "the segments before it are gone")
+    return segments
+
+
+def contents_of(data: bytes, segment: Segment, size: int | None, following: Segment | None, where: str) -> Contents:
+    """Read a segment.
+
+    Args:
+        data: The whole file.
+        segment: Its header.
+        size: How many bytes of the newest segment count; None: its tail may be torn.
+        following: The next segment; None: this is the newest.
+        where: The file's path, for messages.
+
+    Raises:
+        CorruptLog: There is damage that is no torn tail, and may have hit any part.
+    """
+    if following is not None:
+        size = len(data) if segment.header.since else following.header.size
+    batches, end = read_batches(data, segment.start, where, size=size, salvage=True)
+    if following is not None and not segment.header.since and end.chain != following.header.chain:
+        raise CorruptLog(where, end.size, "the segment after it was begun behind other records")
+    found = Contents(tuple([] for _ in PartName), {}, end)
+    for batch in batches:
+        try:
+            items = _decode(batch.body)
+        except (msgspec.MsgspecError, ValueError):
+            raise CorruptLog(where, _offset(data, batch.body), "a batch is unreadable") from None
+        if batch.damaged:
+            bad = [part for part, item in zip(PartName, items, strict=True) if item and not _is_whole(*item)]
+            error = CorruptLog(
+                where, _offset(data, batch.body), f"records of {' and '.join(map(str, bad or PartName))} do not verify"
             )
-        if end is None and after:
-            raise CorruptLog(self._where, 0, f"the log is empty; an epoch was taken after record {after}")
-
-    def _check_order(self) -> None:
-        for before, after in zip(self.segments, self.segments[1:], strict=False):
-            old, new = before.header, after.header
-            path = f"{self._where}/{after.name}"
-            if new.ordinal != old.ordinal + 1:
-                raise CorruptLog(
-                    path, 0, f"segment {new.ordinal} follows segment {old.ordinal}; what was between is gone"
-                )
-            if (new.incarnation, new.session) < (old.incarnation, old.session):
-                raise CorruptLog(path, 0, "an older life's segment follows a newer one's")
+            if not bad:
+                raise error
+            found.damage.update(dict.fromkeys(bad, error))
+        for runs, item in zip(found.runs, items, strict=True):
+            if item is not None and (not batch.damaged or _is_whole(*item)):
+                runs.append(Run(item[0], item[1], item[3]))
+    return found
 
 
-def _check_identity(header: SegmentHeader, identity: LogIdentity, path: str) -> None:
-    found = LogIdentity(header.kind, header.cluster, header.participant)
-    if found != identity:
-        raise StoreError(
-            "open",
-            path,
-            f"this is the log of {found.kind} of participant {found.participant} in cluster {found.cluster}; "
-            f"{identity.kind} of {identity.participant} in {identity.cluster} were looked for. Each participant has a "
-            "local folder of its own",
-        )
+def _is_whole(first: int, count: int, checksum: int, data: bytes) -> bool:
+    return min(first, count) > 0 and _checksum(first, count, data) == checksum
+
+
+def _offset(data: bytes, body: memoryview) -> int:
+    return data.find(body)
+
+
+def runs_of(contents: Contents, part: PartName, first: int, end: int, where: str) -> Iterator[Run]:
+    """A part's records in a segment, which must be those from `first` up to before `end`. Raises `CorruptLog`."""
+    if part in contents.damage:
+        raise contents.damage[part]
+    joined: list[bytes] = []
+    number, size = first, 0
+    for run in contents.runs[part]:
+        if run.first != number:
+            break
+        if size + len(run.data) > _JOINED_BYTES and joined:
+            yield Run(first, number - first, b"".join(joined))
+            joined, first, size = [], number, 0
+        joined.append(run.data)
+        number, size = number + run.records_count, size + len(run.data)
+    if number != end:
+        raise CorruptLog(where, contents.end.size, f"its {part} end before record {number}, and not before {end}")
+    if joined:
+        yield Run(first, number - first, b"".join(joined))

@@ -1,22 +1,22 @@
-"""One segment of a log on disk: a header, then batches of records. Each batch has a checksum and a chain over all before it.
+"""One segment of a log on disk: a header, then batches. Each batch has a checksum and a chain over all before it.
 
 ::
 
-    segment = "CLCTLOG1" | u32 length | u32 CRC | msgpack SegmentHeader | batches    made whole, with its first batch
+    segment = "CLCTLOG2" | u32 length | u32 CRC | msgpack SegmentHeader | batches    made whole, with its first batch
     batch   = header (60 bytes) | body | line feed
-    body    = msgpack array of records; each log defines its own records
+    body    = msgpack array, with the records of each part (`participant.logs.recovery`)
 
-A batch is what one fsync made durable. Its header has its own CRC, its offset in the file, the number of its first
-record, how many records there are, and the *chain*: H(chain before, numbers, body), 16 bytes of BLAKE3. The next
-segment's header names the chain and size at which this segment ends.
+A batch is one write. Its header has its own CRC, its offset in the file, the number of its first item, how many items
+there are, and the *chain*: H(chain before, numbers, body), 16 bytes of BLAKE3. The next segment's header names the chain
+and size at which this segment ends.
 
 What damage means (I17):
-    * A batch is written only after the one before it is durable. So a bad batch with a good header after it was good
-      once. It is a hole, and an error.
-    * The last batch is *torn* if the file is too short for it, or if one of its disk sectors was never written and
-      still reads as zeros. Then the process or the power ended while it was written, and nothing in it was
+    * A batch says whether all before it was durable when it was written. If such a header follows a bad batch, that batch
+      was good once.
+    * Otherwise a bad batch is *torn* if the file is too short for it, or if one of its disk sectors was never written and
+      still reads as zeros. Then the process or the power ended before its sync, and nothing in it or after it was
       acknowledged. It is cut off. The header says how many sectors are zeros in the intact batch.
-    * A last batch that is complete and wrong is an error, too, since it may have been acknowledged.
+    * A batch that is complete and wrong is damaged, since it may have been acknowledged.
     * Bytes after the end that the next segment's header names are not read. A process that had been declared dead wrote
       them.
 
@@ -35,9 +35,13 @@ from blake3 import blake3
 from protocol.errors import StoreError
 from protocol.limits import LOG_BATCH_BYTES_MAX, LOG_HEADER_BYTES_MAX
 
-_MAGIC: Final = b"CLCTLOG1"
+_MAGIC: Final = b"CLCTLOG2"
+_OLD_MAGIC: Final = b"CLCTLOG1"
+"""Of the three logs that earlier versions wrote (`participant.runtime.disk.old_logs`)."""
 _PREFIX: Final = struct.Struct(">8sII")
 _BATCH_MAGIC: Final = b"CLB1"
+_UNSYNCED_MAGIC: Final = b"CLB2"
+"""In place of `_BATCH_MAGIC`: the batch before this one had not been synced."""
 _BATCH: Final = struct.Struct(">4sIQQQIII16s")
 # magic, CRC of the rest of the header, file offset, first number, time, record count, body length, sectors of zeros,
 # chain
@@ -59,11 +63,22 @@ class CorruptLog(StoreError):
         super().__init__("open", where, f"damaged at byte {offset}: {reason}")
 
 
-class SegmentHeader(msgspec.Struct, frozen=True, kw_only=True):
+class Mark(msgspec.Struct, frozen=True, array_like=True):
+    """Where a part of the log stands at the beginning of a segment."""
+
+    first: int = 1
+    """Number of its next record."""
+    offset: int = 0
+    """Bytes of all records that it has ever had."""
+    start: int = 1
+    """Its records count only from the segment with this number on. The highest value of all headers holds."""
+
+
+class SegmentHeader(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The header at the beginning of a segment."""
 
     kind: str
-    """Kind of the log: ``turns``, ``effects``, ..."""
+    """``log``; in a segment of an earlier version, the part that its log has."""
     cluster: str
     participant: str
     incarnation: int
@@ -72,17 +87,22 @@ class SegmentHeader(msgspec.Struct, frozen=True, kw_only=True):
     ordinal: int
     """Number of the segment, from 1. The file's name is made of it."""
     first: int
-    """Number that the segment's first record has or will have."""
+    """Number that the segment's first item has."""
     base: bool = False
-    """The log begins here. Segments before this one do not count any more."""
+    """Only in a segment of an earlier version: its log begins here."""
     chain: bytes = b""
-    """The chain at the end of the segment before; empty for a base."""
+    """The chain at the end of the segment before."""
     size: int = 0
-    """How many bytes of the segment before count; 0 for a base."""
+    """How many bytes of the segment before count."""
+    marks: tuple[Mark, ...] = ()
+    """One for each part."""
+    since: int = 0
+    """Not 0: this was written again without dropped records, and stands for all segments from that number on. All its
+    bytes count, whatever the next header says."""
 
 
 class Batch(NamedTuple):
-    """Records that became durable together."""
+    """Records that follow each other."""
 
     first: int
     records_count: int
@@ -90,6 +110,8 @@ class Batch(NamedTuple):
     """Wall clock when it was written, nanoseconds: for people."""
     body: memoryview
     """msgpack array of the records."""
+    damaged: bool = False
+    """The body is not what was written."""
 
 
 class End(NamedTuple):
@@ -123,33 +145,37 @@ def encode_segment_header(header: SegmentHeader) -> tuple[bytes, End]:
     return data, End(len(data), header.first, blake3(data).digest(length=CHAIN_BYTES))
 
 
-def encode_batch(end: End, records: list[bytes], at: int) -> tuple[bytes, End]:
+def encode_batch(end: End, records: list[bytes], at: int, *, synced: bool = True) -> tuple[bytes, End]:
     """Encode a batch that is appended to a segment.
 
     Args:
         end: The segment's end, where the batch goes.
         records: At least one record, each encoded as one msgpack value.
         at: Wall clock, nanoseconds.
+        synced: All before it is durable.
 
     Returns:
         The batch's bytes, and the segment's new end.
     """
     count = len(records)
     assert count, "a batch has records"
-    body = b"".join([_array_header(count), *records])
+    body = b"".join([array_header(count), *records])
     chain = _chained(end.chain, end.next, at, count, body)
     tail = body + _END
     zeros = 0
     if _ZEROS in tail:
         # Sectors of the header are not counted, since the header is never all zeros.
         zeros = _zero_pieces(tail, end.size + _BATCH.size)
-    header = _BATCH.pack(_BATCH_MAGIC, 0, end.size, end.next, at, count, len(body), zeros, chain)
+    header = _BATCH.pack(
+        _BATCH_MAGIC if synced else _UNSYNCED_MAGIC, 0, end.size, end.next, at, count, len(body), zeros, chain
+    )
     crc = zlib.crc32(header[_CHECKED_FROM:])
     data = b"".join((header[:4], crc.to_bytes(4, "big"), header[_CHECKED_FROM:], tail))
     return data, End(end.size + len(data), end.next + count, chain)
 
 
-def _array_header(count: int) -> bytes:
+def array_header(count: int) -> bytes:
+    """How a msgpack array of so many values begins."""
     if count < 16:
         return bytes([0x90 | count])
     if count < 1 << 16:
@@ -175,7 +201,7 @@ def decode_segment_header(data: bytes, where: str) -> tuple[SegmentHeader, End]:
     if len(data) < _PREFIX.size:
         raise CorruptLog(where, 0, "too short to be a log's segment")
     magic, length, crc = _PREFIX.unpack_from(data)
-    if magic != _MAGIC:
+    if magic not in {_MAGIC, _OLD_MAGIC}:
         raise CorruptLog(where, 0, "not a log of this program, or of another format version")
     end = _PREFIX.size + length
     text = data[_PREFIX.size : end]
@@ -188,7 +214,9 @@ def decode_segment_header(data: bytes, where: str) -> tuple[SegmentHeader, End]:
     return header, End(end, header.first, blake3(data[:end]).digest(length=CHAIN_BYTES))
 
 
-def read_batches(data: bytes, start: End, where: str, *, size: int | None = None) -> tuple[list[Batch], End]:
+def read_batches(
+    data: bytes, start: End, where: str, *, size: int | None = None, salvage: bool = False
+) -> tuple[list[Batch], End]:
     """Read the batches of a segment.
 
     Args:
@@ -196,6 +224,7 @@ def read_batches(data: bytes, start: End, where: str, *, size: int | None = None
         start: Where the batches begin, from `decode_segment_header`.
         where: The file's path, for messages.
         size: How many bytes count, as the next segment says; None for the last segment, whose tail may be torn.
+        salvage: A batch with a good header and a damaged body is returned, too.
 
     Returns:
         All batches that count, and their end. If the tail is torn, that is before the end of the file.
@@ -211,12 +240,14 @@ def read_batches(data: bytes, start: End, where: str, *, size: int | None = None
     end = start
     while end.size < limit:
         found = _batch_at(view, end)
-        if found is None and batches:
-            if size is not None:
-                raise CorruptLog(where, end.size, "unreadable, and later segments follow")
-            _check_torn(view, end, where)
-        if found is None:
-            break
+        if found is None or found[0].damaged:
+            why = "unreadable, and later segments follow" if size is not None else _not_torn(view, end)
+            if not batches and (found is None or not salvage):
+                break
+            if batches and not why:
+                break
+            if found is None or not salvage:
+                raise CorruptLog(where, end.size, why)
         batch, end = found
         batches.append(batch)
     if not batches:
@@ -231,12 +262,11 @@ def _batch_at(view: memoryview, end: End) -> tuple[Batch, End] | None:
     _, first, at, count, length, _, chain = fields
     start = end.size + _BATCH.size
     stop = start + length
-    if first != end.next or bytes(view[stop : stop + 1]) != _END:
+    if first != end.next or stop >= len(view):
         return None
     body = view[start:stop]
-    if _chained(end.chain, first, at, count, body) != chain:
-        return None
-    return Batch(first, count, at, body), End(stop + len(_END), first + count, chain)
+    damaged = view[stop] != _END[0] or _chained(end.chain, first, at, count, body) != chain
+    return Batch(first, count, at, body, damaged), End(stop + len(_END), first + count, chain)
 
 
 def _header_at(view: memoryview, offset: int) -> tuple[int, int, int, int, int, int, bytes] | None:
@@ -244,21 +274,21 @@ def _header_at(view: memoryview, offset: int) -> tuple[int, int, int, int, int, 
     if offset + _BATCH.size > len(view):
         return None
     magic, crc, own, first, at, count, length, zeros, chain = _BATCH.unpack_from(view, offset)
-    if magic != _BATCH_MAGIC or own != offset or not count or length > LOG_BATCH_BYTES_MAX:
+    if magic not in {_BATCH_MAGIC, _UNSYNCED_MAGIC} or own != offset or not count or length > LOG_BATCH_BYTES_MAX:
         return None
     if zlib.crc32(view[offset + _CHECKED_FROM : offset + _BATCH.size]) != crc:
         return None
     return own, first, at, count, length, zeros, chain
 
 
-def _check_torn(view: memoryview, end: End, where: str) -> None:
-    """Raise unless the rest of the file is a batch whose writing was interrupted."""
+def _not_torn(view: memoryview, end: End) -> str:
+    """Why the bad batch here is damaged; "": its writing was interrupted."""
     data = bytes(view[end.size :])
     later = data.find(_BATCH_MAGIC, 1)
     while later != -1:
         header = _header_at(view, end.size + later)
         if header is not None and header[1] > end.next:
-            raise CorruptLog(where, end.size, f"unreadable, but a batch that was good follows at byte {header[0]}")
+            return f"unreadable, but a batch that was good follows at byte {header[0]}"
         later = data.find(_BATCH_MAGIC, later + 1)
     header = _header_at(view, end.size)
     if header is None:
@@ -268,8 +298,7 @@ def _check_torn(view: memoryview, end: End, where: str) -> None:
         _, _, _, _, length, zeros, _ = header
         rest = data[_BATCH.size : _BATCH.size + length + len(_END)]
         torn = len(rest) < length + len(_END) or _zero_pieces(rest, end.size + _BATCH.size) > zeros
-    if not torn:
-        raise CorruptLog(where, end.size, "the last batch was written completely and does not verify")
+    return "" if torn else "the last batch was written completely and does not verify"
 
 
 def _zero_pieces(data: bytes, offset: int) -> int:

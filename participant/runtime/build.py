@@ -9,10 +9,13 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from participant.logs.recovery import LogIdentity
 from participant.runtime.base.clock import LoopClock
 from participant.runtime.base.threads import in_thread
 from participant.runtime.control.connection import ControlClient
 from participant.runtime.disk.folder import LocalFolder
+from participant.runtime.disk.log import Log
+from participant.runtime.disk.log_files import home_in
 from participant.runtime.steps.backend_extras import BackendExtras
 from participant.runtime.steps.settlement import dry_run_backend, make_backend
 from protocol.errors import ConfigError, StoreError
@@ -20,7 +23,7 @@ from protocol.ids import ClusterIdentity
 from protocol.keys import ClusterKeys, read_secret, trust
 from protocol.settings import read_api_address
 from protocol.system.failpoints import arm_failpoints, armed
-from protocol.system.folder import FORKS_FOLDER
+from protocol.system.folder import FORKS_FOLDER, OLD_LOG_NAMES
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -46,6 +49,8 @@ class Resources:
     fork: Fork | None
     """The cluster from which this one was forked; None: it is no fork."""
     folder: LocalFolder | None
+    log: Log | None
+    """Input, turns and steps; None: there is no folder."""
     entered: int
     """Highest incarnation that an earlier process entered, as the folder says; 0: none."""
     sinks: tuple[Sink, ...]
@@ -99,12 +104,12 @@ async def open_resources(
         tls=None if config.ca_file is None else trust("ca_file", config.ca_file),
     )
     wire = wire or make_wire(config, keys)
-    folder, entered = await asyncio.to_thread(_look_into, folder, config, fork)
+    folder, log, entered = await asyncio.to_thread(_look_into, folder, config, fork)
     if fork is not None and fork.dry_run:
         from participant.sinks.dry_run import dry_run_sinks
 
         sinks = await in_thread(dry_run_sinks, sinks, None if folder is None else folder.path)
-    effects = effect_backend(config, folder, fork, identity=identity)
+    effects = effect_backend(config, folder, log, fork, identity=identity)
     if effects is not None:
         await asyncio.to_thread(BackendExtras(effects).prepare)
     if isinstance(config.effects, str) and config.effects:
@@ -116,6 +121,7 @@ async def open_resources(
         store=store,
         fork=fork,
         folder=folder,
+        log=log,
         entered=entered,
         sinks=sinks,
         effects=effects,
@@ -127,11 +133,18 @@ async def open_resources(
 
 def _look_into(
     folder: LocalFolder | None, config: ParticipantConfig, fork: Fork | None
-) -> tuple[LocalFolder | None, int]:
-    """The folder, and the highest incarnation that an earlier process entered. Blocks."""
+) -> tuple[LocalFolder | None, Log | None, int]:
+    """The folder, its log, and the highest incarnation that an earlier process entered. Blocks."""
     folder = folder or open_folder(config, fork)
-    life = None if folder is None else folder.highest()
-    return folder, 0 if life is None else life.incarnation
+    if folder is None:
+        return None, None, 0
+    life, identity = folder.highest(), LogIdentity(config.cluster, config.participant_id)
+    if any(map(folder.has, OLD_LOG_NAMES)):
+        from participant.runtime.disk.old_logs import take_over_old_logs
+        from participant.runtime.turn_log.base import BASE_NAME
+
+        take_over_old_logs(folder, identity, input_bytes_max=config.input_log_bytes_max, turn_base=BASE_NAME)
+    return folder, Log(home_in(folder, identity, config.input_log_bytes_max)), 0 if life is None else life.incarnation
 
 
 async def open_store(config: ParticipantConfig, keys: ClusterKeys) -> tuple[ObjectStore, Fork | None]:
@@ -184,6 +197,7 @@ def open_folder(config: ParticipantConfig, fork: Fork | None) -> LocalFolder | N
 def effect_backend(
     config: ParticipantConfig,
     folder: LocalFolder | None,
+    log: Log | None,
     fork: Fork | None,
     *,
     identity: Callable[[], ClusterIdentity],
@@ -193,6 +207,7 @@ def effect_backend(
     Args:
         config: The settings.
         folder: The participant's own folder.
+        log: The log in it.
         fork: The cluster from which this one was forked.
         identity: Returns the cluster's identity, once the participant is a member.
     """
@@ -208,6 +223,7 @@ def effect_backend(
             origin_identity=ClusterIdentity(fork.origin_identity or fork.origin_cluster),
             do_repeatable=fork.do_repeatable is True,
             original=None if config.local is None else Path(config.local) / participant,
+            log=log,
         )
     return make_backend(
         config.effects,
@@ -215,6 +231,8 @@ def effect_backend(
         cluster=cluster,
         participant=participant,
         identity=identity,
+        log=log,
+        turns_logged=config.durability == "turn",
         settled=tuple(config.settled_ledgers),
     )
 

@@ -194,6 +194,7 @@ class Driver:
         self.space = DiskSpace() if resources.folder is None else resources.folder.space
         self._room_timer: asyncio.TimerHandle | None = None
         folder = self._folder = resources.folder
+        self.log = resources.log
         self.wire = wire = resources.wire
         self.peers = PeerLink(
             self.id,
@@ -215,11 +216,12 @@ class Driver:
         self._make_effects(resources)
         self._make_turns(resources, boot_id)
         self.folder_check = None
-        if folder is not None and self.input.log is not None:
+        if folder is not None and resources.log is not None and self.input.log is not None:
             effects = None if self.steps is None else self.steps.extras
             self.folder_check = FolderCheck(
                 self.core,
                 folder,
+                resources.log.effects,
                 input_log=self.input.log,
                 effects=effects,
                 boot_id=boot_id,
@@ -274,6 +276,7 @@ class Driver:
         self.steps: StepRunner | None = None
         """None: there is no effect ledger."""
         if resources.effects is not None:
+            waits = self.config.durability == "turn" and self.config.effects != ""
             self.steps = StepRunner(
                 resources.effects,
                 self.roster.hosts,
@@ -284,6 +287,7 @@ class Driver:
                 listener=StepOutcomes(core, settled=self.settled, events=self.events),
                 hooks=self.program.hooks,
                 lease=self.lease,
+                input_durable=self.log.inputs.wait_durable if self.log is not None and waits else None,
             )
         self.output_delivery = OutputDelivery(
             resources.sinks,
@@ -309,8 +313,10 @@ class Driver:
             from participant.runtime.turn_log import log as turns_log
 
             assert resources.folder is not None, "the configuration was checked"
+            assert resources.log is not None, "it is in the folder"
             turn_log: TurnLog = turns_log.TurnLog(
                 resources.folder,
+                resources.log,
                 cluster=config.cluster,
                 participant=self.id,
                 listener=TurnLogOutcomes(
@@ -356,6 +362,7 @@ class Driver:
             deliver_here=self._deliver_here if self.observer is None else None,
             config=config,
             folder=resources.folder,
+            log=resources.log,
             boot_id=boot_id,
         )
         self.epoch_writer = EpochWriter(
@@ -442,7 +449,6 @@ class Driver:
             epoch_writer=epoch_writer,
             output_delivery=output_delivery,
             input_log=gate.log,
-            folder=resources.folder,
             turns=turn_log,
             covers=self._covers,
             folder_check=self.folder_check,
@@ -655,6 +661,8 @@ class Driver:
         await self.tasks.close()
         for part in reversed(self._parts):
             await part.close()
+        if self.log is not None:
+            await self.log.close()
         if self._folder is not None:
             # The folder is closed last, since the parts ask until their end who owns it.
             await asyncio.to_thread(self._folder.close)

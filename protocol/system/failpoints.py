@@ -60,7 +60,7 @@ POINTS: Final[Mapping[str, str]] = {
     "log.after_sync": "A batch is durable; nobody has been told.",
     "log.before_rotate": "A batch is about to be written as the first of a new segment.",
     "log.after_rotate": "A new segment is durable, with its first batch and under its name; nobody has been told.",
-    "log.before_truncate": "Segments that a committed epoch covers are about to be deleted.",
+    "log.before_truncate": "A segment is about to be replaced by one without the records that are dropped.",
     "turns.before_replay": "The log of turns is about to be applied to agents as its base has them.",
     "turns.base_written": "The log of turns is to be applied to a newer epoch; what that covers is about to be deleted.",
     # Participant, in the order of an own checkpoint.
@@ -75,13 +75,13 @@ POINTS: Final[Mapping[str, str]] = {
     "sink.file_committed": "Lines and tokens of a batch are durable in a sink's file and index, and nobody knows. In a thread.",
     "sink.before_commit": "Rows and tokens of a batch are in a transaction that is not committed. In a thread.",
     "sink.after_commit": "Rows and tokens of a batch are committed, and nobody knows. In a thread.",
-    "input.durable": "Inputs are durable in the log; no client has been told, no agent has them.",
+    "input.durable": "Inputs are durable in the log; no client has been told.",
     # Participant, one step.
     "effect.before_claim": "A step is about to be claimed in the effect ledger.",
     "effect.claimed": "The claim is durable; the call is not made.",
     "effect.called": "The call has returned; nobody has recorded its result.",
     "effect.before_record": "A step's end is about to be recorded.",
-    "effect.recorded": "A step's end is durable; its turn does not know it.",
+    "effect.recorded": "A step's end is in the ledger; its turn does not know it.",
     # Coordinator that leads, in the order of an epoch.
     "start.before_propose": "An epoch is about to be proposed to the ledger.",
     "start.applied": "The entry that starts an epoch is in the ledger; no order has left.",

@@ -57,6 +57,10 @@ class Files(Protocol):
         """
         ...
 
+    def rename(self, name: str, to: str) -> None:
+        """Put a file in the place of another one. That is not durable before the next `remove`, which may name no file."""
+        ...
+
     def append(self, name: str, data: bytes) -> None:
         """Write all of `data` at the end of a file. It is not durable before `sync`.
 
@@ -134,6 +138,10 @@ class FolderFiles:
             self.space.call(self._folder, partial(os.rename, temporary, path))
         fp("file.after_rename")
         sync(self._folder)
+
+    def rename(self, name: str, to: str) -> None:
+        """See `Files.rename`."""
+        os.rename(self._folder / name, self._folder / to)
 
     def append(self, name: str, data: bytes) -> None:
         """See `Files.append`."""

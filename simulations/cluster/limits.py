@@ -12,7 +12,8 @@ import coordinator.runtime.participants.connections as connections
 import participant.runtime.base.backoff as backoff
 import participant.runtime.build as parts
 import participant.runtime.control.retention as retention
-import participant.runtime.disk.durable_log as durable_log
+import participant.runtime.disk.log as group_commit
+import participant.runtime.disk.log_files as log_files
 import participant.runtime.driver as participant_driver
 import participant.runtime.epochs.scrubber as scrubber
 import participant.runtime.epochs.writer as writer
@@ -71,7 +72,7 @@ class Limits:
         self._rules = Retention(keep_last=stream(seed, "retention").pick((2, 3)), keep_hourly=0, keep_daily=0)
         self.quick_scrub = stream(seed, "scrub").chance(1, 4)
         random = stream(seed, "knobs of logs")
-        self.segment_bytes = random.pick((1, 2000, 20_000)) if random.chance(3, 4) else turn_keeper.SEGMENT_BYTES
+        self.segment_bytes = random.pick((1, 2000, 20_000)) if random.chance(3, 4) else log_files.SEGMENT_BYTES
         self.batch_bytes = random.pick((400, 4000)) if random.chance(1, 3) else LOG_BATCH_TARGET_BYTES
         self.wants_epoch_bytes = random.pick((4_000, 40_000)) if random.chance(1, 4) else turn_keeper.WANTS_EPOCH_BYTES
 
@@ -80,9 +81,9 @@ class Limits:
         quick = self._options.store_ns < 5 * MS
         self._put(
             stack,
-            (turn_keeper, "SEGMENT_BYTES", self.segment_bytes),
+            (log_files, "SEGMENT_BYTES", self.segment_bytes),
             (turn_keeper, "WANTS_EPOCH_BYTES", self.wants_epoch_bytes),
-            (durable_log, "LOG_BATCH_TARGET_BYTES", self.batch_bytes if quick else LOG_BATCH_TARGET_BYTES),
+            (group_commit, "LOG_BATCH_TARGET_BYTES", self.batch_bytes if quick else LOG_BATCH_TARGET_BYTES),
             (own_checkpoints, "CHECKPOINT_IDLE_NS", 150_000_000),
             (own_checkpoints, "CHECKPOINT_RETRY_NS", 500_000_000),
             (turn_keeper, "read_clocks", clocks),

@@ -11,7 +11,7 @@ from concurrent.futures import Executor, Future
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from participant.runtime.disk.durable_log import DurableLog
+from participant.runtime.disk.log_files import LogFiles
 from participant.runtime.turn_log.base import write_base
 from participant.runtime.turn_log.checkpoint_files import CheckpointFiles
 from protocol.errors import StoreError
@@ -137,5 +137,5 @@ def _on_disk(work: Callable[[], Any]) -> bool:
         # `asyncio.to_thread` wraps what it is given into a context.
         called = called.args[0] if called.args and callable(called.args[0]) else called.func
     return called is write_base or isinstance(
-        getattr(called, "__self__", None), DurableLog | SimulatedFolder | CheckpointFiles
+        getattr(called, "__self__", None), LogFiles | SimulatedFolder | CheckpointFiles
     )

@@ -10,9 +10,9 @@ import errno
 from typing import TYPE_CHECKING, Final
 
 from coordinator.leader.events import AbortRequested, EpochTriggered, RestoreRequested
-from participant.runtime.turn_log.file import LOG_NAME
 from protocol.epochs.digests import manifest_key
 from protocol.ids import Epoch
+from protocol.system.folder import LOG_NAME
 from simulations.faults.blocked_loops import block_loop
 from simulations.faults.deploys import deploy
 from simulations.faults.disks import lose_disk
@@ -673,20 +673,20 @@ def _lose_local(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> 
     if not cluster.crash_participant(fault.who, fault.for_ns):
         return False
     cluster.stop_machine(fault.who)  # no process may keep files of the old disk open
-    # If the disk has an effect ledger, only the log of turns may be lost: a step that nobody remembers would be done again.
-    how = fault.rate % 4 or int(cluster.workload.outside_world)
-    return cluster.disk_of(fault.who).lose(how, log=LOG_NAME)
+    # If the disk has an effect ledger, only turns may be lost: a step that nobody remembers would be done again.
+    how = fault.rate % 4
+    return cluster.disk_of(fault.who).lose(max(how, 2) if cluster.workload.outside_world else how)
 
 
 def _rot_local(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
     """A participant dies, and its log of turns is damaged; with `other`, its own checkpoint."""
     if fault.other:
         return cluster.crash_participant(fault.who, fault.for_ns) and cluster.disk_of(fault.who).rot_checkpoint()
-    return cluster.crash_participant(fault.who, fault.for_ns) and cluster.disk_of(fault.who).rot(LOG_NAME)
+    return cluster.crash_participant(fault.who, fault.for_ns) and cluster.disk_of(fault.who).rot()
 
 
 def _fail_local(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
-    """The next sync of a log of turns fails, and unsynced bytes are lost; or the disk is full at its next write.
+    """The next sync of the log fails, and unsynced bytes are lost; or the disk is full at its next write.
 
     `other` may name the folder of own checkpoints instead.
     """

@@ -123,7 +123,7 @@ def undone_of_any_arguments(patcher: Patcher) -> None:
     patcher.method(UndoneEffects, "_match", make)
 
 
-class _NoSync:
+class NoSync:
     """Log files that are never synced."""
 
     def __init__(self, files: Any) -> None:  # noqa: ANN401 - any `Files`
@@ -138,36 +138,35 @@ class _NoSync:
 
 def log_without_sync(patcher: Patcher) -> None:
     """A log's records are acknowledged when they are written, without a sync."""
-    from participant.runtime.disk.durable_log import DurableLog
+    from participant.runtime.disk.log_files import LogFiles
 
     def make(write: Any) -> Any:  # noqa: ANN401 - the patched method
-        def hasty(self: Any, job: Any) -> None:  # noqa: ANN401 - as the method
+        def hasty(self: Any, *, sync: bool) -> None:  # noqa: ANN401 - as the method
             files = self._files
-            self._files = _NoSync(files)
+            self._files = NoSync(files)
             try:
-                write(self, job)
+                write(self, sync=sync)
             finally:
                 self._files = files
 
         return hasty
 
-    patcher.method(DurableLog, "_write", make)
+    patcher.method(LogFiles, "_write", make)
 
 
 def acknowledged_at_once(patcher: Patcher) -> None:
-    """Records of a log are acknowledged before they are written."""
-    from participant.runtime.disk.group_commit import GroupCommit
+    """Input and steps are acknowledged before they are written."""
+    from participant.runtime.disk.log import LogPart
 
     def make(wait: Any) -> Any:  # noqa: ANN401 - the patched method
-        del wait
-
-        async def hasty(self: Any, number: int) -> None:  # noqa: ANN401 - as the method
-            del number
-            self.start()
+        async def hasty(self: Any, number: int | None = None) -> None:  # noqa: ANN401 - as the method
+            if self is self.log.turns:
+                await wait(self, number)
+            self.log.start()
 
         return hasty
 
-    patcher.method(GroupCommit, "wait_durable", make)
+    patcher.method(LogPart, "wait_durable", make)
 
 
 def released_at_emit(patcher: Patcher) -> None:
@@ -244,19 +243,19 @@ def input_not_replayed(patcher: Patcher) -> None:
 
 def owner_unchecked(patcher: Patcher) -> None:
     """A writer of a log does not check whether it still owns the folder."""
-    from participant.runtime.disk.durable_log import DurableLog
+    from participant.runtime.disk.log_files import LogFiles
 
     def make(write: Any) -> Any:  # noqa: ANN401 - the patched method
-        def trusting(self: Any, job: Any) -> None:  # noqa: ANN401 - as the method
+        def trusting(self: Any, runs: Any, *, sync: bool) -> None:  # noqa: ANN401 - as the method
             owner, self._owner = self._owner, None
             try:
-                write(self, job)
+                write(self, runs, sync=sync)
             finally:
                 self._owner = owner
 
         return trusting
 
-    patcher.method(DurableLog, "write", make)
+    patcher.method(LogFiles, "write", make)
 
 
 def word_overrides(patcher: Patcher) -> None:

@@ -26,6 +26,7 @@ from simulations.mutants import layers as at_layers
 from simulations.mutants import leases as at_leases
 from simulations.mutants import long_turns as at_long_turns
 from simulations.mutants import markers as at_markers
+from simulations.mutants import one_log as at_one_log
 from simulations.mutants import outside as at_outside
 from simulations.mutants import placement as at_elsewhere
 from simulations.mutants import policies as at_policies
@@ -1060,6 +1061,20 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "acknowledged-at-once": Mutant(
         what="a log's records are acknowledged before they are written",
         patch=at_outside.acknowledged_at_once,
+        **_OUTSIDE,
+    ),
+    "step-begun-unsynced": Mutant(
+        what="a step begins before its claim is synced",
+        patch=at_one_log.step_begun_unsynced,
+        turns=True,
+        faults=tuple(Fault(kind="crash-at", for_ns=100 * MS, point="effect.called", nth=n) for n in (1, 3, 5, 7)),
+        **_OUTSIDE,
+    ),
+    "input-acknowledged-on-entering": Mutant(
+        what="an input that enters before its sync is acknowledged at once",
+        patch=at_one_log.input_acknowledged_on_entering,
+        turns=True,
+        faults=("crash", "crash-together"),
         **_OUTSIDE,
     ),
     "released-at-emit": Mutant(

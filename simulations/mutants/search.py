@@ -168,6 +168,8 @@ MEANT_FOR: Final = {
     "undone-of-any-arguments": "I29",
     "log-without-sync": "I19 I29",
     "acknowledged-at-once": "I19 I29",
+    "step-begun-unsynced": "I29",
+    "input-acknowledged-on-entering": "I19",
     "released-at-emit": "I30",
     "released-by-the-newest": "I30",
     "outputs-forgotten": "I30",

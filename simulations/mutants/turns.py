@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from simulations.mutants.outside import NoSync
+
 if TYPE_CHECKING:
     from simulations.mutants.planted import Patcher
 
@@ -71,28 +73,18 @@ def beginning_unlogged(patcher: Patcher) -> None:
 
 
 def holes_passed_over(patcher: Patcher) -> None:
-    """A recovery skips an unreadable segment and replays the later ones."""
-    from participant.logs.recovery import LogMap
-    from participant.logs.segment import CorruptLog, read_batches
+    """A recovery skips damaged records and replays the later ones."""
+    from participant.runtime.disk.log_files import LogFiles
 
-    def make(batches: Any) -> Any:  # noqa: ANN401 - the patched method
-        del batches
+    def look(look_at: Any) -> Any:  # noqa: ANN401 - the patched method
+        def blind(self: Any, names: list[str]) -> None:  # noqa: ANN401 - as the method
+            look_at(self, names)
+            self._damage.clear()
 
-        def lenient(self: LogMap, read: Any, *, after: int = 0) -> Any:  # noqa: ANN401 - as the method
-            for index, segment in enumerate(self.segments):
-                following = self.segments[index + 1].header if index + 1 < len(self.segments) else None
-                if following is not None and following.first <= after + 1:
-                    continue
-                size = None if following is None else following.size
-                try:
-                    found, self.end = read_batches(read(segment.name), segment.start, segment.name, size=size)
-                except CorruptLog:
-                    continue
-                yield from (batch for batch in found if batch.first + batch.records_count > after + 1)
+        return blind
 
-        return lenient
-
-    patcher.method(LogMap, "batches", make)
+    patcher.method(LogFiles, "_look_at", look)
+    patcher.method(LogFiles, "_runs", lambda _: lambda self, span, contents, part: contents.runs[part])
 
 
 def logged_timers_by_wall_clock(patcher: Patcher) -> None:
@@ -140,7 +132,7 @@ def truncated_at_report(patcher: Patcher) -> None:
             persisted(self, epoch, snapshot, repeated)
             cut = self._cuts.get(epoch)
             if cut is not None:
-                self._tasks.spawn(self._logger.keep(cut.position), name="shortened too early")
+                self._tasks.spawn(self._log.drop(cut.position + 1), name="shortened too early")
 
         return eager
 
@@ -149,37 +141,45 @@ def truncated_at_report(patcher: Patcher) -> None:
 
 def believed_unsynced(patcher: Patcher) -> None:
     """A recovery trusts records that are only in the page cache."""
-    from participant.runtime.disk.durable_log import DurableLog
+    from participant.runtime.disk.log_files import LogFiles
 
-    patcher.method(
-        DurableLog,
-        "recover",
-        lambda recover: lambda self, *, after=0, only_read=False: recover(self, after=after, only_read=True),
-    )
+    def make(begin: Any) -> Any:  # noqa: ANN401 - the patched method
+        def trusting(self: Any, life: Any) -> None:  # noqa: ANN401 - as the method
+            files, self._files = self._files, NoSync(self._files)
+            try:
+                begin(self, life)
+            finally:
+                self._files = files
+
+        return trusting
+
+    patcher.method(LogFiles, "begin", make)
 
 
 def failed_sync_forgotten(patcher: Patcher) -> None:
     """A failed write or sync counts as successful."""
-    from participant.runtime.disk.durable_log import DurableLog, LogPoisoned
+    from participant.runtime.disk.log_files import LogFiles, LogPoisoned
 
     def make(write: Any) -> Any:  # noqa: ANN401 - the patched method
-        def forgetful(self: DurableLog, job: Any) -> None:  # noqa: ANN401 - as the method
+        def forgetful(self: LogFiles, runs: Any, *, sync: bool) -> None:  # noqa: ANN401 - as the method
             try:
-                write(self, job)
+                write(self, runs, sync=sync)
             except LogPoisoned:
-                self._failure = None
-                self.durable = job.last
+                self._unsynced.clear()
 
         return forgetful
 
-    patcher.method(DurableLog, "write", make)
+    patcher.method(LogFiles, "write", make)
 
 
 def not_claimed(patcher: Patcher) -> None:
     """After a recovery a twin can still write to the log."""
     from participant.runtime.turn_log.file import TurnLogFile
 
-    patcher.method(TurnLogFile, "claim", lambda _: lambda self, life, hosts: None)
+    async def nothing(*_: object) -> None:
+        pass
+
+    patcher.method(TurnLogFile, "claim", lambda _: nothing)
 
 
 def twins_input_unread(patcher: Patcher) -> None:

@@ -8,17 +8,23 @@ process continues to write.
 
 from __future__ import annotations
 
+from itertools import zip_longest
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from participant.logs.parts import PartName
+from participant.logs.recovery import contents_of, segments_of
+from participant.logs.segment import CorruptLog
+from participant.runtime.disk.log_files import LogFiles
 from participant.runtime.turn_log.base import BASE_NAME, TurnBase, decode_base
 from participant.runtime.turn_log.checkpoint_files import FOLDER_NAME
 from protocol.errors import FencedError
 from protocol.system.disk_space import DiskSpace
+from protocol.system.folder import LOG_NAME
 from simulations.storage.log_disk import ProcessDied, SimulatedFiles
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from participant.runtime.disk.folder import Life
     from simulations.world.prng import Prng
@@ -49,7 +55,8 @@ class LocalDisk:
         self.ever_harmed = False
         self.checkpoint: tuple[int, int] | None = None
         """The newest own checkpoint that is whole: the time of its base, and its position."""
-        self._aside = 0
+        self.aside: list[str] = []
+        """The parts of the log that were given up."""
         self._random = random
         self._taken_over = taken_over
 
@@ -81,29 +88,32 @@ class LocalDisk:
         for files in self.logs.values():
             files.lose_power()
 
-    def set_aside(self, log: str, *, without: str) -> None:
-        """Rename a log and delete a file beside it, durably."""
+    def set_aside(self, part: str, *, without: str) -> None:
+        """Give up a part of the log, and delete a file beside it, durably."""
         self.small.pop(without, None)
-        found = self.logs.pop(log, None)
-        if found is not None:
-            self._aside += 1
-            self.logs[f"{log}.damaged-{self._aside}"] = found
+        self.aside.append(part)
+
+    def read(self) -> LogFiles:
+        """The log as a process would find it now. Raises `CorruptLog`."""
+        found = LogFiles(self.files(LOG_NAME), None)
+        found.open()
+        return found
 
     # --- what no fsync keeps from happening ---------------------------------------------------------------------------
 
-    def lose(self, how: int, *, log: str) -> bool:
-        """Lose what was durable: all of it (0), one log (1), its base (2), or its oldest segment (3). Returns whether there was any."""
-        found = self.logs.get(log)
+    def lose(self, how: int) -> bool:
+        """Lose what was durable: all of it (0), the log (1), the base of its turns (2), or its oldest turns (3). Returns whether there was any."""
+        found = self.logs.get(LOG_NAME)
         if BASE_NAME not in self.small or found is None or not found.names():
             return False
         if how == 0:
             self.lose_all()
         elif how == 1:
-            del self.logs[log]
+            del self.logs[LOG_NAME]
         elif how == 2:
             del self.small[BASE_NAME]
         else:
-            found.delete(found.names()[0])
+            return self.rot(oldest=True)
         self.harmed = self.ever_harmed = True
         return True
 
@@ -128,18 +138,36 @@ class LocalDisk:
             found.flip_bit(name, self._random.below(len(found.read(name))), self._random.below(8))
         return True
 
-    def rot(self, log: str) -> bool:
-        """Flip a bit in the durable part of a log, but not in its last write, where it would look like a torn write."""
-        found = self.logs.get(log)
+    def rot(self, *, oldest: bool = False) -> bool:
+        """Flip a bit in durable turns, but not in the log's last write, where it would look like a torn write.
+
+        Input and steps in the same batch stay whole, and must still be read.
+        """
+        found = self.logs.get(LOG_NAME)
         if BASE_NAME not in self.small or found is None:
             return False
-        names = [name for name in found.names() if found.older_bytes(name)]
-        if not names:
+        try:
+            turns = list(_turns_in(found))
+        except CorruptLog:
             return False
-        name = self._random.pick(names)
-        found.flip_bit(name, self._random.below(found.older_bytes(name)), self._random.below(8))
+        if not turns:
+            return False
+        name, start, size = turns[0] if oldest else self._random.pick(turns)
+        found.flip_bit(name, start + self._random.below(size), self._random.below(8))
         self.harmed = self.ever_harmed = True
         return True
+
+
+def _turns_in(files: SimulatedFiles) -> Iterator[tuple[str, int, int]]:
+    """File, offset and size of each run of turns that `LocalDisk.rot` may hit."""
+    segments = segments_of(files.names(), files.read_head, None, files.where)
+    for segment, following in zip_longest(segments, segments[1:]):
+        data, at = files.read(segment.name), 0
+        for run in contents_of(data, segment, None, following, segment.name).runs[PartName.TURNS]:
+            at = data.index(run.data, at)
+            if following is not None or at + len(run.data) <= files.older_bytes(segment.name):
+                yield segment.name, at, len(run.data)
+            at += len(run.data)
 
 
 class SimulatedFolder:
@@ -169,9 +197,9 @@ class SimulatedFolder:
         """See `LocalFolder`."""
         self.disk.small[name] = data
 
-    def set_aside(self, log: str, *, without: str) -> None:
+    def set_aside(self, part: str, *, without: str) -> None:
         """See `LocalFolder`."""
-        self.disk.set_aside(log, without=without)
+        self.disk.set_aside(part, without=without)
 
     def highest(self) -> Life | None:
         """See `LocalFolder`."""
@@ -228,10 +256,10 @@ class FolderOfLife(SimulatedFolder):
         self.look_alive()
         super().replace(name, data)
 
-    def set_aside(self, log: str, *, without: str) -> None:
+    def set_aside(self, part: str, *, without: str) -> None:
         """See `LocalFolder`."""
         self.look_alive()
-        super().set_aside(log, without=without)
+        super().set_aside(part, without=without)
 
     def take_over(self, life: Life) -> None:
         """See `LocalFolder`."""

@@ -40,6 +40,8 @@ class SimulatedFiles:
     def __init__(self, prng: Prng, where: str = "/simulated/log") -> None:
         self._prng = prng
         self._files: dict[str, _File] = {}
+        self._renamed: list[tuple[str, str, _File | None]] = []
+        """Renames that are not durable: from, to, and the file that had this name."""
         self.where = where
         self.space = DiskSpace()
         self.operations = 0
@@ -59,13 +61,16 @@ class SimulatedFiles:
 
     def read_head(self, name: str, size: int) -> bytes:
         """See `Files.read_head`."""
-        return bytes(self._files[name].content[:size])
+        return bytes(self._file(name).content[:size])
 
     def read(self, name: str) -> bytes:
         """See `Files.read`."""
+        return bytes(self._file(name).content)
+
+    def _file(self, name: str) -> _File:
         if name not in self._files:
             raise FileNotFoundError(errno.ENOENT, "No such file or directory", name)
-        return bytes(self._files[name].content)
+        return self._files[name]
 
     def create(self, name: str, data: bytes) -> None:
         """See `Files.create`. A process that dies here leaves the file or does not."""
@@ -94,6 +99,14 @@ class SimulatedFiles:
                     self._files[name] = old
             raise ProcessDied
         self._step()
+
+    def rename(self, name: str, to: str) -> None:
+        """See `Files.rename`."""
+        self._step()
+        file = self._file(name)
+        self._renamed.append((name, to, self._files.get(to)))
+        self._files[to] = file
+        del self._files[name]
 
     def append(self, name: str, data: bytes) -> None:
         """See `Files.append`. Dying here leaves a part of the data written."""
@@ -131,6 +144,7 @@ class SimulatedFiles:
         for name in names:
             self._step()
             self._files.pop(name, None)
+        self._renamed.clear()
 
     def close(self) -> None:
         """See `Files.close`."""
@@ -140,6 +154,10 @@ class SimulatedFiles:
     def lose_power(self) -> None:
         """Lose power: a random length of the unsynced rest stays, with random sectors of it never written."""
         self.die_at = None
+        while self._renamed:
+            name, to, old = self._renamed.pop()
+            if old is not None and to in self._files and self._prng.chance(1, 2):
+                self._files[name], self._files[to] = self._files[to], old
         for file in self._files.values():
             kept = self._prng.between(file.synced, len(file.content))
             del file.content[kept:]
@@ -196,6 +214,10 @@ class SimulatedOwner:
 
     def __init__(self) -> None:
         self.taken = False
+
+    def take_over(self, life: object) -> None:
+        """See `Owner.take_over`."""
+        self.check()
 
     def check(self) -> None:
         """See `Owner.check`."""

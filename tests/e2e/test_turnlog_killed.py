@@ -10,6 +10,8 @@ from typing import Any
 import pytest
 
 from participant.runtime.disk.folder import LocalFolder
+from participant.runtime.disk.log import Log
+from participant.runtime.disk.log_files import LogFiles
 from participant.runtime.turn_log.file import TurnLogFile
 from tests.turnlog_world import World
 
@@ -43,12 +45,14 @@ def acknowledged_after(process: subprocess.Popen[str], count: int) -> int:
 def recovered(folder: Path) -> tuple[int, int]:
     """Number of the last record, and turns; the agent's state is what so many turns make."""
     world = World(logged=False)
-    logger = TurnLogFile(LocalFolder(folder, "p1").files("turns"), cluster="demo", participant="p1")
+    log = Log(LogFiles(LocalFolder(folder, "p1").files("log"), None))
+    log.home.open()
+    logger = TurnLogFile(log.turns)
     found = logger.recover(world.hosts, now=0)
     worker: Any = world.hosts["worker/a"].agent  # type: ignore[index]
     assert worker.count == found.turns
     assert len(worker.items) == 5 * found.turns
-    return logger.position, found.turns
+    return log.turns.extent.next - 1, found.turns
 
 
 def test_what_was_acknowledged_is_there_after_kill_9_again_and_again(tmp_path: Path):
@@ -64,7 +68,7 @@ def test_what_was_acknowledged_is_there_after_kill_9_again_and_again(tmp_path: P
         # One record for each life, one for each turn.
         assert turns == position - session
         before = position
-    assert len(list((tmp_path / "p1" / "turns").iterdir())) > 3, "it has gone on in new segments meanwhile"
+    assert len(list((tmp_path / "p1" / "log").iterdir())) > 3, "it has gone on in new segments meanwhile"
 
 
 @pytest.mark.parametrize("point", POINTS)

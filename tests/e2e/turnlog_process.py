@@ -8,7 +8,10 @@ import os
 import sys
 from pathlib import Path
 
+from participant.logs.recovery import LogIdentity
 from participant.runtime.disk.folder import Life, LocalFolder
+from participant.runtime.disk.log import Log
+from participant.runtime.disk.log_files import LogFiles
 from participant.runtime.turn_log.file import TurnLogFile
 from protocol.errors import FencedError, StoreError
 from protocol.system.failpoints import arm_failpoints
@@ -19,7 +22,6 @@ async def main(folder: Path, session: int) -> None:
     arm_failpoints(os.environ, ())
     local = LocalFolder(folder, "p1")
     life = Life(1, session)
-    local.take_over(life)
     world = World()
     ended = asyncio.Event()
 
@@ -30,18 +32,13 @@ async def main(folder: Path, session: int) -> None:
         os.write(1, f"{type(error).__name__}\n".encode())
         ended.set()
 
-    logger = TurnLogFile(
-        local.files("turns"),
-        cluster="demo",
-        participant="p1",
-        owner=local,
-        on_durable=durable,
-        on_failure=failed,
-        segment_bytes=20_000,
-    )
+    log = Log(LogFiles(local.files("log"), LogIdentity("demo", "p1"), owner=local, segment_bytes=20_000))
+    log.turns.on_durable, log.turns.on_failure = durable, failed
+    await log.begin(life)
+    logger = TurnLogFile(log.turns)
     replayed = logger.recover(world.hosts, now=0)
     world.arrived = replayed.received.get("q", 0)
-    logger.begin(life, world.hosts.values())
+    logger.note_life(life, world.hosts.values())
     world.writer = logger.writer
     while not ended.is_set():
         for _ in range(3):

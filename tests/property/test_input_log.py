@@ -14,7 +14,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from participant.logs.inputs import process_message_id
+from participant.logs.recovery import LogIdentity
 from participant.runtime.disk.folder import Life
+from participant.runtime.disk.log import Log
+from participant.runtime.disk.log_files import LogFiles
 from participant.runtime.outside.input_log import InputLog
 from protocol.errors import FencedError, RecoveryError, Refused, StoreError
 from protocol.ids import AgentId, MessageId
@@ -30,13 +33,9 @@ class Folder:
     path = "/simulated"
     owners: dict[int, Life]
 
-    def __init__(self, disk: SimulatedFiles, owner: list[Life]) -> None:
-        self._disk = disk
+    def __init__(self, owner: list[Life]) -> None:
         self._owner = owner
         self._life: Life | None = None
-
-    def files(self, _log: str) -> SimulatedFiles:
-        return self._disk
 
     def get(self, _name: str) -> None:
         """A log as short as these has no summary."""
@@ -90,8 +89,11 @@ class World:
         """A new life, from the newest epoch."""
         self.failed = False
         self.incarnation += 1
+        folder = Folder(self.owner)
+        self.log = Log(LogFiles(self.disk, LogIdentity("shop", "p1"), owner=folder))
         self.input_log = InputLog(
-            Folder(self.disk, self.owner),  # type: ignore[arg-type]
+            folder,  # type: ignore[arg-type]
+            self.log,
             cluster="shop",
             identity=lambda: "shop",
             participant="p1",
@@ -126,7 +128,7 @@ class World:
     async def crash(self, *, power: bool) -> None:
         if self.input_log is not None:
             self.input_log.stop()
-            await self.input_log._group.wait_idle()
+            await self.log.wait_idle()
         self.disk.die_at = None
         self.disk.fail_next_sync = 0
         if power:
@@ -163,7 +165,7 @@ class World:
         if commit:
             self.saved = saved
             input_log.committed(self.epoch)
-            await input_log._group.wait_idle()
+            await self.log.wait_idle()
         else:
             input_log.dropped(self.epoch)
 
@@ -220,7 +222,7 @@ async def run(seed: int, steps) -> None:
     for number in range(1, world.sent + 1):
         await world.send(number)
     assert world.state == before, "a token was taken twice"
-    await world.input_log.close()
+    await world.log.close()
 
 
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])

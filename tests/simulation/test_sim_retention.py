@@ -26,6 +26,8 @@ CAUGHT = {
     "log-unsynced": (0, "I17"),
     "fsync-repeated": (1, "I18"),
     "failed-segment-continued": (1, "I18"),
+    "drop-takes-all-parts": (0, "I17"),
+    "unsynced-batch-called-synced": (0, "I17"),
     "only-last-kept": (0, "I14"),
 }
 """Bug -> a seed to begin with, and the invariant."""

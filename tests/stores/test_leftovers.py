@@ -10,13 +10,15 @@ def test_only_the_newest_damaged_logs_stay(tmp_path):
     folder = LocalFolder(tmp_path, "p1")
     (folder.path / "turns.damaged-mine").mkdir()
     for _ in range(11):
-        folder.files("turns").create("segment", b"rot")
+        folder.files("log").replace("segment", b"rot")
         folder.set_aside("turns", without="turns.json")
-    assert {each.name for each in folder.path.iterdir()} == {f"turns.damaged-{end}" for end in (9, 10, 11, "mine")}
+    assert {each.name for each in folder.path.iterdir()} == {f"turns.damaged-{end}" for end in (9, 10, 11, "mine")} | {
+        "log"
+    }
 
 
 def test_a_start_removes_old_temporary_files_of_probes_and_logs(tmp_path):
-    for name in ("store/shop", "p1", "p1/turns"):
+    for name in ("store/shop", "p1", "p1/log"):
         (tmp_path / name).mkdir(parents=True)
         (tmp_path / name / ".tmp-young").touch()
         (tmp_path / name / ".tmp-old").touch()

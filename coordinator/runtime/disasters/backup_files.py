@@ -9,8 +9,8 @@
 A log's files are only appended to, replaced as a whole, or deleted. So if a folder has the same files before and after it was
 read, the copy is what a crash could have left. A SQLite database is read in one transaction.
 
-What is copied later is newer, and must be what may be newer after a crash, too. So epochs come before all files, a
-participant's input before its effect ledger, that ledger's log before its archive, and a `FileSink`'s index before its file.
+What is copied later is newer, and must be what may be newer after a crash, too. So epochs come before all files, the
+base of a participant's turns before its log, the log before the archive of its steps, and a `FileSink`'s index before its file.
 """
 
 from __future__ import annotations
@@ -39,7 +39,6 @@ _ATTEMPTS: Final = 100
 _SQLITE_HEAD: Final = b"SQLite format 3\0"
 _BESIDE_SQLITE: Final = ("-wal", "-shm", "-journal")
 _SINK_INDEX: Final = ".cleancut"
-_EFFECTS_NAME: Final = "effects"
 
 
 class Index(msgspec.Struct, frozen=True, kw_only=True):
@@ -125,7 +124,7 @@ class FileBackup:
             raise StoreError("backup", str(source), "its files change faster than they can be copied")
         with suppress(FileNotFoundError):  # a folder of old logs may go meanwhile
             inner = [each for each in source.iterdir() if each.is_dir() and each.resolve() not in self._without]
-            for each in sorted(inner, key=lambda each: (each.name == _EFFECTS_NAME, each.name != "turns", each.name)):
+            for each in sorted(inner):
                 if each.is_symlink() and not (is_logs or each.name == LOCAL_NAME):
                     self.left_out.append(each)
                 else:

@@ -14,12 +14,14 @@ import json
 import os
 import threading
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
+from participant.logs.parts import Life
 from participant.logs.segment import CorruptLog
 from protocol.errors import FencedError, StoreError
 from protocol.system.disk_space import DiskSpace
 from protocol.system.files import FolderFiles, make_folder, write_durably
+from protocol.system.folder import LOG_NAME
 from protocol.system.fsync import sync
 from protocol.system.reading import read_large, read_small
 from protocol.system.temp_files import remove_old
@@ -27,20 +29,19 @@ from protocol.system.temp_files import remove_old
 if TYPE_CHECKING:
     from pathlib import Path
 
+__all__ = ["OWNER_NAME", "Life", "LocalFolder", "Owner", "store_error"]
+
 OWNER_NAME: Final = "owner.json"
 ASIDE_MAX: Final = 3
-"""So many of the newest logs of each kind stay that were set aside."""
-
-
-class Life(NamedTuple):
-    """One process of a participant, by incarnation and session. Newer ones compare greater."""
-
-    incarnation: int
-    session: int
+"""So many of the newest copies of the log stay that were set aside for one of its parts."""
 
 
 class Owner(Protocol):
     """Knows who owns the local folder."""
+
+    def take_over(self, life: Life) -> None:
+        """Become the owner, or raise `FencedError`."""
+        ...
 
     def check(self) -> None:
         """Raise `FencedError` if somebody else has taken the folder over."""
@@ -48,7 +49,7 @@ class Owner(Protocol):
 
 
 class LocalFolder:
-    """``<local>/<participant>/``: the logs of one participant, and the file that says who owns them.
+    """``<local>/<participant>/``: the log of one participant, and the file that says who owns it.
 
     Args:
         root: The configured folder for local files. The participants of a computer may share it.
@@ -64,7 +65,7 @@ class LocalFolder:
         self._owner: int | None = None
         self._life: Life | None = None
         self._taking = threading.Lock()
-        """Needed because several logs take the folder over, each in a thread of its own."""
+        """Needed because several parts take the folder over, each in a thread of its own."""
         try:
             make_folder(self.path, self.space)
             remove_old([*self.path.glob(".tmp-*"), *self.path.glob("*/.tmp-*")])
@@ -110,29 +111,29 @@ class LocalFolder:
         except OSError as error:
             raise store_error("put", str(self.path / name), error) from error
 
-    def set_aside(self, log: str, *, without: str) -> None:
-        """Delete a file beside a log, then rename the log's folder, so that people can still look at it. Both are durable.
+    def set_aside(self, part: str, *, without: str, of: str = LOG_NAME) -> None:
+        """Keep the log as it is now for people to look at, because a part of it is given up. Then delete a file, durably.
+
+        The copy is made of hard links. Where the file system has none, or no room, there is no copy.
 
         Raises:
             StoreError: The system's error.
         """
         import shutil
 
-        folder, prefix = self.path / log, f"{log}.damaged-"
+        prefix = f"{part}.damaged-"
         endings = (each.name.removeprefix(prefix) for each in self.path.glob(f"{prefix}*"))
         numbers = sorted(int(each) for each in endings if each.isdecimal())
         aside = self.path / f"{prefix}{max(numbers, default=0) + 1}"
         for number in numbers[: 1 - ASIDE_MAX]:
             shutil.rmtree(self.path / f"{prefix}{number}", ignore_errors=True)  # the next time tries again
+        with contextlib.suppress(OSError):
+            shutil.copytree(self.path / of, aside, copy_function=os.link)
         try:
             (self.path / without).unlink(missing_ok=True)
-            # Do this before the log is renamed. Otherwise the file could come back after a power cut, beside another log.
-            sync(self.path)
-            with contextlib.suppress(FileNotFoundError):
-                self.space.call(self.path, partial(os.rename, folder, aside))
             sync(self.path)
         except OSError as error:
-            raise store_error("put", str(aside), error) from error
+            raise store_error("delete", str(self.path / without), error) from error
 
     def highest(self) -> Life | None:
         """The newest process that has owned the folder; None: there was none.

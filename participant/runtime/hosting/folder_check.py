@@ -11,19 +11,17 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Final
 
-from participant.logs.recovery import LogIdentity, LogMap
 from participant.runtime.base.part import Part
 from participant.runtime.disk.processes import NOTED, FolderProcesses
 from protocol.control.alerts import LOST_INPUT, Alert
 from protocol.control.written import NOTHING_WRITTEN, Written
-from protocol.errors import StoreError
-from protocol.system.folder import EFFECTS_NAME
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from participant.runtime.core import Core
     from participant.runtime.disk.folder import LocalFolder
+    from participant.runtime.disk.log import LogPart
     from participant.runtime.outside.input_log import InputLog
     from participant.runtime.steps.backend_extras import BackendExtras
 
@@ -39,6 +37,7 @@ class FolderCheck(Part):
     Args:
         core: See `Core`.
         folder: The participant's own folder.
+        steps: The steps in its log.
         input_log: The log in it that has the cuts.
         effects: The effect ledger; None: there is none.
         boot_id: Hex digits that name this process.
@@ -49,6 +48,7 @@ class FolderCheck(Part):
         self,
         core: Core,
         folder: LocalFolder,
+        steps: LogPart,
         *,
         input_log: InputLog,
         effects: BackendExtras | None,
@@ -57,6 +57,7 @@ class FolderCheck(Part):
     ) -> None:
         self._core = core
         self._folder = folder
+        self._steps = steps
         self._input_log = input_log
         self._effects = effects
         self._say_alerts = say_alerts
@@ -67,7 +68,7 @@ class FolderCheck(Part):
         """What is lost, and until when that is told."""
 
     def read(self) -> Written:
-        """What the folder holds, once the input log is open. Blocks for the newest segment of the effect ledger.
+        """What the folder holds, once the input log is open. Blocks.
 
         Raises:
             StoreError: The system's error.
@@ -78,22 +79,9 @@ class FolderCheck(Part):
         session = life.session
         if session == self._core.machine.session:  # an operator's request has opened the effect ledger already
             session = self._core.machine.found.session
-        return Written(
-            session=session, epoch=input_log.newest_cut, inputs=input_log.durable, effects=self._effects_end()
-        )
-
-    def _effects_end(self) -> int:
-        if not self._folder.has(EFFECTS_NAME):
-            return 0
-        files = self._folder.files(EFFECTS_NAME)
-        identity = LogIdentity("effects", self._core.cluster, self._core.id)
-        try:
-            found = LogMap(files.names(), files.read_head, identity, files.where)
-            for _ in found.batches(files.read, after=0 if found.newest is None else found.newest.first - 1):
-                pass
-        except (OSError, StoreError):
-            return _NOT_READ  # damage is no sign of a copy, and the ledger names it when it is opened
-        return 0 if found.end is None else found.end.next - 1
+        # Damage is no sign of a copy, and the ledger names it when it is opened.
+        effects = _NOT_READ if self._steps.extent.damaged else self._steps.extent.next - 1
+        return Written(session=session, epoch=input_log.newest_cut, inputs=input_log.durable, effects=effects)
 
     def written(self) -> Written:
         """What this process has made durable, for its heartbeats."""

@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from participant.logs.inputs import TokenPair
     from participant.machine.events import EnterTopology
     from participant.runtime.core import Core
-    from participant.runtime.disk.folder import LocalFolder
     from participant.runtime.epochs.loader import Loaded
     from participant.runtime.epochs.writer import EpochWriter
     from participant.runtime.hosting.folder_check import FolderCheck
@@ -65,7 +64,6 @@ class Restorer(Part):
         epoch_writer: EpochWriter,
         output_delivery: OutputDelivery,
         input_log: InputLog | None,
-        folder: LocalFolder | None,
         turns: TurnLog | None = None,
         covers: Callable[[str], bool],
         folder_check: FolderCheck | None,
@@ -85,7 +83,6 @@ class Restorer(Part):
             turns: The log of turns; None: turns are not logged.
             covers: Whether the effect ledger at hand knows all steps of the one with this name.
             folder_check: Deals with a folder that is not the last process's; None: there is no folder.
-            folder: Keeps the incarnation; None: it is not kept.
             store: The cluster's store.
             keys: The cluster's keys.
         """
@@ -95,7 +92,6 @@ class Restorer(Part):
         self._epoch_writer = epoch_writer
         self._output_delivery = output_delivery
         self._input_log = input_log
-        self._folder = folder
         self._turns = turns
         self._covers = covers
         self._folder_check = folder_check
@@ -250,16 +246,14 @@ class Restorer(Part):
     # --- inside -------------------------------------------------------------------------------------------------------
 
     async def _persist(self, life: Life, *, late: bool) -> None:
-        assert self._folder is not None, "a number without a disk"
+        assert self._input_log is not None, "a number without a disk"
         try:
             if self._folder_check is not None:
                 # This must come before the folder is taken over. After that, the folder says that a process has had it.
                 await self._folder_check.check(late=late)
             if self._turns is not None:
                 await self._turns.wait_begun()
-            await asyncio.to_thread(self._folder.take_over, life)
-            if self._input_log is not None:
-                await self._input_log.taken_over()
+            await self._input_log.taken_over(life)
         except FencedError as error:
             self._core.end(error)
         except SnapshotError as error:

@@ -1,7 +1,7 @@
 """Reads the effect ledger and the turns in a participant's local folder, for people. It writes nothing.
 
-The participant may be running. If its log grows while it is read, the reading ends with the last whole batch. If old
-segments are deleted meanwhile, the log is read again.
+The participant may be running. If its log grows while it is read, the reading ends with the last whole batch. If
+records are dropped meanwhile, the log is read again. The folder may still have the three logs of an earlier version.
 """
 
 from __future__ import annotations
@@ -12,54 +12,63 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from participant.effects.entries import Kind, State
 from participant.effects.ledger import EffectLedger, decode_changes
 from participant.effects.shown import cursor, shown_effect, shown_question, standing
-from participant.logs.recovery import LogIdentity, LogMap
-from participant.logs.segment import CorruptLog, decode_segment_header, ordinal_of, read_batches
+from participant.logs.parts import PartName
+from participant.logs.segment import CorruptLog
 from participant.logs.turns.history import agent_history
 from participant.logs.turns.records import EndedRecord, TurnRecord, decode_records
 from participant.runtime.disk.folder import OWNER_NAME, store_error
+from participant.runtime.disk.log_files import LogFiles
+from participant.runtime.disk.old_logs import old_batches
 from participant.runtime.steps.archiver import ARCHIVE_FILE
-from participant.runtime.steps.local_ledger import LOG_NAME as EFFECTS
+from participant.runtime.steps.local_ledger import NAME_FILE
 from participant.runtime.steps.view import LedgerView
-from participant.runtime.turn_log.file import LOG_NAME as TURNS
+from participant.runtime.turn_log.base import BASE_NAME
 from protocol.control.operator_requests import Page, cursor_of, page_of
 from protocol.errors import ObjectCorrupt, StoreError
-from protocol.limits import LOG_HEADER_BYTES_MAX
-from protocol.system.reading import read_large
+from protocol.system.files import FolderFiles
+from protocol.system.folder import LOG_NAME, OLD_LOG_NAMES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
     from pathlib import Path
 
-    from participant.logs.segment import Batch, SegmentHeader
+    from participant.logs.segment import Batch
     from participant.logs.turns.records import Record
 
-TRIES: Final = 5
+TRIES: Final = 20
 """After so many readings that were disturbed, reading the log is given up."""
-TRIES_WHILE_DELETED: Final = 100
-"""A segment that vanishes is no sign of damage, so the reader is more patient with that."""
+EFFECTS: Final = PartName.EFFECTS
+TURNS: Final = PartName.TURNS
 
 T = TypeVar("T")
 
 
-class FilesToRead:
-    """Reads a log's folder. It never makes or changes anything in it."""
+class _Records:
+    """One part of the log in a participant's folder."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        self.where = str(folder)
+    def __init__(self, participant: Path, part: PartName) -> None:
+        folder = _folder_of(participant, part)
+        self.where, self._part = str(folder), part
+        self._old = FolderFiles(folder) if folder.name != LOG_NAME and folder.is_dir() else None
+        self.log = LogFiles(FolderFiles(folder), None)
+        if folder.name == LOG_NAME:
+            self.log.open()
 
-    def names(self) -> list[str]:
-        """Names of all files; none if there is no folder."""
-        return sorted(each.name for each in self._folder.iterdir()) if self._folder.is_dir() else []
+    def batches(self) -> Iterable[Batch]:
+        """All that are still there."""
+        if self._old is not None:
+            return old_batches(self._old, self._part, None)
+        return self.log.read(self._part, self.log.extent(self._part).first - 1)
 
-    def read_head(self, name: str, size: int) -> bytes:
-        """The first bytes of a file."""
-        with (self._folder / name).open("rb") as file:
-            return file.read(size)
-
-    def read(self, name: str) -> bytes:
-        """A whole file."""
-        return read_large(self._folder / name)
+    def newest_first(self, before: int) -> Iterator[Iterable[Batch]]:
+        """The batches of each segment. So ten turns can be found without reading the whole log."""
+        if self._old is not None:
+            yield self.batches()
+        end = self.log.extent(self._part).next
+        for first in reversed(self.log.beginnings(self._part)):
+            if not before or first < before:
+                yield self.log.read(self._part, first - 1, end)
+            end = first
 
 
 def participants_in(folder: Path) -> list[Path]:
@@ -130,7 +139,7 @@ def whole_effects(participant: Path, ledger: EffectLedger | None = None) -> Iter
     from participant.runtime.steps.archive import Archive
 
     ledger = ledger or read_effects(participant)
-    path = participant / EFFECTS / ARCHIVE_FILE
+    path = _folder_of(participant, EFFECTS) / ARCHIVE_FILE
     with closing(Archive(path, ledger.archived)) if ledger.archived else nullcontext() as archive:
         yield LedgerView(ledger.entries, archive)
 
@@ -143,9 +152,9 @@ def read_effects(participant: Path) -> EffectLedger:
         StoreError: The ledger cannot be read.
     """
 
-    def read(files: FilesToRead) -> EffectLedger:
+    def read(files: _Records) -> EffectLedger:
         ledger = EffectLedger()
-        for batch in _batches(files):
+        for batch in files.batches():
             try:
                 for change in decode_changes(batch.body):
                     ledger.apply(change)
@@ -153,7 +162,7 @@ def read_effects(participant: Path) -> EffectLedger:
                 raise ObjectCorrupt("get", files.where, f"records from {batch.first} on: {error!r}") from None
         return ledger
 
-    return _read(participant / EFFECTS, read)
+    return _read(participant, EFFECTS, read)
 
 
 def history_page(participant: Path, agent: str, *, before: int = 0, limit: int = 50) -> Page:
@@ -170,12 +179,12 @@ def history_page(participant: Path, agent: str, *, before: int = 0, limit: int =
         StoreError: It cannot be read.
     """
 
-    def read(files: FilesToRead) -> Page:
+    def read(files: _Records) -> Page:
         page = page_of(_newest_first(files, agent, before), limit)
         page.rows.reverse()
         return page
 
-    return _read(participant / TURNS, read)
+    return _read(participant, TURNS, read)
 
 
 def history_document(folder: Path, agent: str, *, before: int = 0, limit: int = 50) -> dict[str, Any] | None:
@@ -201,7 +210,7 @@ def logged_agents(folder: Path) -> list[dict[str, Any]]:
     """
     found = []
     for each in _with_log(folder, TURNS):
-        for agent, (turns, at) in sorted(_read(each / TURNS, _agents).items()):
+        for agent, (turns, at) in sorted(_read(each, TURNS, _agents).items()):
             found.append({"agent": agent, "participant": each.name, "turns": turns, "last_turn_at_ms": at // 1_000_000})
     return found
 
@@ -209,25 +218,25 @@ def logged_agents(folder: Path) -> list[dict[str, Any]]:
 def records_after(participant: Path, position: int) -> list[Record]:
     """Records of a participant's log of turns after this number, without the turns themselves. Raises as `history_page`."""
 
-    def read(files: FilesToRead) -> list[Record]:
+    def read(files: _Records) -> list[Record]:
         return [
             record
-            for batch in _batches(files)
+            for batch in files.batches()
             for number, record in enumerate(decode_records(batch.body), batch.first)
             if number > position and not isinstance(record, TurnRecord)
         ]
 
-    return _read(participant / TURNS, read)
+    return _read(participant, TURNS, read)
 
 
 def has_turn_log(participant: Path) -> bool:
     """Whether a participant's folder has a log of turns."""
-    return (participant / TURNS).is_dir()
+    return _has(participant, TURNS)
 
 
-def _agents(files: FilesToRead) -> dict[str, tuple[int, int]]:
+def _agents(files: _Records) -> dict[str, tuple[int, int]]:
     found: dict[str, tuple[int, int]] = {}
-    for batch in _batches(files):
+    for batch in files.batches():
         try:
             records = decode_records(batch.body)
         except ValueError as error:
@@ -239,62 +248,50 @@ def _agents(files: FilesToRead) -> dict[str, tuple[int, int]]:
     return found
 
 
-def _newest_first(files: FilesToRead, agent: str, before: int) -> Iterator[dict[str, Any]]:
-    """Read segments from the newest back. So ten turns can be found without reading the whole log."""
-    found = _map(files)
-    following: SegmentHeader | None = None
-    for segment in reversed(found.segments):
-        size = None if following is None else following.size
-        following = segment.header
-        if before and segment.header.first >= before:
-            continue
-        batches, _ = read_batches(files.read(segment.name), segment.start, f"{files.where}/{segment.name}", size=size)
+def _newest_first(files: _Records, agent: str, before: int) -> Iterator[dict[str, Any]]:
+    for batches in files.newest_first(before):
         rows = [row for row in agent_history(batches, agent) if not before or row["number"] < before]
         yield from reversed(rows)
 
 
-def _batches(files: FilesToRead) -> Iterable[Batch]:
-    found = _map(files)
-    first = found.segments[0].header.first if found.segments else 1
-    # Records that a committed epoch covers may be deleted, so reading begins with the first that is there.
-    return found.batches(files.read, after=first - 1) if found.segments else ()
-
-
-def _map(files: FilesToRead) -> LogMap:
-    names = files.names()
-    newest = max((name for name in names if ordinal_of(name) is not None), default="")
-    if not newest:
-        return LogMap((), files.read_head, LogIdentity("", "", ""), files.where)
-    header, _ = decode_segment_header(files.read_head(newest, LOG_HEADER_BYTES_MAX + 64), f"{files.where}/{newest}")
-    return LogMap(names, files.read_head, LogIdentity(header.kind, header.cluster, header.participant), files.where)
-
-
-def _read(folder: Path, read: Callable[[FilesToRead], T]) -> T:
+def _read(participant: Path, part: PartName, read: Callable[[_Records], T]) -> T:
     """Read a log that may be in use, again if it was disturbed."""
-    attempt, vanished = 1, 0
+    attempt, folder = 1, participant / LOG_NAME
     while True:
+        names = sorted(folder.glob("*"))
         try:
-            return read(FilesToRead(folder))
+            return read(_Records(participant, part))
         except CorruptLog as error:
-            if attempt == TRIES:
+            if attempt == TRIES or (attempt > 1 and names == sorted(folder.glob("*"))):
                 raise ObjectCorrupt("get", error.key, error.reason) from None
-        except FileNotFoundError as error:
-            # A segment was deleted between the look at the folder and the reading, because an epoch covers it.
-            vanished += 1
-            if vanished == TRIES_WHILE_DELETED:
-                raise store_error("get", str(folder), error) from error
-            continue
         except OSError as error:
-            raise store_error("get", str(folder), error) from error
+            # Old logs may be deleted meanwhile, because they were taken over.
+            if attempt == TRIES or not isinstance(error, FileNotFoundError):
+                raise store_error("get", str(participant), error) from error
         attempt += 1
 
 
-def _with_log(folder: Path, log: str) -> list[Path]:
-    found = [each for each in participants_in(folder) if (each / log).is_dir()]
+def _folder_of(participant: Path, part: PartName) -> Path:
+    return participant / (LOG_NAME if (participant / LOG_NAME).is_dir() else OLD_LOG_NAMES[part])
+
+
+def _has(participant: Path, part: PartName) -> bool:
+    folder = _folder_of(participant, part)
+    if folder.name != LOG_NAME:
+        return folder.is_dir()
+    if (part is EFFECTS and (folder / NAME_FILE).exists()) or (part is TURNS and (participant / BASE_NAME).exists()):
+        return True
+    return _read(participant, part, lambda found: found.log.extent(part).size > 0)
+
+
+def _with_log(folder: Path, part: PartName) -> list[Path]:
+    found = [each for each in participants_in(folder) if _has(each, part)]
     if not found:
-        raise StoreError("open", str(folder), f"no participant's {log} log is here", errno_name="ENOENT")
+        raise StoreError("open", str(folder), f"no participant's {part} log is here", errno_name="ENOENT")
     return found
 
 
 def _is_participant(folder: Path) -> bool:
-    return (folder / OWNER_NAME).is_file() or (folder / EFFECTS).is_dir() or (folder / TURNS).is_dir()
+    if (folder / OWNER_NAME).is_file() or any((folder / OLD_LOG_NAMES[part]).is_dir() for part in (EFFECTS, TURNS)):
+        return True
+    return any(path.is_file() for path in (folder / LOG_NAME).glob("*.log"))

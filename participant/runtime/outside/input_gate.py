@@ -1,7 +1,7 @@
 """Takes outside input from users of this process and from the coordinators' API, and gives it to the machine.
 
-With a folder for local files, input goes through the `InputLog`, and is durable before it enters. Without one it enters
-at once, and is lost when its work is rolled back.
+With a folder for local files, input goes through the `InputLog`, and is durable before it is acknowledged. Without one it
+enters at once, and is lost when its work is rolled back.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from participant.machine.events import Delivery
     from participant.runtime.core import Core
     from participant.runtime.disk.folder import LocalFolder
+    from participant.runtime.disk.log import Log
     from participant.runtime.outside.backpressure import Backpressure
     from participant.runtime.outside.reads import Reads
     from participant.runtime.program import Program
@@ -59,7 +60,8 @@ class InputGate:
         wait_idle: See `Participant.wait_idle`.
         deliver_here: A shortcut for input without a token to an agent here; None: the machine gets that, too.
         config: The participant's settings.
-        folder: Keeps the input; None: it is not kept.
+        folder: The participant's own folder; None: there is none, and input is not kept.
+        log: The log in it.
         boot_id: Hex digits that name this process.
     """
 
@@ -76,6 +78,7 @@ class InputGate:
         deliver_here: Callable[[Delivery], None] | None,
         config: ParticipantConfig,
         folder: LocalFolder | None,
+        log: Log | None,
         boot_id: str,
     ) -> None:
         self._core = core
@@ -99,9 +102,10 @@ class InputGate:
         """Answers calls that are no input. The driver sets it."""
         self.log: InputLog | None = None
         self._relay: Relay | None = None
-        if folder is not None:
+        if folder is not None and log is not None:
             self.log = InputLog(
                 folder,
+                log,
                 cluster=config.cluster,
                 identity=core.cluster_identity,
                 participant=config.id,
@@ -113,6 +117,7 @@ class InputGate:
                 bytes_max=config.input_log_bytes_max,
                 allow_lost=config.allow_lost_input,
                 relays=program.agentless,
+                turns_logged=turn_log is not None,
             )
             if program.agentless:
                 self._relay = Relay(core, self.log)
@@ -300,7 +305,7 @@ class InputGate:
         return identity if self._relay is None else token_message_id(identity)
 
     def _enters(self, delivery: Delivery, taken_in: int) -> None:
-        """Give a durable input to the machine. If it enters again after a rollback, its agent may have another name by now."""
+        """Give a logged input to the machine. If it enters again after a rollback, its agent may have another name by now."""
         ancestry = self._core.machine.ancestry
         if not taken_in or ancestry is None:
             delivery = renamed_delivery(delivery, self.renames)

@@ -1,15 +1,15 @@
-"""Writes outside input to the participant's own disk, acknowledges it, then gives it to the machine, in order.
+"""Writes outside input to the participant's log, gives it to the machine in order, and acknowledges it once it is durable.
 
 ::
 
-    intake = Intake(folder, cluster=..., participant=..., enters=...)
-    await intake.open()                             # reads the log
-    ticket = intake.hold(epoch=6, position=9)       # in the step in which an incarnation is entered
-    await intake.restore(life, ticket, newest_epoch=7)      # what came after the cut enters again
-    await intake.add(target, type, version, body, token=...)
+    inputs = InputLog(folder, log, cluster=..., participant=..., enters=...)
+    await inputs.open()                             # reads the log
+    ticket = inputs.hold(epoch=6, position=9)       # in the step in which an incarnation is entered
+    await inputs.restore(life, ticket, newest_epoch=7)      # what came after the cut enters again
+    await inputs.add(target, type, version, body, token=...)
 
-The log is a `DurableLog`. So a process that was declared dead acknowledges nothing any more once the next one has taken
-the folder over.
+If turns are logged, an input enters at once: all that its turn lets out of the process waits for later records of the same log.
+Otherwise messages leave without a wait, and so an input enters only when it is durable.
 """
 
 from __future__ import annotations
@@ -43,10 +43,8 @@ from participant.logs.inputs import (
     token_hash,
     token_message_id,
 )
-from participant.logs.recovery import LogIdentity, LogMap
 from participant.runtime.base.part import Part
-from participant.runtime.disk.durable_log import DurableLog
-from participant.runtime.disk.group_commit import GroupCommit
+from participant.runtime.disk.log_files import input_segment_bytes
 from protocol.calls import CANCEL_TYPE, SIGNAL
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.errors import (
@@ -59,7 +57,7 @@ from protocol.errors import (
     Unsavable,
     WireError,
 )
-from protocol.limits import INPUT_LOG_BYTES_MAX, KIB, LOG_SEGMENT_BYTES, MESSAGE_BYTES_MAX, MIB
+from protocol.limits import INPUT_LOG_BYTES_MAX, MESSAGE_BYTES_MAX, MIB
 from protocol.system.failpoints import fp
 
 if TYPE_CHECKING:
@@ -67,22 +65,20 @@ if TYPE_CHECKING:
 
     from participant.agents.cancelling import Named
     from participant.logs.inputs import InputDigests
+    from participant.logs.parts import Extent
     from participant.machine.events import Delivery
     from participant.runtime.disk.folder import Life, LocalFolder
+    from participant.runtime.disk.log import Log
     from protocol.errors import FencedError, SnapshotError, StoreError
     from protocol.ids import AgentId, ClusterIdentity, MessageId
     from protocol.restore.ancestry import Ancestry
 
 log = logging.getLogger("cleancut.participant.inputs")
 
-LOG_NAME: Final = "input"
 WAITING_BYTES_MAX: Final = MESSAGE_BYTES_MAX + 16 * MIB
 """Limit for the bytes of inputs that wait for the disk."""
 LONG_BYTES: Final = 1 << 20
 """A start takes shortcuts through a longer log."""
-SEGMENTS: Final = 16
-"""A full log has at least so many segments, since only whole segments can be deleted."""
-SEGMENT_BYTES_MIN: Final = 64 * KIB
 REPLAYED_AT_ONCE: Final = 256
 """So many inputs enter again at once. Then the event loop serves others."""
 
@@ -116,7 +112,8 @@ class InputLog(Part):
     """The input log of one participant.
 
     Args:
-        folder: The participant's own folder. `restore` takes it over.
+        folder: The participant's own folder, for the summary.
+        log: The participant's log. `restore` takes it over.
         cluster: The cluster's name.
         identity: Returns the cluster's identity, once the participant is a member.
         participant: The participant's id.
@@ -129,11 +126,13 @@ class InputLog(Part):
         bytes_max: Limit for the size of the log.
         allow_lost: Let a restore go on although input is missing that should enter again.
         relays: The participant declares no agents (`participant.runtime.outside.relay`).
+        turns_logged: Input enters before it is durable.
     """
 
     def __init__(
         self,
         folder: LocalFolder,
+        log: Log,
         *,
         cluster: str,
         identity: Callable[[], ClusterIdentity],
@@ -146,15 +145,19 @@ class InputLog(Part):
         bytes_max: int = INPUT_LOG_BYTES_MAX,
         allow_lost: bool = False,
         relays: bool = False,
+        turns_logged: bool = False,
     ) -> None:
         self._folder = folder
         self._cluster = identity
         self._participant = participant
-        self._identity = LogIdentity("inputs", cluster, participant)
-        self._files = folder.files(LOG_NAME)
-        self._failed = failed
+        self._name = cluster
+        self._log = log.inputs
+        self._log.on_durable, self._log.on_failure = self._durable, failed
         self._bytes_max = bytes_max
-        self._new_log()
+        self._turns_logged = turns_logged
+        self._index = InputIndex()
+        self._read: Extent | None = None
+        """The records from which the index was read."""
         self.begun = False
         """Whether this process has written to the log."""
         self.lost = ""
@@ -167,6 +170,8 @@ class InputLog(Part):
         self._relays = relays
         self._waiting: deque[tuple[int, InputRecord, Delivery]] = deque()
         """Inputs that were written, and have not entered. They may not be durable yet."""
+        self._sizes: deque[tuple[int, int]] = deque()
+        """Position and bytes of the inputs that are not durable yet."""
         self._waiting_bytes = 0
         self._ordering: dict[int, Callable[[], None]] = {}
         """By position: see `add_order`."""
@@ -191,8 +196,8 @@ class InputLog(Part):
         """Epoch -> number of the record that has its cut."""
         self._epochs_fail = False
         """Cuts are then written only after the upload. Else a long outage of the store would push older ones out of the index."""
-        self._truncated_at = 0
-        """Number of the newest segment when records were last deleted."""
+        self._truncate_at = 0
+        """When this process has appended so many bytes, there may be a further segment to drop."""
         self._truncating: asyncio.Task[None] | None = None
         self._closed = False
         self._counts = dict.fromkeys(("taken", "duplicates", "replayed", "refused"), 0)
@@ -212,7 +217,7 @@ class InputLog(Part):
     @property
     def size(self) -> int:
         """Bytes that `open` would read."""
-        return self._log.size
+        return self._log.extent.size
 
     @property
     def durable(self) -> int:
@@ -231,43 +236,41 @@ class InputLog(Part):
             CorruptLog: The log has damage that no crash can cause.
             StoreError: The log belongs to somebody else, or cannot be read.
         """
-        await asyncio.to_thread(self._recover)
+        await self._log.log.open()
+        await self._catch_up()
 
-    async def taken_over(self) -> None:
-        """Read what the folder's former owner has written since `open`, after the folder has become ours.
+    async def taken_over(self, life: Life | None = None) -> None:
+        """Read what the log's former writer has added since `open`. With a life, first become the writer.
 
         A supervisor may start this process while the one before still works and acknowledges input.
 
         Raises:
             CorruptLog: As `open`.
             StoreError: As `open`.
+            FencedError: A newer process of this participant has the log.
         """
-        long = self._log.size > LONG_BYTES
-        if long and not self.begun and await asyncio.to_thread(self._log.is_as_recovered):
-            return
-        if not self.begun and not self._closed:
-            self._new_log()
-            await asyncio.to_thread(self._recover)
+        await (self._log.log.open() if life is None else self._log.log.begin(life))
+        await self._catch_up()
 
-    def _new_log(self) -> None:
-        segment_bytes = max(SEGMENT_BYTES_MIN, min(LOG_SEGMENT_BYTES, self._bytes_max // SEGMENTS))
-        self._log = DurableLog(self._files, self._identity, owner=self._folder, segment_bytes=segment_bytes)
-        self._group = GroupCommit(self._log, on_durable=self._durable, on_failure=self._failed)
-        self._index = InputIndex()
+    async def _catch_up(self) -> None:
+        if not self.begun and not self._closed and (found := self._log.extent) != self._read:
+            self._index, self._read = await asyncio.to_thread(self._recover), found
 
-    def _recover(self) -> None:
-        found = self._map()
+    def _recover(self) -> InputIndex:
+        index, found = InputIndex(), self._log.extent
         after = found.first - 1
-        if summary := decode_summary(self._folder.get(SUMMARY_NAME), found):
+        stored = self._folder.get(SUMMARY_NAME)
+        if summary := decode_summary(stored, found):
             after = summary.through
-            self._index.load(summary.index)
-        for batch in self._log.recover(after=after):
-            for number, record in enumerate(decode_records(bytes(batch.body), self._files.where), batch.first):
+            index.load(summary.index)
+        elif stored:
+            # If the log has lost records, this summary would seem to fit once it has grown again.
+            self._folder.replace(SUMMARY_NAME, b"")
+        for batch in self._log.read(after):
+            for number, record in enumerate(decode_records(bytes(batch.body), self._log.where), batch.first):
                 if number > after:
-                    self._index.apply(number, record)
-
-    def _map(self) -> LogMap:
-        return LogMap(self._files.names(), self._files.read_head, self._identity, self._files.where)
+                    index.apply(number, record)
+        return index
 
     def halt(self) -> None:
         """Let nothing enter until `restore`. The agents are halted, so input would belong to neither incarnation."""
@@ -317,7 +320,7 @@ class InputLog(Part):
     def _of(self) -> str:
         """See `JoinRecord.cluster`."""
         identity = self._cluster()
-        return "" if identity == self._identity.cluster else identity
+        return "" if identity == self._name else identity
 
     def _begins_at(self, epoch: int | None, ancestry: Ancestry | None) -> int:
         """Position after which input enters, if the epoch does not have this participant."""
@@ -334,13 +337,13 @@ class InputLog(Part):
         """
         if position is None:
             position = self._begins_at(epoch, ancestry)
-        first = await asyncio.to_thread(self._first)
+        first = self._log.extent.first
         if first > position + 1 and not self._allow_lost:
-            raise InputsMissing(self._files.where, wanted=position + 1, first=first)
+            raise InputsMissing(self._log.where, wanted=position + 1, first=first)
 
     async def missing(self, epoch: int) -> str:
         """A sentence about missing input after an epoch, for the check before a restore. "": as far as is known, none is."""
-        position, first = self._index.position_of(epoch), await asyncio.to_thread(self._first)
+        position, first = self._index.position_of(epoch), self._log.extent.first
         if position is None and not self._relays and not self._index.reaches(epoch, first):
             return f"input behind epoch {epoch} may not be in the log any more: a restore then needs allow_lost_input"
         if position is None or first <= position + 1:
@@ -385,20 +388,18 @@ class InputLog(Part):
     async def _restore(self, life: Life, ticket: int, newest_epoch: int) -> int:
         await self._begin(life, ticket)
         position = self.position
-        first = await asyncio.to_thread(self._first)
-        self._demand(ticket)
+        first = self._log.extent.first
         if position >= self._log.next:
             # The disk was lost, or is an older copy. Positions that were used before must not be used again.
             lost = f"the log ends at {self._log.next - 1} and the epoch holds inputs up to {position}"
             self.lost = self.lost or f"{lost}: what was acknowledged after it is lost"
-            log.warning("%s: %s: what was acknowledged after it is lost", self._files.where, lost)
+            log.warning("%s: %s: what was acknowledged after it is lost", self._log.where, lost)
             carried = self._index.carried(self._log.next)
             self._log.start_anew([encode_record(carried)], first=position + 1)
-            self._group.start()
-            await self._group.wait_durable(position + 1)
+            await self._log.wait_durable(position + 1)
             self._demand(ticket)
         elif first > position + 1:
-            log.warning("%s", InputsMissing(self._files.where, wanted=position + 1, first=first))
+            log.warning("%s", InputsMissing(self._log.where, wanted=position + 1, first=first))
             self.lost = f"the restore has gone on without the inputs from {position + 1} to {first - 1}"
             self._index.forget(position + 1, first)
             self.position = first - 1
@@ -406,9 +407,9 @@ class InputLog(Part):
             # If a rollback undoes this incarnation and goes to an epoch without this participant, its input begins at
             # this record.
             record = JoinRecord(newest_epoch, self._membership_from, life.incarnation, self._of())
-            number = self._group.append(encode_record(record))
+            number = self._log.append(encode_record(record))
             self._index.apply(number, record)
-            await self._group.wait_durable(number)
+            await self._log.wait_durable(number)
             self._demand(ticket)
         await self._write_unpassed(first, ticket)
         self._writable.set()
@@ -422,10 +423,10 @@ class InputLog(Part):
         if passed != NO_RELAY and (passed.waiting or passed.position < end):
             waiting, written = set(passed.waiting), set[bytes]()
             after = first - 1 if waiting else max(passed.position, first - 1)
-            batches = DurableLog(self._files, self._identity).recover(after=after, only_read=True)
+            batches = self._log.read(after)
             again = []
             while (batch := await asyncio.to_thread(next, batches, None)) is not None:
-                for number, record in inputs_of(batch.first, decode_records(bytes(batch.body), self._files.where)):
+                for number, record in inputs_of(batch.first, decode_records(bytes(batch.body), self._log.where)):
                     message = decode_envelope(record.envelope).id
                     if (number > passed.position or message in waiting) and message not in written:
                         written.add(message)
@@ -433,12 +434,12 @@ class InputLog(Part):
                             again.append(record)
             self._demand(ticket)
             for record in again:
-                self._group.append(encode_record(InputRecord(b"", record.digest, record.envelope)))
+                self._log.append(encode_record(InputRecord(b"", record.digest, record.envelope)))
             if gone := len(waiting - written):
-                log.warning("%s: %d inputs that waited for a host had to make room in the log", self._files.where, gone)
+                log.warning("%s: %d inputs that waited for a host had to make room in the log", self._log.where, gone)
         self.note_passed(Passed(end) if self._relays else NO_RELAY)
         if self.passed != passed:
-            await self._group.wait_durable(self._log.next - 1)
+            await self._log.wait_durable(self._log.next - 1)
             self._demand(ticket)
 
     @property
@@ -449,48 +450,42 @@ class InputLog(Part):
     @property
     def takes_input(self) -> bool:
         """Whether all older input has entered, and records can be written."""
-        return not self._held and self._log.failure is None
+        return not self._held and self._log.log.failure is None
 
     def note_passed(self, passed: Passed) -> None:
         """Note how far input has reached its agents' hosts. If a crash loses the note, more is sent again."""
         if passed != self.passed:
             record = TokensRecord((), passed=passed)
-            self._index.apply(self._group.append(encode_record(record)), record)
+            self._index.apply(self._log.append(encode_record(record)), record)
 
     async def _begin(self, life: Life, ticket: int) -> None:
         """Wait for the disk, then write as this process in the new incarnation."""
         self._demand(ticket)
         if self._truncating is not None:
             await asyncio.wait({self._truncating})
-        await self._group.wait_idle()
-        if self._log.failure is not None:
-            raise self._log.failure
+        await self._log.wait_durable()
         self._demand(ticket)
-        await asyncio.to_thread(self._folder.take_over, life)
+        await self.taken_over(life)
         self._demand(ticket)
-        self._log.begin(life)
+        self._index.enter(self._of())
         self.begun = True
         # Inputs that were written and have not entered are in the log, so they enter from there.
         self._waiting.clear()
-        self._waiting_bytes = 0
 
     def _demand(self, ticket: int) -> None:
         if self._ticket != ticket or self._closed:
             raise RecoveryError(f"{self._participant}: another incarnation has begun meanwhile")
 
-    def _first(self) -> int:
-        return self._map().first
-
     async def _replay(self, ticket: int) -> int:
         position, end = self.position, self._log.next - 1
         if position >= end:
             return 0
-        # Read batch by batch, since all inputs together may be as large as the log. This needs a log object of its own.
-        batches = DurableLog(self._files, self._identity).recover(after=position, only_read=True)
+        # Read batch by batch, since all inputs together may be as large as the log.
+        batches = self._log.read(position)
         count = 0
         while (batch := await asyncio.to_thread(next, batches, None)) is not None:
             self._demand(ticket)
-            records = decode_records(bytes(batch.body), self._files.where)
+            records = decode_records(bytes(batch.body), self._log.where)
             for number, record in inputs_of(batch.first, records):
                 if position < number <= end:
                     self._enter(number, record, (decode_envelope(record.envelope), record.envelope))
@@ -506,7 +501,7 @@ class InputLog(Part):
         self._demand(ticket)
         self._held = False
         self._open.set()
-        self._durable(self._log.durable)
+        self._let_enter()
 
     def stop(self) -> None:
         """Take no more input, and let none enter, because the participant ends."""
@@ -520,7 +515,7 @@ class InputLog(Part):
         self.stop()
         if self._truncating is not None:
             await asyncio.wait({self._truncating})
-        await self._group.close()
+        await self._log.wait_settled()
 
     # --- input --------------------------------------------------------------------------------------------------------
 
@@ -560,7 +555,7 @@ class InputLog(Part):
         if identity is not None:
             known = self._index.look_up(hashed, *digests) or self._known_here(identity, digests)
             if known is not None:
-                await self._group.wait_durable(known.position)
+                await self._log.wait_durable(known.position)
                 self._counts["duplicates"] += 1
                 return Taken(identity, known.position, duplicate=True)
         identity = identity or self._mint()
@@ -573,7 +568,8 @@ class InputLog(Part):
         if cancels is not None and (named := cancels()):
             self._append_order(target, named)
         number = self._append(InputRecord(hashed, digests[0], data), envelope)
-        await self._group.wait_durable(number)
+        self._let_enter()
+        await self._log.wait_durable(number)
         self._counts["taken"] += 1
         return Taken(identity, number, duplicate=False)
 
@@ -585,12 +581,13 @@ class InputLog(Part):
             number = self._append_order(target, named)
             self._ordering[number] = enters
             try:
-                await self._group.wait_durable(number)
+                self._let_enter()
+                await self._log.wait_durable(number)
             finally:
                 del self._ordering[number]
 
     def coming(self, target: AgentId) -> list[Envelope]:
-        """The inputs for an agent that wait for the disk."""
+        """The inputs for an agent that have not entered."""
         return [message for _, _, (message, _) in self._waiting if message.target == target]
 
     async def _wait_open(self) -> None:
@@ -603,9 +600,10 @@ class InputLog(Part):
         return self._append(InputRecord(b"", b"", encode_envelope(order)), order)
 
     def _append(self, record: InputRecord, message: Envelope) -> int:
-        number = self._group.append(encode_record(record))
+        number = self._log.append(encode_record(record))
         self._index.apply(number, record)
         self._waiting.append((number, record, (message, record.envelope)))
+        self._sizes.append((number, len(record.envelope)))
         self._waiting_bytes += len(record.envelope)
         return number
 
@@ -617,7 +615,7 @@ class InputLog(Part):
         return Known(digests[0], 0)
 
     def _check_room(self, size: int) -> None:
-        used = self._log.size + self._waiting_bytes
+        used = self.size + self._waiting_bytes
         if self._waiting_bytes + size > WAITING_BYTES_MAX:
             self._counts["refused"] += 1
             raise Overloaded(f"{self._waiting_bytes} bytes of input wait for the disk of {self._participant}")
@@ -630,15 +628,16 @@ class InputLog(Part):
             )
 
     def _durable(self, number: int) -> None:
-        """Let inputs enter up to this number, since they are durable now."""
-        if self._held:
-            return
-        fp("input.durable")
+        while self._sizes and self._sizes[0][0] <= number:
+            self._waiting_bytes -= self._sizes.popleft()[1]
+        if not self._held:
+            fp("input.durable")
+            self._let_enter()
+
+    def _let_enter(self) -> None:
         waiting = self._waiting
-        while waiting and waiting[0][0] <= number:
-            position, record, delivery = waiting.popleft()
-            self._waiting_bytes -= len(delivery[1])
-            self._enter(position, record, delivery)
+        while waiting and not self._held and (self._turns_logged or waiting[0][0] <= self._log.durable):
+            self._enter(*waiting.popleft())
 
     def _enter(self, position: int, record: InputRecord, delivery: Delivery) -> None:
         self.position = position
@@ -651,12 +650,12 @@ class InputLog(Part):
     def cut(self, epoch: int) -> None:
         """The local state is being frozen for this epoch. Its local snapshot has the current `position`."""
         self._cuts[epoch] = self.position
-        if self._writable.is_set() and self._log.failure is None and not (self._closed or self._epochs_fail):
+        if self._writable.is_set() and self._log.log.failure is None and not (self._closed or self._epochs_fail):
             self._append_cut(epoch)  # now, so that the disk works while the epoch is uploaded
 
     def _append_cut(self, epoch: int) -> None:
         record = TokensRecord((), (epoch, self._cuts[epoch]))
-        number = self._cut_records[epoch] = self._group.append(encode_record(record))
+        number = self._cut_records[epoch] = self._log.append(encode_record(record))
         self._index.apply(number, record)
 
     async def noted(self, epoch: int) -> None:
@@ -674,11 +673,11 @@ class InputLog(Part):
         await self._writable.wait()
         if epoch not in self._cuts or self._closed:
             raise RecoveryError(f"epoch {epoch} is over")
-        if self._log.failure is not None:
-            raise self._log.failure
+        if self._log.log.failure is not None:
+            raise self._log.log.failure
         if epoch not in self._cut_records:
             self._append_cut(epoch)
-        await self._group.wait_durable(self._cut_records[epoch])
+        await self._log.wait_durable(self._cut_records[epoch])
 
     def dropped(self, epoch: int) -> None:
         """The epoch has ended without being committed."""
@@ -695,11 +694,11 @@ class InputLog(Part):
         self._cut_records.pop(epoch, None)
         self._epochs_fail = False
         position = self._cuts.pop(epoch, None)
-        if position is None or self._log.failure is not None or not self._open.is_set() or self._closed:
+        if position is None or self._log.log.failure is not None or not self._open.is_set() or self._closed:
             return
         record = MarkRecord(epoch, position)
-        self._index.apply(self._group.append(encode_record(record)), record)
-        if self._log.newest_ordinal > self._truncated_at or self._log.size > self._bytes_max // 2:
+        self._index.apply(self._log.append(encode_record(record)), record)
+        if self._log.appended_bytes >= self._truncate_at or self.size > self._bytes_max // 2:
             self._truncate()
 
     def _truncate(self, *, full: bool = False) -> None:
@@ -709,55 +708,53 @@ class InputLog(Part):
             self._truncating.add_done_callback(self._truncated)
 
     async def _tidy(self, *, full: bool) -> None:
-        grown = self._log.newest_ordinal > self._truncated_at
+        grown = self._log.appended_bytes >= self._truncate_at
         await self._delete(full=full)
-        if grown and self._log.size > LONG_BYTES:
+        if grown and self.size > LONG_BYTES:
             # Input stays for old epochs. Neither memory nor the next start must pay for that.
             self._index.forget_old_tokens(self._index.deletable())
             through, index = self._log.next - 1, self._index.state()
-            await self._group.wait_durable(through)
-            await asyncio.to_thread(
-                lambda: self._folder.replace(SUMMARY_NAME, encode_summary(through, index, self._map()))
-            )
+            await self._log.wait_durable(through)
+            await asyncio.to_thread(lambda: self._folder.replace(SUMMARY_NAME, encode_summary(through, index)))
 
     async def _delete(self, *, full: bool) -> None:
-        self._truncated_at = self._log.newest_ordinal
-        tight = self._log.size > self._bytes_max // 2
+        self._truncate_at = self._log.appended_bytes + input_segment_bytes(self._bytes_max) // 2
+        tight = self.size > self._bytes_max // 2
         keep = 1 if full else MARKS_KEPT_TIGHT if tight else MARKS_KEPT
-        first = await asyncio.to_thread(self._first)
+        first = self._log.extent.first
         # New input is more important than input for a restore to an old savepoint.
         before = self._index.deletable(keep=keep, first=None if full or tight else first)
         retained = self._index.retained_from(first)
         if retained is not None and retained < before and not (tight or full):
             # Old epochs give way before the room is tight, so that the newest ones and savepoints keep their input.
-            crowded = self._log.size > self._bytes_max * 3 // 8
+            crowded = self.size > self._bytes_max * 3 // 8
             before = max(retained, first + (before - first) // 3) if crowded else retained
             if before > retained:
-                log.warning("%s: little room is left: the oldest kept epochs lose their input", self._files.where)
+                log.warning("%s: little room is left: the oldest kept epochs lose their input", self._log.where)
         if self._relays:
             before = first if self.passed.waiting and not tight else min(before, self.passed.position + 1)
         if before <= first:
             return
         if before > self._index.deletable(keep=keep, first=first):
-            log.warning("%s: little room is left: what came behind savepoints is not kept any more", self._files.where)
+            log.warning("%s: little room is left: what came behind savepoints is not kept any more", self._log.where)
         # First write the tokens of these records again, then delete the records.
         carried = self._index.carried(before)
         if carried.tokens:
-            await self._group.write(encode_record(carried))
-        await self._group.truncate(before)
+            await self._log.wait_durable(self._log.append(encode_record(carried)))
+        await self._log.drop(before)
 
     def _truncated(self, task: asyncio.Task[None]) -> None:
         self._truncating = None
         if not task.cancelled() and (error := task.exception()) is not None:
-            log.warning("%s: old input is not deleted: %s", self._files.where, error)
+            log.warning("%s: old input is not deleted: %s", self._log.where, error)
 
     def statistics(self) -> dict[str, int]:
         """Counts since the start, and what is held now."""
         return {
             **{f"inputs_{name}": value for name, value in self._counts.items()},
-            "inputs_log_bytes": self._log.size,
+            "inputs_log_bytes": self.size,
             "inputs_tokens": self._index.tokens,
-            "inputs_syncs": self._log.syncs,
+            "inputs_syncs": self._log.log.syncs,
         }
 
 

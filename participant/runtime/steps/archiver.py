@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from participant.effects.entries import State
 from participant.effects.ledger import Archived, Lasts, Put, Spared, encode_change
 from participant.runtime.disk.folder import LocalFolder
-from protocol.errors import SnapshotError
+from protocol.errors import SnapshotError, StoreError
 from protocol.limits import EFFECTS_RECENT, EFFECTS_RECENT_BYTES, LOG_RECORD_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from participant.effects.entries import Entry
     from participant.effects.ledger import Change, EffectLedger, Pruned
-    from participant.runtime.disk.group_commit import GroupCommit
+    from participant.runtime.disk.log import LogPart
     from participant.runtime.steps.archive import Archive
 
 log = logging.getLogger("cleancut.participant.steps")
@@ -38,16 +38,16 @@ class Archiver:
 
     Args:
         ledger: What the log holds.
-        group: The log.
+        log: The steps in the log.
         folder: The participant's folder. A simulated one gets no archive.
         lock: Held while the archive changes, and while the ledger is opened. So a caller's fencing token stays the newest.
     """
 
-    def __init__(self, ledger: EffectLedger, group: GroupCommit, folder: LocalFolder, lock: asyncio.Lock) -> None:
+    def __init__(self, ledger: EffectLedger, log: LogPart, folder: LocalFolder, lock: asyncio.Lock) -> None:
         self._ledger = ledger
-        self._group = group
+        self._log = log
         self._folder = folder
-        self._path = Path(group.log.where, ARCHIVE_FILE)
+        self._path = Path(log.where, ARCHIVE_FILE)
         self._lock = lock
         self.archive: Archive | None = None
         self.expiring: Pruned | None = None
@@ -88,8 +88,7 @@ class Archiver:
                 )
                 for change in changes:
                     self._ledger.apply(change)
-                    self._group.append(encode_change(change))
-                self._group.log.bind()
+                self._log.append(*map(encode_change, changes))
 
     async def reopen(self, base: int, incarnation: int) -> None:
         """See `EffectLedger.reopen`. The caller holds the lock."""
@@ -118,10 +117,13 @@ class Archiver:
         records = [encode_change(change) for change in self._ledger.dump()]
         self.live_bytes = sum(map(len, records))
         if self.live_bytes > LOG_RECORD_BYTES_MAX:
-            self.live_bytes = self._group.log.size
+            self.live_bytes = self._log.extent.size
             return  # it fits no single batch, so the log stays as it is for now
-        await self._group.wait_durable(self._group.log.start_anew(records, whole=True))
-        await self._group.truncate(0)
+        await self._log.wait_durable(self._log.start_anew(records))
+        try:
+            await self._log.drop(0)
+        except StoreError as error:
+            log.warning("old records of steps stay on the disk for now: %s", error)
 
     def work_if_due(self) -> None:
         """Move and delete in the background."""
@@ -132,7 +134,7 @@ class Archiver:
 
     def _crowded(self) -> bool:
         many = len(self._ledger.entries) >= 2 * self._stayed + EFFECTS_RECENT
-        return many or self._group.log.size >= 2 * self.live_bytes + EFFECTS_RECENT_BYTES
+        return many or self._log.extent.size >= 2 * self.live_bytes + EFFECTS_RECENT_BYTES
 
     async def _work(self) -> None:
         try:
@@ -166,7 +168,7 @@ class Archiver:
                 if self._closed:
                     return
                 rows = [(entry, ledger.lasts(entry)) for entry in batch if ledger.entries.get(entry.token) is entry]
-                await self._group.wait_durable(self._group.log.next - 1)
+                await self._log.wait_durable()
                 archive = await asyncio.to_thread(self._opened)
                 await asyncio.to_thread(archive.add, rows)
             moved += rows
@@ -177,7 +179,7 @@ class Archiver:
                 same = (e.token for e, lasts in moved if ledger.entries.get(e.token) is e and ledger.lasts(e) is lasts)
                 change = Archived(self.archive.generation, tuple(same))
                 ledger.apply(change)
-                self._group.append(encode_change(change))
+                self._log.append(encode_change(change))
             self._stayed = stayed
             await self.rewrite()
 

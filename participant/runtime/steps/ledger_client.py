@@ -16,7 +16,7 @@ from participant.runtime.steps.view import LedgerView
 from protocol.errors import ConfigError, FencedError, Refused, SnapshotError, StoreError, Unreachable
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
+    from collections.abc import Awaitable, Callable, Coroutine
 
     from participant.agents.context import Context
     from participant.agents.steps.rules import Call
@@ -68,6 +68,8 @@ class LedgerClient:
         self.retries = 0
         self.closed = False
         """The participant ends, so failures are not reported any more."""
+        self.input_durable: Callable[[], Awaitable[None]] | None = None
+        """Set if turns run on input that is not durable yet, and the ledger is not in the same log."""
         self._clock = clock
         self._listener = listener
         self._opened: FencingToken | None = None
@@ -87,6 +89,8 @@ class LedgerClient:
             try:
                 if self._opened is not self.fence():
                     await self._ready()
+                if self.input_durable is not None:
+                    await self.input_durable()
                 return await operation()
             except Unreachable as error:
                 attempt += 1

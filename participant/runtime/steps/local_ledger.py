@@ -1,14 +1,15 @@
-"""The effect ledger in a log on the participant's own disk.
+"""The effect ledger in the participant's log.
 
 A change is applied in memory at once. The caller gets its answer when this change and all before it are durable. So if
-two callers claim one position, the first one gets it, and both learn the same.
+two callers claim one position, the first one gets it, and both learn the same. If turns are logged, the end of a step
+waits only until it outlives the process. It shares the sync of the next claim or of its turn, before which nothing leaves.
 
 This ledger cannot follow an agent to another host, and does not survive its disk. Redis can do both. `covers` tells
 which ledgers' steps are known here. Any other step is resolved or in doubt, and never repeated in silence.
 
 Entries that have ended move to an archive (`participant.runtime.steps.archiver`), so the log stays short.
 
-The ledger's name is a file beside its segments, so that both are lost together. It is written before the first step.
+The ledger's name is a file beside the log's segments, so that both are lost together. It is written before the first step.
 """
 
 from __future__ import annotations
@@ -24,31 +25,31 @@ import msgspec
 
 from participant.effects.backend import by_time
 from participant.effects.entries import Kind, State
-from participant.effects.ledger import EffectLedger, Pruned, decode_changes, encode_change
+from participant.effects.ledger import EffectLedger, Fenced, Pruned, decode_changes, encode_change
 from participant.effects.reach import Reach
+from participant.logs.parts import Life, PartName
 from participant.logs.recovery import LogIdentity
 from participant.logs.segment import CorruptLog, ordinal_of
-from participant.runtime.disk.durable_log import DurableLog
-from participant.runtime.disk.folder import Life, store_error
-from participant.runtime.disk.group_commit import GroupCommit
-from participant.runtime.steps.archiver import Archiver
+from participant.runtime.disk.folder import store_error
+from participant.runtime.disk.log import Log
+from participant.runtime.disk.log_files import home_in
+from participant.runtime.steps.archiver import ARCHIVE_FILE, Archiver
 from participant.runtime.steps.view import LedgerView
 from protocol.errors import FencedError, StoreError
 from protocol.limits import EFFECTS_LOG_REWRITE_BYTES_MIN
-from protocol.system.folder import EFFECTS_NAME
+from protocol.system.folder import LOG_NAME
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 
     from participant.effects.entries import Entry, Place
     from participant.effects.ledger import Change, Claimed, Known
-    from participant.runtime.disk.folder import LocalFolder, Owner
+    from participant.runtime.disk.folder import LocalFolder
+    from participant.runtime.disk.log import LogPart
     from protocol.outputs.output import FencingToken
-    from protocol.system.files import Files
 
 log = logging.getLogger("cleancut.participant.steps")
 
-LOG_NAME: Final = EFFECTS_NAME
 NAME_FILE: Final = "name.json"
 LATE_FILE: Final = "late"
 """A file that says that the participant had other folders before."""
@@ -80,6 +81,8 @@ class LocalEffects:
         participant: The participant's id.
         identity: Returns the cluster's identity, once the participant is a member; None: the cluster has only a name.
         rewrite_bytes_min: A smaller log is not rewritten.
+        log: The participant's log; None: nothing else writes to the folder, and the ledger opens and closes the log itself.
+        turns_logged: What a turn lets out of the process waits for the log.
     """
 
     shared = False
@@ -92,13 +95,17 @@ class LocalEffects:
         participant: str,
         identity: Callable[[], str] | None = None,
         rewrite_bytes_min: int = EFFECTS_LOG_REWRITE_BYTES_MIN,
+        log: Log | None = None,
+        turns_logged: bool = False,
     ) -> None:
         self._folder = folder
-        self._identity = LogIdentity("effects", cluster, participant)
+        self._identity = LogIdentity(cluster, participant)
         self._cluster = identity
         self._rewrite_bytes_min = rewrite_bytes_min
         self._ledger = EffectLedger()
-        self._group: GroupCommit | None = None
+        self._shared_log = log
+        self._turns_logged = turns_logged
+        self._log: LogPart | None = None
         self._life: Life | None = None
         self._opening = asyncio.Lock()
         self._participant = participant
@@ -114,24 +121,20 @@ class LocalEffects:
         async with self._opening:
             if self._life == life:
                 return
-            group = self._group
-            if group is not None and await asyncio.to_thread(self._still_ours):
+            part = self._log
+            if part is not None and (self._shared_log is not None or await asyncio.to_thread(self._still_ours)):
                 # This process goes on in another incarnation or session. Its memory has all that is in the log.
-                await asyncio.to_thread(self._folder.take_over, life)
-                await group.wait_idle()
-                group.log.begin(life)
+                await part.log.begin(life)
                 self._open_archiver().expiring = None
             else:
                 await self._close()
-                await asyncio.to_thread(self._folder.take_over, life)
-                await asyncio.to_thread(self._leave_others)
-                files = await asyncio.to_thread(self._folder.files, LOG_NAME)
-                self._ledger, effects = await asyncio.to_thread(_recovered, files, self._identity, self._folder)
-                effects.begin(life)
-                group = GroupCommit(effects)
-                archiver = Archiver(self._ledger, group, self._folder, self._opening)
+                part = (self._shared_log or Log(await asyncio.to_thread(home_in, self._folder, self._identity))).effects
+                await part.log.begin(life)
+                await self._leave_others(part, fence)
+                self._ledger = await asyncio.to_thread(_recovered, part)
+                archiver = Archiver(self._ledger, part, self._folder, self._opening)
                 await archiver.open()
-                self._group, self._archiver = group, archiver
+                self._log, self._archiver = part, archiver
             self._life = life
             fenced = self._ledger.admit(fence)
         if fenced is not None:
@@ -167,12 +170,12 @@ class LocalEffects:
         else:
             self._reach = self._reach_of_copy(copy.decode("ascii", "replace"))
 
-    def _leave_others(self) -> None:
-        """Set the ledger aside if it belongs to another cluster of the same name. Its results are not ours. Blocks."""
+    async def _leave_others(self, part: LogPart, fence: FencingToken) -> None:
+        """Begin anew if the ledger belongs to another cluster of the same name. Its results are not ours."""
         identity = self._identity.cluster if self._cluster is None else self._cluster()
         if identity == self._identity.cluster:
             return
-        known = self._folder.get(CLUSTER_FILE)
+        known = await asyncio.to_thread(self._folder.get, CLUSTER_FILE)
         if known == identity.encode():
             return
         if known is not None:
@@ -181,9 +184,21 @@ class LocalEffects:
                 self._folder.path,
                 self._identity.cluster,
             )
-            self._folder.set_aside(LOG_NAME, without=COPY_FILE)
-            self.prepare()
-        self._folder.replace(CLUSTER_FILE, identity.encode())
+            # The name goes first. It must never stand for a ledger that has lost its steps.
+            await asyncio.to_thread(self._folder.set_aside, str(PartName.EFFECTS), without=COPY_FILE)
+            await asyncio.to_thread(self._remove, NAME_FILE, LATE_FILE)
+            fenced = Fenced(fence.participant, fence.incarnation, fence.session)
+            await part.wait_durable(part.start_anew([encode_change(fenced)]))
+            await asyncio.to_thread(self._remove, *(ARCHIVE_FILE + ending for ending in ("-wal", "-shm", "")))
+            await asyncio.to_thread(self.prepare)
+        await asyncio.to_thread(self._folder.replace, CLUSTER_FILE, identity.encode())
+
+    def _remove(self, *names: str) -> None:
+        files = self._folder.files(LOG_NAME)
+        try:
+            files.remove(names)
+        except OSError as error:
+            raise store_error("delete", files.where, error) from error
 
     def is_a_copy(self) -> None:
         """See `StepRunner.is_a_copy`. Gives the ledger a new name, since it does not know all steps of the original. Blocks.
@@ -225,7 +240,7 @@ class LocalEffects:
     @property
     def durable_in_folder(self) -> int:
         """Number of the last record that is durable; 0: the log is not open."""
-        return 0 if self._group is None else self._group.log.durable
+        return 0 if self._log is None else self._log.durable
 
     def covers(self, ledger: str) -> bool:
         """See `Reach.covers`."""
@@ -237,8 +252,7 @@ class LocalEffects:
         changes, answer = self._with(entry.token).claim(entry, fence)
         if entry.kind is Kind.TRAIL:
             # This starts no write: the claim that follows takes the page along, in the same sync.
-            for change in changes:
-                self._open_group().log.append(encode_change(change))
+            self._open_log().append(*map(encode_change, changes), start=False)
         else:
             await self._keep(changes)
         return answer
@@ -260,7 +274,11 @@ class LocalEffects:
         changes, answer = self._with(token).end(
             token, fence, claim_id, state, result=result, reason=reason, at=time_ns()
         )
-        await self._keep(changes)
+        if self._turns_logged:
+            part = self._open_log()
+            await part.wait_written(part.append(*map(encode_change, changes), start=False))
+        else:
+            await self._keep(changes)
         return answer
 
     async def settle(self, token: str, fence: FencingToken, state: State, *, result: bytes = b"") -> Claimed | Known:
@@ -332,7 +350,7 @@ class LocalEffects:
             archiver = self._admitted(fence)
             count = await archiver.forget(pruned) + len(self._ledger.going(pruned))
             self._append(self._ledger.forget(pruned, fence))
-            if self._open_group().log.size >= max(self._rewrite_bytes_min, 4 * archiver.live_bytes):
+            if self._open_log().extent.size >= max(self._rewrite_bytes_min, 4 * archiver.live_bytes):
                 await archiver.rewrite()
         await self._keep(())
         return count
@@ -350,20 +368,19 @@ class LocalEffects:
             await self._close()
 
     async def _close(self) -> None:
-        group, archiver = self._group, self._archiver
-        self._group = self._archiver = self._life = None
-        if group is not None and archiver is not None:
+        part, archiver = self._log, self._archiver
+        self._log = self._archiver = self._life = None
+        if part is not None and archiver is not None:
             await archiver.close()
-            await group.close()
+            await (part.log.close() if self._shared_log is None else part.wait_settled())
 
     def statistics(self) -> dict[str, int]:
         """Counters since the log was opened."""
-        log = None if self._group is None else self._group.log
         return {
             "effects": len(self._ledger.entries),
             "effects_archived": 0 if (archive := self._view().archive) is None else archive.count,
-            "effect_log_syncs": 0 if log is None else log.syncs,
-            "effect_log_bytes": 0 if log is None else log.bytes_written,
+            "effect_log_syncs": 0 if self._log is None else self._log.log.syncs,
+            "effect_log_bytes": 0 if self._log is None else self._log.appended_bytes,
         }
 
     def _still_ours(self) -> bool:
@@ -373,14 +390,14 @@ class LocalEffects:
             return False
         return True
 
-    def _open_group(self) -> GroupCommit:
-        if self._group is None:
+    def _open_log(self) -> LogPart:
+        if self._log is None:
             raise StoreError("put", str(self._folder.path / LOG_NAME), "the effect ledger is not open")
-        return self._group
+        return self._log
 
     def _open_archiver(self) -> Archiver:
         if self._archiver is None:
-            self._open_group()
+            self._open_log()
         assert self._archiver is not None, "it is opened with the log"
         return self._archiver
 
@@ -401,30 +418,22 @@ class LocalEffects:
         return self._ledger
 
     def _append(self, changes: Sequence[Change]) -> int:
-        group = self._open_group()
-        for change in changes:
-            group.append(encode_change(change))
-        return group.log.next - 1
+        return self._open_log().append(*map(encode_change, changes))
 
     def _keep(self, changes: Sequence[Change]) -> Awaitable[None]:
         """Wait until these changes are durable, and all before them."""
-        group = self._open_group()
-        log = group.log
-        for change in changes:
-            log.append(encode_change(change))
-        return group.wait_durable(log.next - 1)
+        return self._open_log().wait_durable(self._append(changes))
 
 
-def _recovered(files: Files, identity: LogIdentity, owner: Owner) -> tuple[EffectLedger, DurableLog]:
-    """Read the ledger from its log. Runs in a thread."""
-    log = DurableLog(files, identity, owner=owner)
+def _recovered(part: LogPart) -> EffectLedger:
+    """Read the ledger from the log. Runs in a thread."""
     ledger = EffectLedger()
-    for batch in log.recover():
+    for batch in part.read():
         try:
             for change in decode_changes(batch.body):
                 ledger.apply(change)
         except (ValueError, KeyError) as error:
             # The checksums are right, so a later version wrote this, or we have a bug. In both cases nothing may be
             # guessed.
-            raise CorruptLog(files.where, 0, f"records from {batch.first} on are none of ours: {error!r}") from None
-    return ledger, log
+            raise CorruptLog(part.where, 0, f"records from {batch.first} on are none of ours: {error!r}") from None
+    return ledger

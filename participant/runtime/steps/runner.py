@@ -102,6 +102,7 @@ class StepRunner(Part):
         listener: Learns of questions and decisions.
         hooks: The program's hooks.
         lease: Says when a step that must not be repeated may begin; None: always.
+        input_durable: See `LedgerClient.input_durable`.
     """
 
     def __init__(
@@ -116,6 +117,7 @@ class StepRunner(Part):
         listener: StepListener,
         hooks: Hooks | None = None,
         lease: LeaseKeeper | None = None,
+        input_durable: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self.backend = backend
         self._hosts = hosts
@@ -125,6 +127,7 @@ class StepRunner(Part):
         self._clock = clock
         self._listener = listener
         self._ledger = LedgerClient(backend, fence=fence, epoch=epoch, clock=clock, listener=listener)
+        self._ledger.input_durable = input_durable
         self.extras = self._ledger.extras
         """What only some effect ledgers have."""
         self.search = self._ledger.search

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from participant.effects.backend import EffectBackend
     from participant.effects.entries import Entry
     from participant.runtime.disk.folder import LocalFolder
+    from participant.runtime.disk.log import Log
     from participant.runtime.steps.runner import StepRunner
     from participant.sinks.dry_run import KnownEffects
     from protocol.ids import ClusterIdentity
@@ -92,6 +93,8 @@ def make_backend(
     cluster: str,
     participant: str,
     identity: Callable[[], ClusterIdentity] | None = None,
+    log: Log | None = None,
+    turns_logged: bool = False,
     settled: tuple[str, ...] = (),
 ) -> EffectBackend | None:
     """The effect ledger that the settings name; None: there is no place for one.
@@ -102,6 +105,8 @@ def make_backend(
         cluster: The cluster's name.
         participant: The participant's id.
         identity: Returns the cluster's identity, once the participant is a member; None: the cluster has only a name.
+        log: The log in the folder; None: the ledger opens it.
+        turns_logged: See `LocalEffects`.
         settled: The setting `settled_ledgers`.
 
     Raises:
@@ -118,7 +123,9 @@ def make_backend(
         return None
     from participant.runtime.steps.local_ledger import LocalEffects
 
-    return LocalEffects(folder, cluster=cluster, participant=participant, identity=identity)
+    return LocalEffects(
+        folder, cluster=cluster, participant=participant, identity=identity, log=log, turns_logged=turns_logged
+    )
 
 
 def dry_run_backend(
@@ -132,6 +139,7 @@ def dry_run_backend(
     origin_identity: ClusterIdentity,
     do_repeatable: bool = False,
     original: Path | None = None,
+    log: Log | None = None,
 ) -> EffectBackend:
     """The effect ledger for a participant of a fork in dry-run. The original cluster's ledger is only read.
 
@@ -146,6 +154,7 @@ def dry_run_backend(
         do_repeatable: As for `DryRunEffects`.
         original: This participant's folder in the original cluster. It has the original's effect ledger, if it ran on
             this computer.
+        log: As for `make_backend`.
 
     Raises:
         ConfigError: As `make_backend`.
@@ -164,7 +173,7 @@ def dry_run_backend(
             known=RedisEffects(effects, cluster=origin, identity=lambda: origin_identity),
             do_repeatable=do_repeatable,
         )
-    own = make_backend("", folder, cluster=cluster, participant=participant) or MemoryEffects()
+    own = make_backend("", folder, cluster=cluster, participant=participant, log=log) or MemoryEffects()
     known: KnownEffects | None = None if isinstance(effects, str) else effects
     if known is None and original is not None:
         known = FolderEffects(original)
@@ -202,8 +211,6 @@ class FolderEffects:
     def _read(self) -> EffectLedger:
         from participant.runtime.operators.folder_reader import read_effects
 
-        if not (self._folder / "effects").is_dir():
-            return EffectLedger()
         try:
             return read_effects(self._folder)
         except SnapshotError as error:

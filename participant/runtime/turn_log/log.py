@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 import msgspec
 
 from participant.agents.host import decode_envelope
+from participant.logs.parts import PartName
 from participant.logs.segment import CorruptLog
 from participant.logs.turns.records import (
     ArrivedRecord,
@@ -43,7 +44,7 @@ from participant.runtime.base.part import Part
 from participant.runtime.disk.folder import Life
 from participant.runtime.turn_log.base import BASE_NAME, Recovered, TurnBase, read_base, write_base
 from participant.runtime.turn_log.checkpoint_files import Checkpoint, CheckpointFiles, base_prefix, own_prefix
-from participant.runtime.turn_log.file import LOG_NAME, TurnLogFile
+from participant.runtime.turn_log.file import TurnLogFile
 from participant.snapshots.sleepers import with_ledgers
 from protocol.calls import CALL, READ_TYPE
 from protocol.channels.items import encode_message_item
@@ -51,7 +52,7 @@ from protocol.control.alerts import one_line
 from protocol.epochs.journal import TRAIL, for_history
 from protocol.errors import FencedError, ObjectCorrupt, ObjectMissing, RecoveryError, StoreError
 from protocol.ids import AgentId, ClusterIdentity
-from protocol.limits import LOG_SEGMENT_BYTES, MIB, REASON_CHARS_MAX
+from protocol.limits import MIB, REASON_CHARS_MAX
 from protocol.outputs.output import Output
 from protocol.shards import NO_SHARDS, Shards
 from protocol.system.failpoints import fp
@@ -70,6 +71,7 @@ if TYPE_CHECKING:
     from participant.machine.machine import ParticipantMachine
     from participant.runtime.base.tasks import TaskSet
     from participant.runtime.disk.folder import LocalFolder
+    from participant.runtime.disk.log import Log
     from participant.runtime.epochs.loader import EpochLoader, Loaded
     from participant.runtime.observer import TurnLogObserver
     from participant.runtime.outside.output_delivery import OutputDelivery
@@ -87,9 +89,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant.turns")
 
 WANTS_EPOCH_BYTES: Final = 256 * MIB
-"""When the log has grown by this since its base, it asks for an epoch, after which old segments can be deleted."""
-SEGMENT_BYTES: Final = LOG_SEGMENT_BYTES
-"""Size of a segment. Only whole segments are deleted."""
+"""When the log has grown by this since its base, it asks for an epoch, after which old records can be dropped."""
 
 
 class Start(NamedTuple):
@@ -142,6 +142,7 @@ class TurnLog(Part):
     def __init__(
         self,
         folder: LocalFolder,
+        log: Log,
         *,
         cluster: str,
         participant: str,
@@ -160,7 +161,9 @@ class TurnLog(Part):
         self._participant = participant
         self._listener = listener
         self._tasks = tasks
-        self._logger = self._open()
+        self._log = log.turns
+        self._log.on_durable, self._log.on_failure = self._durable, listener.turns_failed
+        self._logger = TurnLogFile(self._log)
         self._base: TurnBase | None = None
         self.base_epoch = 0
         """The epoch of the base that this process has written last."""
@@ -198,17 +201,6 @@ class TurnLog(Part):
         self._journaled: tuple[bytes, ...] = ()
         """See `LifeRecord.journaled`."""
 
-    def _open(self) -> TurnLogFile:
-        return TurnLogFile(
-            self._folder.files(LOG_NAME),
-            cluster=self._cluster,
-            participant=self._participant,
-            owner=self._folder,
-            on_durable=self._durable,
-            on_failure=self._failed,
-            segment_bytes=SEGMENT_BYTES,
-        )
-
     # --- the way back -------------------------------------------------------------------------------------------------
 
     async def recover(
@@ -234,21 +226,16 @@ class TurnLog(Part):
         """
         try:
             base = await asyncio.to_thread(read_base, self._folder)
-            if base is None:
-                await asyncio.to_thread(self._logger.read)
-                self._nothing_recovered()
-                return None
-            self._check(base)
-            if base.left:
-                try:
-                    await asyncio.to_thread(self._logger.read, base.position)
-                except CorruptLog:
-                    # A process may have begun the log anew, and not yet written its base. It may still run.
-                    await asyncio.to_thread(self._logger.read)
+            if base is not None:
+                self._check(base)
+            if base is None or base.left:
                 self._base = base
                 self._nothing_recovered()
                 return None
-            life = await asyncio.to_thread(self._take_over, base)
+            # A newer process than the base's may have died before it wrote a base of its own. Then it has logged nothing.
+            life, highest = Life(base.incarnation, base.session), await asyncio.to_thread(self._folder.highest)
+            life = max(life, highest or life)
+            await self._log.log.begin(life)
             self.disturbed = True
 
             async def replay(head: Checkpoint | None, packs: dict[str, bytes]) -> Recovered:
@@ -272,7 +259,7 @@ class TurnLog(Part):
             for host in hosts.values():
                 host.has_done(name for name in base.ledgers if not covers(name))
             # Others will now learn where the log ends. So an older process that still writes must not add to it any more.
-            await asyncio.to_thread(self._logger.claim, life, list(hosts.values()))
+            await self._logger.claim(life, hosts.values())
         except (CorruptLog, ObjectCorrupt, ObjectMissing, RecoveryError) as error:
             if self.disturbed:
                 # A newer process may have begun the log anew since its base was read. That log is whole, and not ours.
@@ -313,14 +300,6 @@ class TurnLog(Part):
     def _nothing_recovered(self) -> None:
         if self._observer is not None:
             self._observer.log_recovered(None, (), 0)
-
-    def _take_over(self, base: TurnBase) -> Life:
-        """Take the folder over, so that no older process acknowledges anything any more. Blocks."""
-        # A newer process than the base's may have died before it wrote a base of its own. Then it has logged nothing.
-        life = Life(base.incarnation, base.session)
-        life = max(life, self._folder.highest() or life)
-        self._folder.take_over(life)
-        return life
 
     def _check(self, base: TurnBase) -> None:
         if (base.cluster, base.participant) != (self._cluster, self._participant):
@@ -430,11 +409,10 @@ class TurnLog(Part):
         )
 
     def _put_aside(self) -> None:
-        """Keep a log that cannot be used under another name, so that people can look at it. Blocks."""
-        self._folder.set_aside(LOG_NAME, without=BASE_NAME)
+        """Give up turns that cannot be used, and keep a copy for people to look at. Blocks."""
+        self._folder.set_aside(str(PartName.TURNS), without=BASE_NAME)
         self._base = None
         self._lines = {}
-        self._logger = self._open()
 
     @property
     def overtaken(self) -> bool:
@@ -450,8 +428,8 @@ class TurnLog(Part):
         """Continue the replayed log, as the next session of its line."""
         assert self._base is not None, "replayed before"
         life = Life(incarnation, session)
-        self._logger.hold()
-        self._logger.begin(life, hosts, self._journaled)
+        self._log.hold()
+        self._logger.note_life(life, hosts, self._journaled)
         ledgers = tuple(dict.fromkeys((*self._base.ledgers, *self._at_hand())))
         self._begin(msgspec.structs.replace(self._base, session=session, ledgers=ledgers), life)
 
@@ -470,7 +448,7 @@ class TurnLog(Part):
         hosts = list(hosts)
         self._agents, self._resumed, self._closed = _named(hosts), "", NO_SHARDS
         life, clocks = Life(incarnation, session), read_clocks()
-        self._logger.hold()
+        self._log.hold()
         position = self._logger.start_over(life, hosts)
         self.start, self._base_bytes, self.stepped = Start(position), self._logger.logged_bytes, []
         # The base names the record with which the log begins. A log without this record does not belong to the base.
@@ -517,18 +495,19 @@ class TurnLog(Part):
         self._outputs.clear()
         self._acknowledged.clear()
         self._active = True
-        self._beginning = self._tasks.spawn(self._release(life), name="begin the log of turns")
+        self._beginning = self._tasks.spawn(self._release(life, self.position), name="begin the log of turns")
 
-    async def _release(self, life: Life) -> None:
+    async def _release(self, life: Life, beginning: int) -> None:
         try:
-            await asyncio.to_thread(self._folder.take_over, life)
-            await self._logger.write_beginning()
+            await self._log.log.begin(life)
+            self._log.release(beginning)
+            await self._log.wait_durable(beginning)
             await self._write_base()
         except (StoreError, FencedError) as error:
             self._listener.turns_failed(error)
         else:
             if self._life == life:
-                self._logger.release()
+                self._log.release()
 
     def halt(self) -> None:
         """A rollback begins. What happens from now on does not count, nor do records that are not written yet."""
@@ -544,8 +523,8 @@ class TurnLog(Part):
     async def wait_idle(self) -> None:
         """Wait until nothing is being written."""
         await self.wait_begun()
-        self._logger.release()
-        await self._logger.wait_idle()
+        self._log.release()
+        await self._log.wait_settled()
 
     # --- as things happen ---------------------------------------------------------------------------------------------
 
@@ -714,7 +693,7 @@ class TurnLog(Part):
         if base is not None and base.position != self._asked and self.bytes_since_base > self._wants_epoch_bytes:
             self._asked = base.position
             self._listener.epoch_wanted(f"{self._participant}: the log of turns has {self.bytes_since_base} bytes")
-        if number <= self._logger.log.durable and (machine.gated or self._outputs):
+        if number <= self._log.durable and (machine.gated or self._outputs):
             self._listener.turns_durable(number)
 
     def outputs_through(self, number: int) -> int:
@@ -738,9 +717,6 @@ class TurnLog(Part):
         if self._active:
             self._listener.turns_durable(number)
 
-    def _failed(self, error: StoreError | FencedError) -> None:
-        self._listener.turns_failed(error)
-
     # --- own checkpoints ----------------------------------------------------------------------------------------------
 
     @property
@@ -762,7 +738,7 @@ class TurnLog(Part):
     @property
     def writing(self) -> bool:
         """Whether records, or the beginning of the log, are on their way to the disk."""
-        return self._logger.writing or (self._beginning is not None and not self._beginning.done())
+        return self._log.log.writing or (self._beginning is not None and not self._beginning.done())
 
     @property
     def bytes_since_base(self) -> int:
@@ -785,7 +761,7 @@ class TurnLog(Part):
 
     async def wait_flushed(self) -> None:
         """As `covered`, for the records that were flushed."""
-        await self._logger.wait_durable(self.position)
+        await self._log.wait_durable(self.position)
 
     def starts_at(self, head: Checkpoint, files: str, *, cost: int) -> None:
         """This checkpoint is on the disk."""
@@ -823,7 +799,7 @@ class TurnLog(Part):
             StoreError: It will never be durable.
             FencedError: It will never count.
         """
-        await self._logger.wait_durable(self._flush())
+        await self._log.wait_durable(self._flush())
 
     def persisted(self, epoch: int, snapshot: str, repeated: Positions | None = None) -> None:
         """The local snapshot of an epoch is in the store, with this digest."""
@@ -850,7 +826,7 @@ class TurnLog(Part):
         try:
             await self._write_base()
             fp("turns.base_written")
-            await self._logger.keep(position)
+            await self._log.drop(position + 1)
         except StoreError as error:
             log.warning("%s: the log of turns is not shortened: %s", self._participant, error)
         except FencedError as error:
@@ -871,9 +847,8 @@ class TurnLog(Part):
             self._written = base
 
     async def close(self) -> None:
-        """Write waiting records, and close the files."""
+        """Log no more turns. The log writes those that wait when it is closed."""
         self._active = False
-        await self._logger.close()
 
 
 def _base_at(cut: _Cut, base: TurnBase, epoch: int) -> TurnBase:

@@ -8,12 +8,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from participant.logs.recovery import LogIdentity
+from participant.logs.parts import PartName
 from participant.logs.segment import CorruptLog
 from participant.logs.turns.records import EndedRecord, TurnRecord, decode_records
-from participant.runtime.disk.durable_log import DurableLog
 from participant.runtime.turn_log.checkpoint_files import FOLDER_NAME
-from participant.runtime.turn_log.file import LOG_NAME
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
@@ -73,10 +71,9 @@ def hides_damage(disk: LocalDisk) -> bool:
 
 
 def _records(disk: LocalDisk, base: TurnBase, after: int) -> dict[int, Record]:
-    log = DurableLog(disk.files(LOG_NAME), LogIdentity("turns", base.cluster, base.participant))
     return {
         number: record
-        for batch in log.recover(after=base.position, only_read=True)
+        for batch in disk.read().read(PartName.TURNS, base.position)
         for number, record in enumerate(decode_records(batch.body), batch.first)
         if number > after
     }

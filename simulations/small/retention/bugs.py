@@ -10,7 +10,8 @@ from coordinator.leader import collector, needed_epochs
 from coordinator.leader.collector import Collector
 from coordinator.ledger.retirement import Retirement
 from coordinator.runtime.collector import work
-from participant.runtime.disk.durable_log import DurableLog
+from participant.runtime.disk import log_files
+from participant.runtime.disk.log_files import LogFiles
 from protocol.epochs import documents, packs, walk
 from protocol.errors import StoreError
 from protocol.storage.filesystem import FilesystemStore
@@ -82,7 +83,17 @@ BUGS: Final[dict[str, tuple[object, str, Any]]] = {
     "swap-unnoticed": (documents, "check_bytes", lambda _: lambda data, expected, name: None),
     "log-unsynced": (SimulatedFiles, "sync", lambda _: lambda self, name: None),
     "fsync-repeated": (SimulatedFiles, "sync", _synced_again),
-    "failed-segment-continued": (DurableLog, "_attempt", lambda _: DurableLog._write),  # noqa: SLF001
+    "failed-segment-continued": (LogFiles, "_attempt", lambda _: LogFiles._write),  # noqa: SLF001
+    "drop-takes-all-parts": (
+        LogFiles,
+        "_write_again",
+        lambda real: lambda self, spans, starts: real(self, spans, [max(starts)] * len(starts)),
+    ),
+    "unsynced-batch-called-synced": (
+        log_files,
+        "encode_batch",
+        lambda real: lambda *batch, synced=True: real(*batch, synced=True),
+    ),
     "only-last-kept": (collector, "wanted", lambda _: lambda rules, started_at: set(sorted(started_at)[-3:])),
 }
 """Name -> arguments of `simulations.mutants.planted.Patcher.method`."""

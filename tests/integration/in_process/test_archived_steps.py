@@ -55,7 +55,7 @@ async def effects(tmp_path, monkeypatch):
 
 @pytest.fixture
 def file(tmp_path):
-    return tmp_path / "p1/effects" / archiver.ARCHIVE_FILE
+    return tmp_path / "p1/log" / archiver.ARCHIVE_FILE
 
 
 async def numbers(effects):

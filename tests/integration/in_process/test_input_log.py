@@ -12,11 +12,14 @@ import msgspec
 import pytest
 
 from participant.logs.inputs import InputsMissing, process_message_id
+from participant.logs.recovery import LogIdentity
 from participant.runtime.disk.folder import Life, LocalFolder
+from participant.runtime.disk.log import Log
+from participant.runtime.disk.log_files import home_in
 from participant.runtime.outside.input_log import InputLog
 from protocol.errors import FencedError, Overloaded, RecoveryError, Refused, StoreError
 from protocol.ids import AgentId, MessageId
-from protocol.limits import KIB
+from protocol.limits import INPUT_LOG_BYTES_MAX, KIB
 from protocol.restore.ancestry import Ancestry
 
 AGENT = AgentId("shop/main")
@@ -32,8 +35,11 @@ class Desk:
         self.failures: list[Exception] = []
         self.had: dict[bytes, bytes] = {}
         self.minted = 0
+        folder = LocalFolder(root, "p1")
+        self.log = Log(home_in(folder, LogIdentity("shop", "p1"), settings.get("bytes_max", INPUT_LOG_BYTES_MAX)))
         self.input_log = InputLog(
-            LocalFolder(root, "p1"),
+            folder,
+            self.log,
             cluster="shop",
             identity=lambda: "shop",
             participant="p1",
@@ -59,6 +65,7 @@ class Desk:
 
     async def __aexit__(self, *_: object) -> None:
         await self.input_log.close()
+        await self.log.close()
         self.input_log._folder.close()
 
     async def restore(self, life: Life, *, epoch: int, position: int | None) -> int:
@@ -97,8 +104,8 @@ async def test_inputs_enter_in_the_order_of_their_positions_and_are_durable_when
 
 async def test_a_crash_at_every_byte_of_the_log_loses_nothing_that_was_acknowledged(tmp_path):
     desk = await joined(tmp_path)
-    (name,) = os.listdir(tmp_path / "p1" / "input")
-    path = tmp_path / "p1" / "input" / name
+    (name,) = os.listdir(tmp_path / "p1" / "log")
+    path = tmp_path / "p1" / "log" / name
     sizes: list[tuple[int, int]] = [(path.stat().st_size, 0)]
     for number in range(3):
         await desk.add(number, token=f"t{number}")
@@ -108,7 +115,7 @@ async def test_a_crash_at_every_byte_of_the_log_loses_nothing_that_was_acknowled
         there = tmp_path / "there"
         shutil.rmtree(there, ignore_errors=True)
         shutil.copytree(tmp_path / "p1", there / "p1")
-        os.truncate(there / "p1" / "input" / name, length)
+        os.truncate(there / "p1" / "log" / name, length)
         whole = max(count for size, count in sizes if size <= length)
         async with Desk(there) as again:
             assert await again.restore(Life(2, 9), epoch=0, position=1) == whole
@@ -375,7 +382,7 @@ async def test_a_full_log_refuses_input_until_epochs_commit(tmp_path):
 
 
 async def _until_deleted(desk: Desk) -> None:
-    await desk.input_log._group.wait_idle()
+    await desk.log.wait_idle()
     while desk.input_log._truncating is not None:
         await asyncio.wait({desk.input_log._truncating})
 
@@ -391,8 +398,8 @@ async def test_a_log_stays_bounded_over_a_thousand_epochs(tmp_path):
         await _until_deleted(desk)
         most = max(most, desk.input_log.statistics()["inputs_log_bytes"])
     assert most < 700 * KIB
-    files = os.listdir(tmp_path / "p1" / "input")
-    assert sum((tmp_path / "p1" / "input" / name).stat().st_size for name in files) < 700 * KIB
+    files = os.listdir(tmp_path / "p1" / "log")
+    assert sum((tmp_path / "p1" / "log" / name).stat().st_size for name in files) < 700 * KIB
     await closed(desk)
 
 
@@ -614,8 +621,10 @@ async def test_another_cluster_s_log_is_refused(tmp_path):
     desk = await joined(tmp_path)
     await desk.add(1)
     await closed(desk)
+    folder = LocalFolder(tmp_path, "p1")
     other = InputLog(
-        LocalFolder(tmp_path, "p1"),
+        folder,
+        Log(home_in(folder, LogIdentity("another", "p1"))),
         cluster="another",
         identity=lambda: "another",
         participant="p1",

@@ -28,4 +28,4 @@ async def test_it_ends_as_fenced_and_does_not_put_the_newer_log_aside(tmp_path, 
         monkeypatch.setattr(TurnLog, "_replay", begun_anew)
         with pytest.raises(FencedError):
             await cluster.resume()
-    assert [each.name for each in (tmp_path / "p1").glob("turns*") if each.is_dir()] == ["turns"]
+    assert [each.name for each in (tmp_path / "p1").glob("turns*")] == ["turns.json"]

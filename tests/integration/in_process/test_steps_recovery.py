@@ -41,6 +41,7 @@ from protocol.epochs.stored import read_snapshot
 from protocol.errors import FencedError, StoreError, Unreachable
 from protocol.outputs.output import FencingToken
 from protocol.system.files import FolderFiles
+from tests.logs_world import lose_steps
 from tests.waiting import until
 
 FAST = Backoff(first=0, maximum=0)
@@ -566,7 +567,7 @@ async def test_the_ledger_in_a_participants_own_folder_outlives_it_and_its_incar
         (entry,) = await cluster.participant_of("shop/main").effects(State.DONE)
         assert entry.incarnation == 1
         assert entry.closed_after >= epoch.number, "that epoch is kept, and brings the place back"
-    assert (tmp_path / "p1" / "effects").is_dir()
+    assert (tmp_path / "p1" / "log").is_dir()
 
 
 class Other(Agent, kind="other"):
@@ -857,7 +858,7 @@ async def test_log_of_turns_whose_effect_ledger_is_lost_is_in_doubt_about_what_i
             await crash_with_log(cluster, tmp_path, "p1")
             if Bank.hang:
                 Bank.hang = ""
-                shutil.rmtree(tmp_path / "p1" / "effects")
+                lose_steps(tmp_path / "p1")
             await cluster.resume()
             await cluster.idle()
         await in_doubt(cluster)
@@ -897,7 +898,7 @@ async def test_epoch_that_names_no_ledger_is_of_the_one_that_its_host_had_then(t
         await cluster.advance(61)
         for name in ("p1", "p2"):
             await cluster.crash(name)
-            (tmp_path / name / "effects" / NAME_FILE).unlink()
+            (tmp_path / name / "log" / NAME_FILE).unlink()
         if why == "disk lost":
             shutil.rmtree(tmp_path / "p1")
         placement = ELSEWHERE if why == "moved" else None
@@ -948,7 +949,7 @@ async def test_the_claim_is_on_the_disk_before_the_call_and_the_result_before_th
     held = [False]
 
     def sync(files: FolderFiles, name: str) -> None:
-        if files._folder.name == "effects" and held[0]:
+        if files._folder.name == "log" and held[0]:
             waiting[0] += 1
             assert lets.acquire(timeout=30)
         real(files, name)
@@ -975,7 +976,7 @@ async def test_the_claim_is_on_the_disk_before_the_call_and_the_result_before_th
     async def others_work_meanwhile() -> None:
         for _ in range(30):
             before = len(meanwhile)
-            await cluster.send("other/main", Order("another"))
+            cluster.participants["p1"].ingest_nowait("other/main", Order("another"))
             await until(lambda before=before: len(meanwhile) > before)
 
     cluster = Cluster(Careful("main"), Other("main"), local=str(tmp_path))
@@ -987,9 +988,9 @@ async def test_the_claim_is_on_the_disk_before_the_call_and_the_result_before_th
         # That the first turn has ended is noted, too, and nobody waits for it.
         steps = cluster.participants["p1"]._driver.steps
         await until(lambda: not steps._others)
-        await steps.backend._group.wait_idle()
+        await steps.backend._log.log.wait_idle()
         held[0] = True
-        await cluster.send("careful/main", Order("second"))
+        cluster.participants["p1"].ingest_nowait("careful/main", Order("second"))
         await until(lambda: waiting[0] == 1)
         await others_work_meanwhile()
         assert Bank.charges == ["first"], "the claim is not durable"

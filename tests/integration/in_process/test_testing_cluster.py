@@ -12,7 +12,7 @@ import pytest
 
 from participant import Agent, Context, DeadLetter, Participant, Retry, Stop, handler, keyed, value
 from participant.agents.failures.policies import Backoff
-from participant.runtime.disk.durable_log import DurableLog
+from participant.runtime.disk.log_files import LogFiles
 from participant.sinks import FileSink
 from participant.testing import SECRET, Cluster, ManualClock
 from protocol.errors import ConfigError, IllegalName, Overloaded, Refused, StoreError, UnknownAgent, Unsavable
@@ -500,15 +500,15 @@ async def test_participants_that_have_ended_hold_no_file(tmp_path, durability) -
 
 
 async def test_the_clock_stands_still_while_messages_wait_for_a_slow_disk(tmp_path, monkeypatch):
-    write = DurableLog.write
+    write = LogFiles.write
 
-    def slow_write(log, job):
+    def slow_write(log, runs, *, sync):
         time.sleep(0.1)  # the slow disk itself, in the log's thread
-        write(log, job)
+        write(log, runs, sync=sync)
 
     accounts = [Account("a", ("account/b",))], [Account("b", ("account/a",))]
     async with Cluster(*accounts, local=str(tmp_path), durability="turn") as cluster:
-        monkeypatch.setattr(DurableLog, "write", slow_write)
+        monkeypatch.setattr(LogFiles, "write", slow_write)
         await cluster.send("account/a", Pay(1, hops=3))
         began = cluster.clock.now()
         await cluster.advance(0.2)

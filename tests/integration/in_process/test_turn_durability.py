@@ -17,6 +17,7 @@ from participant.runtime.turn_log.log import TurnLog
 from participant.sinks.memory import MemorySink
 from protocol.errors import ConfigError, FencedError
 from tests.integration.fleet import CLUSTER, SECRET, Fleet, end_abruptly
+from tests.logs_world import TURNS, damage
 from tests.waiting import until
 
 if TYPE_CHECKING:
@@ -323,14 +324,14 @@ async def test_log_that_is_gone_is_no_log_that_is_empty(turned, epoch: bool) -> 
         await pay(world, "a", 10, hops=3)
         await world.quiet()
         await world.crash("a")
-        shutil.rmtree(world.local("a") / "a" / "turns")
+        shutil.rmtree(world.local("a") / "a" / "log")
         await world.start("a")
         await until(lambda: world.coordinator.ledger.state.participants["a"].live)
         assert world.coordinator.lost
         await world.coordinator.roll_back(1 if epoch else 0)
         await world.quiet()
         assert {each.incarnation for each in world.participants.values()} == {2}
-        assert sum(world.purse(name).cents for name in world.names) == 2000 + 10
+        assert sum(world.purse(name).cents for name in world.names) == 2000, "the input was in the same log"
 
 
 async def test_base_says_from_where_in_the_input_its_agents_began_and_names_only_what_is_on_the_disk(
@@ -373,10 +374,7 @@ async def test_damaged_log_falls_back_to_a_rollback(turned) -> None:
         await pay(world, "a", 10, hops=3, first=11)
         await world.quiet()
         await world.crash("a")
-        for segment in (world.local("a") / "a" / "turns").iterdir():
-            data = bytearray(segment.read_bytes())
-            data[len(data) // 3] ^= 1
-            segment.write_bytes(bytes(data))
+        damage(world.local("a") / "a", TURNS)
         await world.start("a")
         await until(lambda: world.coordinator.ledger.state.participants["a"].live)
         assert world.coordinator.lost

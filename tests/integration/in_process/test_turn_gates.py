@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class Disk:
-    """The disk of one participant: syncs of its turns wait until it lets them."""
+    """The disk of one participant: syncs of its log wait until it lets them."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
         self.lets = threading.Event()
@@ -26,7 +26,7 @@ class Disk:
         real = FolderFiles.sync
 
         def sync(files: FolderFiles, segment: str) -> None:
-            if files._folder.name == "turns" and files._folder.parent.name == name and not self.lets.is_set():
+            if files._folder.name == "log" and files._folder.parent.name == name and not self.lets.is_set():
                 self.waiting += 1
                 assert self.lets.wait(30)
             real(files, segment)
@@ -56,14 +56,16 @@ async def test_outputs_and_sends_leave_when_the_turn_is_on_the_disk_and_no_epoch
         await world.quiet()
         assert (out(world, "a"), out(world, "b")) == (1, 1)
         disk.lets.clear()
-        await pay(world, "a", 4, hops=1, first=2)
+        paying = asyncio.gather(*(pay(world, "a", 1, hops=1, first=number) for number in range(2, 6)))
         await until(lambda: len(world.purse("a").seen["outside/ingest"]) == 5)
         await until(lambda: disk.waiting)
         await works_meanwhile(world, "b")
         # It was done, in memory. Nobody knows.
         assert (out(world, "a"), out(world, "b")) == (1, 1 + 3)
         assert world.purse("b").seen == {"purse/a": [1], "outside/ingest": [101, 102, 103]}
+        assert not paying.done(), "nor is the input acknowledged"
         disk.lets.set()
+        await paying
         await world.quiet()
         assert (out(world, "a"), out(world, "b")) == (5, 5 + 3)
         assert world.coordinator.ledger.state.committed == 0
@@ -103,7 +105,7 @@ async def test_a_deferred_marker_is_logged_ahead_of_the_message_that_needs_it(
     async with Turned(tmp_path, ("a", "b")) as world:
         await world.quiet()
         disk.lets.clear()
-        await pay(world, "b", 1, hops=0)
+        paying = asyncio.ensure_future(pay(world, "b", 1, hops=0))
         await until(lambda: disk.waiting)
         world.coordinator.start_epoch()
         await until(lambda: world.participants["b"].statistics()["snapshot_epochs_completed"])
@@ -113,6 +115,7 @@ async def test_a_deferred_marker_is_logged_ahead_of_the_message_that_needs_it(
         assert world.participants["b"].statistics()["snapshot_markers_received"] == 1
         await world.crash("a")
         disk.lets.set()
+        await paying
         await world.back("a")
         await pay(world, "a", 1, hops=1, first=2)
         await world.quiet()

@@ -263,10 +263,10 @@ async def test_nothing_that_a_twin_writes_behind_what_its_successor_has_read_cou
             )
             await world.end(successor)
             if twin._lifetime.failure is None:
-                before = size_of(world.local["a"] / "a" / "turns")
+                before = size_of(world.local["a"] / "a" / "log")
                 twin.ingest_nowait("book/a", Add(3))
                 await until(lambda: twin._lifetime.failure is not None)
-                assert size_of(world.local["a"] / "a" / "turns") > before, "it has written, and told nobody"
+                assert size_of(world.local["a"] / "a" / "log") > before, "it has written, and told nobody"
         assert found == [([1, 2], 3, found[0][2])] * 3
         world.participants["a"] = await world.make("a").__aenter__()
         await world.participants["a"].wait_member()
@@ -393,9 +393,9 @@ async def test_rollback_that_comes_while_a_life_begins_to_log_lets_it_put_that_d
     """The folder goes to the next incarnation of the same process; it is not taken for somebody else's."""
     release, gate = TurnLog._release, asyncio.Event()
 
-    async def late(self: TurnLog, life: Life) -> None:
+    async def late(self: TurnLog, life: Life, beginning: int) -> None:
         await gate.wait()
-        await release(self, life)
+        await release(self, life, beginning)
 
     async with World(tmp_path) as world:
         await world.start("b")

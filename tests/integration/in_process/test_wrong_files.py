@@ -45,7 +45,7 @@ def shop(tmp_path_factory):
     [
         ("cleancut.json", True),
         ("local/main/owner.json", True),
-        ("local/main/effects/name.json", True),
+        ("local/main/log/name.json", True),
         ("local/main/processes.json", False),
         ("coordinator/ages.json", False),
         ("coordinator/program.json", False),

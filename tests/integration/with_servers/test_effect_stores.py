@@ -11,8 +11,8 @@ from participant.effects.backend import MemoryEffects
 from participant.effects.entries import State
 from participant.effects.ledger import Claimed, Known
 from participant.logs.segment import CorruptLog
-from participant.runtime.disk.durable_log import LogPoisoned
 from participant.runtime.disk.folder import LocalFolder
+from participant.runtime.disk.log_files import LogPoisoned
 from participant.runtime.steps.local_ledger import LocalEffects
 from participant.runtime.steps.redis_ledger import RedisEffects
 from participant.testing import Cluster
@@ -48,7 +48,7 @@ async def test_a_local_log_of_what_was_pruned_is_rewritten_and_says_the_same(tmp
         await effects.claim(entry(ordinal), FENCE)
         await effects.end(entry(ordinal).token, FENCE, b"one", State.DONE, result=b"r")
     await effects.close_turn([entry(ordinal).token for ordinal in range(190)], 1, FENCE)
-    folder = tmp_path / "p1" / "effects"
+    folder = tmp_path / "p1" / "log"
     before = sum(file.stat().st_size for file in folder.iterdir())
     assert await effects.prune(2, FENCE) == 190
     after = sum(file.stat().st_size for file in folder.iterdir())
@@ -91,7 +91,7 @@ async def test_a_damaged_local_ledger_is_refused(tmp_path: Path):
     for ordinal in range(3):
         await effects.claim(entry(ordinal), FENCE)
     await effects.aclose()
-    (segment,) = (tmp_path / "p1" / "effects").iterdir()
+    (segment,) = (tmp_path / "p1" / "log").glob("*.log")
     data = bytearray(segment.read_bytes())
     data[len(data) // 2] ^= 1
     segment.write_bytes(data)

@@ -24,9 +24,11 @@ from participant.agents.context import encode_envelope
 from participant.agents.failures.policies import DeadLettered
 from participant.agents.host import AgentHost
 from participant.agents.messages import MessageRegistry
-from participant.logs.segment import decode_segment_header, read_batches
+from participant.logs.recovery import LogIdentity
 from participant.logs.turns.records import decode_records
 from participant.runtime.disk.folder import Life
+from participant.runtime.disk.log import Log
+from participant.runtime.disk.log_files import LogFiles
 from participant.runtime.turn_log.file import TurnLogFile
 from participant.snapshots.capture import Capturer
 from participant.snapshots.loading import load_agent
@@ -35,6 +37,7 @@ from protocol.envelope import Envelope
 from protocol.epochs.packs import BytesSource, PackReader
 from protocol.ids import AgentId, MessageId
 from protocol.system.files import FolderFiles
+from protocol.system.folder import LOG_NAME
 from simulations.real.bench.measure import Row, Settings, interleave, median, row_of, scratch_folder
 
 if TYPE_CHECKING:
@@ -139,24 +142,30 @@ class _World:
         self._snapshot: AgentSnapshot | None = None
         self._pack = folder / "pack"
         self._position = 0
-        self._bodies: dict[str, list[tuple[int, int]]] = {}
-        """Positions of the turns' records in each segment's file."""
+        self._bodies: list[memoryview] = []
+        """The records of the turns after the epoch."""
 
     def _host(self) -> AgentHost:
         return AgentHost(Store("main"), self._registry, CutClock())
 
+    def _log(self) -> Log:
+        return Log(LogFiles(FolderFiles.made(self._folder / LOG_NAME), LogIdentity("bench", "p1")))
+
     def _logger(self) -> TurnLogFile:
-        return TurnLogFile(FolderFiles.made(self._folder / "turns"), cluster="bench", participant="p1")
+        log = self._log()
+        log.home.open()
+        return TurnLogFile(log.turns)
 
     async def fill(self, turns: int) -> None:
         """Make an agent with 500 KB of state, an epoch of it, and turns after the epoch."""
         host = self._host()
-        logger = self._logger()
-        logger.recover({}, now=0)
-        logger.begin(Life(1, 1), [host])
+        log = self._log()
+        await log.begin(Life(1, 1))
+        logger = TurnLogFile(log.turns)
+        logger.note_life(Life(1, 1), [host])
         for number in range(KEYS):
             self._turn(host, logger, number)
-        await logger.wait_durable(logger.flush())
+        await log.turns.wait_durable(logger.flush())
         self._position = logger.position
         capturer = Capturer(host.state.clock)
         frozen = capturer.freeze(1, [host], now=0)
@@ -167,23 +176,13 @@ class _World:
         for number in range(turns):
             self._turn(host, logger, number)
             if number % TURNS_PER_BATCH == 0:
-                await logger.wait_durable(logger.flush())
-        await logger.wait_durable(logger.flush())
-        await logger.close()
+                await log.turns.wait_durable(logger.flush())
+        await log.turns.wait_durable(logger.flush())
+        await log.close()
         self._find_bodies()
 
     def _find_bodies(self) -> None:
-        for path in sorted((self._folder / "turns").iterdir()):
-            data = path.read_bytes()
-            _, end = decode_segment_header(data, str(path))
-            bodies = self._bodies[path.name] = []
-            batches, _ = read_batches(data, end, str(path))
-            position = end.size
-            for batch in batches:
-                start = data.index(batch.body, position)
-                position = start + len(batch.body)
-                if batch.first > self._position:
-                    bodies.append((start, position))
+        self._bodies = [batch.body for batch in self._logger().log.read(self._position)]
 
     def _turn(self, host: AgentHost, logger: TurnLogFile, number: int) -> None:
         name, version, body = self._registry.encode(Put(f"key {number % KEYS}", number))
@@ -233,8 +232,7 @@ class _World:
         for field in self._snapshot.fields:
             for segment in field.segments:
                 msgspec.msgpack.decode(b"".join(reader.chunk(ref.digest) for ref in segment))
-        for path in sorted((self._folder / "turns").iterdir()):
-            data = path.read_bytes()
-            blake3(data).digest()
-            for start, stop in self._bodies[path.name]:
-                decode_records(memoryview(data)[start:stop])
+        for path in sorted((self._folder / LOG_NAME).iterdir()):
+            blake3(path.read_bytes()).digest()
+        for body in self._bodies:
+            decode_records(body)

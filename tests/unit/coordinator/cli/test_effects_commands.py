@@ -283,7 +283,7 @@ def test_a_local_folder_is_read_without_any_coordinator(cli: Cli, tmp_path: Path
     ended = cli("effects", "list", "--local", tmp_path)
     assert ended.code == 1
     assert "no participant's effects log" in ended.err
-    segment = next((tmp_path / "p1" / "turns").iterdir())
+    segment = next((tmp_path / "p1" / "log").iterdir())
     segment.write_bytes(segment.read_bytes()[:100] + b"x" + segment.read_bytes()[101:])
     ended = cli("agent", "history", "buyer/a", "--local", tmp_path, "--json")
     assert ended.code == 4

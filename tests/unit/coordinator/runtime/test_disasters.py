@@ -73,7 +73,7 @@ def test_the_collector_deletes_nothing_of_an_epoch_that_another_ledger_has_commi
 @pytest.fixture
 def log(tmp_path):
     (tmp_path / "backup").mkdir()
-    path = tmp_path / "shop/local/main/effects"
+    path = tmp_path / "shop/local/main/log"
     path.mkdir(parents=True)
     (path / "1.log").write_text("one")
     return path
@@ -89,7 +89,7 @@ def back_up(tmp_path, *, finish=True):
 
 def brought_back(tmp_path):
     bring_back(tmp_path / "backup", read_index("DEST", tmp_path / "backup"), tmp_path / "new")
-    return {path.name: path for path in (tmp_path / "new/local/main/effects").iterdir()}
+    return {path.name: path for path in (tmp_path / "new/local/main/log").iterdir()}
 
 
 def test_a_log_that_begins_anew_while_it_is_copied_is_copied_again(tmp_path, log, monkeypatch):

@@ -56,14 +56,14 @@ def test_what_was_written_is_read_with_its_numbers():
     assert end == ends[-1] == End(len(data), 104, end.chain)
 
 
-def test_bytes_are_those_of_format_1():
+def test_bytes_are_those_of_format_2():
     """Golden: a log that was written by an earlier build must be read."""
     data, _ = segment([b"\x01"])
-    assert data[:12].hex() == "434c43544c4f473100000072"
+    assert data[:12].hex() == "434c43544c4f47320000006c"
     batch = data[-(2 + BATCH_OVERHEAD) :]
     assert batch.hex() == (
-        "434c4231785bc4e50000000000000082000000000000006500000000000000050000000100000002000000001db90ef23d77874284aa"
-        "7d97b99b58ae91010a"
+        "434c4231360ca073000000000000007c00000000000000650000000000000005000000010000000200000000c53ad61155008c3b3f66"
+        "0ed40fda306d91010a"
     )
 
 

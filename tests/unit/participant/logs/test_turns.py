@@ -1,6 +1,5 @@
 """The turn log's records, its writer, what replay refuses, and the file driver over all of it."""
 
-import errno
 from typing import Any
 
 import msgspec
@@ -20,14 +19,15 @@ from participant.logs.turns.records import (
     encode_record,
 )
 from participant.logs.turns.replay import Replay
-from participant.runtime.disk.durable_log import LogPoisoned
 from participant.runtime.disk.folder import Life
+from participant.runtime.disk.log import Log
+from participant.runtime.disk.log_files import LogFiles
 from participant.runtime.turn_log.file import TurnLogFile
 from participant.state.changes import NOTHING
 from protocol.errors import RecoveryError
 from protocol.system.files import FolderFiles
 from protocol.system.uptime import Clocks
-from tests.logs_world import disk
+from tests.logs_world import IDENTITY
 from tests.turnlog_world import ALLOWED, World, body_of, content, replayed
 
 LIFE = Life(1, 1)
@@ -247,7 +247,9 @@ def test_pickles_in_a_log_need_the_right_to_unpickle():
 
 
 def logger_on(files: Any, **settings: Any) -> TurnLogFile:
-    return TurnLogFile(files, cluster="demo", participant="p1", **settings)
+    log = Log(LogFiles(files, IDENTITY, **settings))
+    log.home.open()
+    return TurnLogFile(log.turns)
 
 
 async def logged_world(files: Any, turns: int, **settings: Any) -> tuple[World, TurnLogFile]:
@@ -255,12 +257,13 @@ async def logged_world(files: Any, turns: int, **settings: Any) -> tuple[World, 
     logger = logger_on(files, **settings)
     world = World()
     assert logger.recover(world.hosts, now=0).turns == 0
-    logger.begin(LIFE, world.hosts.values())
+    await logger.log.log.begin(LIFE)
+    logger.note_life(LIFE, world.hosts.values())
     world.writer = logger.writer
     for number in range(turns):
         world.arrive("worker/a", (("count", "", 1), ("append", "", number)))
         world.run("worker/a")
-        await logger.wait_durable(logger.flush())
+        await logger.log.wait_durable(logger.flush())
     return world, logger
 
 
@@ -270,9 +273,9 @@ async def test_turns_on_disk_come_back_and_what_an_epoch_covers_goes(tmp_path: A
     segments = len(files.names())
     assert segments > 3
     position = logger.position
-    assert await logger.keep(position - 2) > 0
+    await logger.log.drop(position - 1)
     assert len(files.names()) < segments
-    await logger.close()
+    await logger.log.log.close()
     again = World(logged=False)
     later = logger_on(FolderFiles.made(tmp_path / "turns"))
     with pytest.raises(CorruptLog, match="is needed"):
@@ -288,7 +291,7 @@ async def test_a_log_cut_at_any_byte_gives_the_turns_before_it_and_nothing_half(
     """I17 for turns: f(prefix)."""
     files = FolderFiles.made(tmp_path / "turns")
     _, logger = await logged_world(files, 6)
-    await logger.close()
+    await logger.log.log.close()
     path = tmp_path / "turns" / segment_name(1)
     whole = path.read_bytes()
     counts = []
@@ -308,38 +311,21 @@ async def test_a_log_cut_at_any_byte_gives_the_turns_before_it_and_nothing_half(
     assert set(counts) == {1, 2, 3, 4, 5, 6}
 
 
-async def test_after_a_rollback_the_log_goes_on_behind_the_epoch_and_forgets_what_did_not_happen(tmp_path: Any):
+async def test_after_a_rollback_the_log_begins_anew_and_forgets_what_did_not_happen(tmp_path: Any):
     world, logger = await logged_world(FolderFiles.made(tmp_path / "turns"), 4)
-    await logger.begin_anew(Life(2, 1), world.hosts.values(), after=3)
+    beginning = logger.start_over(Life(2, 1), world.hosts.values())
     world.writer = logger.writer
     world.arrive("worker/a", (("count", "", 100),))
     world.run("worker/a")
-    await logger.wait_durable(logger.flush())
-    await logger.close()
+    await logger.log.wait_durable(logger.flush())
+    await logger.log.log.close()
     again = World(logged=False)
-    found = logger_on(FolderFiles.made(tmp_path / "turns")).recover(again.hosts, after=3, now=0)
+    found = logger_on(FolderFiles.made(tmp_path / "turns")).recover(again.hosts, after=beginning - 1, now=0)
     assert found.turns == 1
     worker: Any = again.hosts["worker/a"].agent  # type: ignore[index]
     assert worker.count == 104, "values are logged as they are, not as they change"
     assert found.last is not None
     assert found.last.incarnation == 2
-
-
-async def test_a_failed_sync_is_told_once_and_nothing_is_durable_any_more():
-    files = disk()
-    failures: list[Exception] = []
-    durable: list[int] = []
-    world, logger = await logged_world(files, 2, on_failure=failures.append, on_durable=durable.append)
-    files.fail_next_sync = errno.EIO
-    world.arrive("worker/a", (("count", "", 1),))
-    world.run("worker/a")
-    with pytest.raises(LogPoisoned):
-        await logger.wait_durable(logger.flush())
-    assert len(failures) == 1
-    assert durable[-1] == logger.position - 1
-    logger.writer.position("q", 99)
-    with pytest.raises(LogPoisoned):
-        logger.flush()
 
 
 async def test_an_agents_history_is_in_its_log(tmp_path: Any):
@@ -348,16 +334,16 @@ async def test_an_agents_history_is_in_its_log(tmp_path: Any):
     world.run("worker/a")
     world.arrive("worker/a", (("fail", "no", 0),))
     world.run("worker/a")
-    await logger.wait_durable(logger.flush())
-    await logger.close()
+    await logger.log.wait_durable(logger.flush())
+    await logger.log.log.close()
     log = logger_on(FolderFiles.made(tmp_path / "turns")).log
-    history = list(agent_history(log.recover(), "worker/a"))
+    history = list(agent_history(log.read(), "worker/a"))
     assert [turn["outcome"] for turn in history] == ["committed", "committed", "committed", "dead-letter"]
     assert history[0]["fields"] == ["count", "items"]
     assert history[2]["sends"][0]["target"] == "worker/far"
     assert history[2]["timers"][0]["in_ns"] == 3_000_000_000
     assert history[3]["reason"] == "it raised"
-    assert list(agent_history(log.recover(), "worker/b")) == []
+    assert list(agent_history(log.read(), "worker/b")) == []
 
 
 @pytest.mark.parametrize("came", ["arrived", "timer"])

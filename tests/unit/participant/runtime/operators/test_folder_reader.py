@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from participant.effects.entries import Entry, Kind, State
+from participant.logs.parts import PartName, Run
 from participant.logs.recovery import LogIdentity
 from participant.logs.segment import segment_name
-from participant.runtime.disk.durable_log import DurableLog
 from participant.runtime.disk.folder import Life, LocalFolder
+from participant.runtime.disk.log_files import LogFiles
 from participant.runtime.operators import folder_reader
 from participant.runtime.steps.local_ledger import LocalEffects
 from protocol.errors import ObjectCorrupt, StoreError
@@ -116,7 +117,7 @@ async def test_open_questions_are_read_and_those_of_turns_that_are_over_are_not(
 
 async def test_a_torn_tail_is_passed_over_and_damage_is_said(tmp_path: Path):
     await (await effects_of(tmp_path, 6)).aclose()
-    path = tmp_path / "p1" / "effects" / segment_name(1)
+    path = tmp_path / "p1" / "log" / segment_name(1)
     whole = path.read_bytes()
     path.write_bytes(whole[:-3])
     assert len(folder_reader.effects_page(tmp_path)["effects"]) == 6, "the last change was an end"
@@ -131,17 +132,17 @@ async def test_a_torn_tail_is_passed_over_and_damage_is_said(tmp_path: Path):
 def test_history_is_read_from_the_newest_segment_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     log_turns(tmp_path / "p1", "buyer/a", 40, segment_bytes=1_500)
     read: list[str] = []
-    real = folder_reader.FilesToRead.read
+    real = FolderFiles.read
 
-    def noted(self: folder_reader.FilesToRead, name: str) -> bytes:
+    def noted(self: FolderFiles, name: str) -> bytes:
         read.append(name)
         return real(self, name)
 
-    monkeypatch.setattr(folder_reader.FilesToRead, "read", noted)
+    monkeypatch.setattr(FolderFiles, "read", noted)
     page = folder_reader.history_page(tmp_path / "p1", "buyer/a", limit=3)
     assert page.more
     assert [turn["outcome"] for turn in page.rows] == ["committed", "committed", "dead-letter"]
-    assert len(read) <= 2 < len(list((tmp_path / "p1" / "turns").iterdir()))
+    assert len(read) <= 2 < len(list((tmp_path / "p1" / "log").iterdir()))
     seen = [turn["number"] for turn in page.rows]
     while page.more:
         page = folder_reader.history_page(tmp_path / "p1", "buyer/a", limit=7, before=seen[0])
@@ -153,21 +154,18 @@ def test_history_is_read_from_the_newest_segment_back(tmp_path: Path, monkeypatc
 
 def test_a_log_that_is_written_and_cut_off_at_its_beginning_meanwhile_is_read_whole(tmp_path: Path):
     """What is read is always an unbroken run of turns up to a newest one that only grows."""
-    folder = tmp_path / "p1" / "turns"
-    log = DurableLog(FolderFiles.made(folder), LogIdentity("turns", "shop", "p1"), segment_bytes=4_000)
-    assert list(log.recover()) == []
+    folder = tmp_path / "p1" / "log"
+    log = LogFiles(FolderFiles.made(folder), LogIdentity("shop", "p1"), segment_bytes=4_000)
     log.begin(Life(1, 1))
     stop = threading.Event()
 
     def write() -> None:
         while not stop.is_set():
-            for _ in range(3):
-                log.append(turn_record("buyer/a", log.next))
-            job = log.take()
-            assert job is not None
-            log.write(job)
-            if job.last % 30 == 0:
-                log.truncate(job.last - 40)
+            first = log.extent(PartName.TURNS).next
+            data = b"".join(turn_record("buyer/a", first + more) for more in range(3))
+            log.write({PartName.TURNS: Run(first, 3, data)}, sync=True)
+            if first % 30 == 1:
+                log.drop(PartName.TURNS, first - 40)
 
     writer = threading.Thread(target=write)
     writer.start()
@@ -190,16 +188,15 @@ def test_a_log_that_is_written_and_cut_off_at_its_beginning_meanwhile_is_read_wh
 
 def test_segments_that_an_epoch_covered_may_be_gone(tmp_path: Path):
     log_turns(tmp_path / "p1", "buyer/a", 40, segment_bytes=1_500)
-    folder = tmp_path / "p1" / "turns"
-    for name in sorted(each.name for each in folder.iterdir())[:3]:
-        (folder / name).unlink()
+    log = LogFiles(FolderFiles(tmp_path / "p1" / "log"), None)
+    log.begin(Life(1, 1))
+    log.drop(PartName.TURNS, 20)
     page = folder_reader.history_page(tmp_path / "p1", "buyer/a", limit=1_000)
     assert page.more is False
     assert 1 < len(page.rows) < 41
     (agent,) = folder_reader.logged_agents(tmp_path)
     assert (agent["agent"], agent["participant"], agent["turns"]) == ("buyer/a", "p1", len(page.rows) - 1)
-    second = sorted(each.name for each in folder.iterdir())[1]
-    (folder / second).unlink()
+    sorted((tmp_path / "p1" / "log").iterdir())[1].unlink()
     with pytest.raises(ObjectCorrupt, match="is gone"):
         folder_reader.history_page(tmp_path / "p1", "buyer/a", limit=1_000)
 

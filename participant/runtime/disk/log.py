@@ -1,0 +1,344 @@
+"""The log of a participant: input, turns and steps, written by one thread. While one batch is made durable, the next one is collected.
+
+::
+
+    log = Log(home)
+    await log.begin(life)
+    for batch in log.turns.read(after=position): ...     # blocking: in a thread
+    number = log.turns.append(record)                    # on the loop, at once
+    await log.turns.wait_durable(number)                 # before anything that rests on it leaves the process
+
+Records are written in the order in which they were appended, whatever their parts. So nothing within the process need wait
+for the disk: a turn may run on an input that is not durable yet, because the turn's record comes after the input's.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import logging
+from collections import deque
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from participant.logs.parts import PartName, Run
+from participant.runtime.base.threads import SerialThread
+from protocol.errors import FencedError, LimitExceeded, StoreError
+from protocol.limits import LOG_BATCH_TARGET_BYTES, LOG_RECORD_BYTES_MAX, LOG_UNSYNCED_SECONDS
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from participant.logs.parts import Extent, Life, LogHome
+    from participant.logs.segment import Batch
+
+logger = logging.getLogger("cleancut.participant.log")
+
+_GATHER_ROUNDS: Final = 12
+"""Before a sync, work that is ready gets so many rounds of the event loop to add its records. A handler needs about half of
+them from its input to the claim of its first step."""
+_GATHER_RECORDS: Final = 32
+"""With so many records a batch has enough company."""
+
+
+class _Batch:
+    """The records of one write."""
+
+    __slots__ = ("anew", "count", "records", "size")
+
+    def __init__(self) -> None:
+        self.records: dict[PartName, tuple[int, list[bytes]]] = {}
+        """By part: the number of the first one, and all."""
+        self.anew: PartName | None = None
+        self.count = self.size = 0
+
+
+class Log:
+    """One log and its thread. Call its methods on the event loop."""
+
+    def __init__(self, home: LogHome) -> None:
+        self.home = home
+        self.inputs, self.turns, self.effects = self._parts = tuple(LogPart(self, name) for name in PartName)
+        self.failure: StoreError | FencedError | None = None
+        """Why nothing can be appended any more."""
+        self.syncs = 0
+        self._thread = SerialThread("cleancut log")
+        self._waiting: deque[_Batch] = deque()
+        self._write_due = self._sync_due = False
+        self._sync_timer: asyncio.TimerHandle | None = None
+        self.syncing: dict[PartName, Run] = {}
+        """What the write that is under way makes durable."""
+        self._task: asyncio.Task[None] | None = None
+        self._closed = False
+
+    async def open(self) -> None:
+        """See `LogHome.open`."""
+        await asyncio.to_thread(self.home.open)
+        self._found()
+
+    async def begin(self, life: Life) -> None:
+        """See `LogHome.begin`."""
+        await asyncio.to_thread(self.home.begin, life)
+        self._found()
+
+    def _found(self) -> None:
+        for part in self._parts:
+            if not part.appended_bytes:
+                part.next = part.extent.next
+                part.durable = part.written = part.next - 1
+
+    @property
+    def writing(self) -> bool:
+        """Whether a batch is on its way to the disk."""
+        return self._task is not None
+
+    def add(self, part: PartName, first: int, records: Sequence[bytes], *, anew: bool) -> None:
+        """Put records into the next batch that has room. They stay together."""
+        waiting, size = self._waiting, sum(map(len, records))
+        if anew or not waiting or waiting[-1].size + size > LOG_BATCH_TARGET_BYTES:
+            waiting.append(_Batch())
+        batch = waiting[-1]
+        batch.records.setdefault(part, (first, []))[1].extend(records)
+        batch.count += len(records)
+        batch.size += size
+        if anew:
+            batch.anew = part
+
+    def start(self, *, sync: bool = True) -> None:
+        """Begin to write what waits. Without `sync`, it becomes durable with the next record that must, or in a moment."""
+        self._write_due = True
+        self._sync_due |= sync
+        if self._task is None and not self._closed and self.failure is None:
+            self._task = asyncio.get_running_loop().create_task(self._run(), name="log", context=contextvars.Context())
+
+    async def wait_idle(self) -> None:
+        """Wait until all that waits is durable, and nothing is being written; or until the log has failed."""
+        self.start()
+        while self._task is not None:
+            await asyncio.wait({self._task})
+
+    async def close(self) -> None:
+        """Write waiting records, unless the log has failed, then end. A second call does nothing."""
+        await self.wait_idle()
+        if self._closed:
+            return
+        self._closed = True
+        self._no_timer()
+        self.failure = self.failure or StoreError("put", self.home.where, "the log is closed")
+        for part in self._parts:
+            part.fail(self.failure)
+        await asyncio.get_running_loop().run_in_executor(self._thread, self.home.close)
+        self._thread.shutdown(wait=True)
+
+    async def _run(self) -> None:
+        try:
+            while self._write_due:
+                if self._sync_due:
+                    await self._gather()
+                await self._write()
+        except (StoreError, FencedError) as error:
+            self._failed(error)
+        except Exception as error:  # a bug of ours; callers that wait must get an error
+            logger.critical("writing %s failed", self.home.where, exc_info=error)
+            self._failed(StoreError("put", self.home.where, f"{type(error).__name__}: {error}", definite=False))
+        finally:
+            self._task = None
+
+    async def _gather(self) -> None:
+        """Let work that is ready add its records. Otherwise a turn would wait for the sync of its input, and then for its own."""
+        # No public interface says whether the loop has more to do. A loop without this field gets all rounds.
+        ready = getattr(asyncio.get_running_loop(), "_ready", True)
+        for _ in range(_GATHER_ROUNDS):
+            if not ready or len(self._waiting) != 1 or self._waiting[0].count >= _GATHER_RECORDS:
+                return
+            await asyncio.sleep(0)
+
+    async def _write(self) -> None:
+        loop, sync = asyncio.get_running_loop(), self._sync_due
+        batch = self._waiting.popleft() if self._waiting else _Batch()
+        if not self._waiting:
+            self._write_due = self._sync_due = False
+        if not batch.records and not (sync and self._sync_timer is not None):
+            return
+        runs = {
+            part: Run(first, len(records), b"".join(records), part is batch.anew)
+            for part, (first, records) in batch.records.items()
+        }
+        self.syncing = runs if sync else {}
+        await loop.run_in_executor(self._thread, partial(self.home.write, runs, sync=sync))
+        self.syncing = {}
+        for part, run in runs.items():
+            self._parts[part].written = run.first + run.records_count - 1
+        if sync:
+            self.syncs += 1
+            self._no_timer()
+        elif self._sync_timer is None:
+            self._sync_timer = loop.call_later(LOG_UNSYNCED_SECONDS, self.start)
+        for each in self._parts:
+            each.reached(sync=sync)
+
+    def _no_timer(self) -> None:
+        if self._sync_timer is not None:
+            self._sync_timer.cancel()
+            self._sync_timer = None
+
+    def _failed(self, error: StoreError | FencedError) -> None:
+        self.failure = error
+        for part in self._parts:
+            part.fail(error)
+            if part.on_failure is not None:
+                part.on_failure(error)
+
+
+class LogPart:
+    """One part of a log: its records have numbers and a lifetime of their own."""
+
+    def __init__(self, log: Log, name: PartName) -> None:
+        self.log = log
+        self._name = name
+        self.where = log.home.where
+        self.next = 1
+        """Number that the next appended record gets."""
+        self.written = 0
+        """Number of the last record that outlives this process."""
+        self.durable = 0
+        """Number of the last record that outlives a power cut, too."""
+        self.appended_bytes = 0
+        """By this process."""
+        self.on_durable: Callable[[int], None] | None = None
+        """Called with each new value of `durable`."""
+        self.on_failure: Callable[[StoreError | FencedError], None] | None = None
+        """Called once if the log is poisoned or fenced."""
+        self._waiters: list[tuple[int, bool, asyncio.Future[None]]] = []
+        self._held: deque[tuple[int, Sequence[bytes], bool]] | None = None
+
+    @property
+    def extent(self) -> Extent:
+        """Which durable records there are."""
+        return self.log.home.extent(self._name)
+
+    def read(self, after: int | None = None) -> Iterator[Batch]:
+        """See `LogHome.read`; None: all records. Blocks."""
+        return self.log.home.read(self._name, self.extent.first - 1 if after is None else after)
+
+    def append(self, *records: bytes, start: bool = True) -> int:
+        """Add records, each one encoded msgpack value. A crash loses all of them or none.
+
+        Args:
+            records: The records; there may be none.
+            start: False: they wait until something else is written.
+
+        Returns:
+            The number of the part's last record.
+
+        Raises:
+            LogPoisoned: Writing has failed before.
+            FencedError: Somebody else has taken the log over.
+            LimitExceeded: The records are too long.
+        """
+        if records:
+            self._add(self.next, records, anew=False)
+            if start and self._held is None:
+                self.log.start()
+        return self.next - 1
+
+    def start_anew(self, records: Sequence[bytes], *, first: int | None = None) -> int:
+        """As `append`, but once these records are durable, older ones do not count any more.
+
+        Args:
+            records: At least one record.
+            first: Number of the first one; default: numbers go on. It is lower only if no record is on its way.
+        """
+        assert records, "a beginning is something"
+        first = self.next if first is None else first
+        self._add(first, records, anew=True)
+        self.durable, self.written = min(self.durable, first - 1), min(self.written, first - 1)
+        if self._held is None:
+            self.log.start()
+        return self.next - 1
+
+    def _add(self, first: int, records: Sequence[bytes], *, anew: bool) -> None:
+        if self.log.failure is not None:
+            raise self.log.failure
+        size = sum(map(len, records))
+        if size > LOG_RECORD_BYTES_MAX:
+            raise LimitExceeded(f"records of {size} bytes for {self.where}; at most {LOG_RECORD_BYTES_MAX}")
+        self.next = first + len(records)
+        self.appended_bytes += size
+        if self._held is None:
+            self.log.add(self._name, first, records, anew=anew)
+        else:
+            self._held.append((first, records, anew))
+
+    def hold(self) -> None:
+        """Keep this part's next records back until `release`, because something else must be durable first."""
+        self._held = self._held or deque()
+
+    def release(self, through: int | None = None) -> None:
+        """Write the records that were kept back. With a number, only those up to it; the others are still held."""
+        while self._held and (through is None or self._held[0][0] <= through):
+            first, records, anew = self._held.popleft()
+            self.log.add(self._name, first, records, anew=anew)
+            self.log.start()
+        if through is None:
+            self._held = None
+
+    async def wait_durable(self, number: int | None = None) -> None:
+        """Wait until a record is durable; None: all so far.
+
+        Raises:
+            LogPoisoned: It may never become durable.
+            FencedError: It will never count.
+        """
+        number = self.next - 1 if number is None else number
+        if number > self.durable:
+            await self._wait(number, sync=True)
+
+    async def wait_written(self, number: int) -> None:
+        """Wait until a record outlives this process, though not yet a power cut. Raises as `wait_durable`."""
+        if number > self.written:
+            await self._wait(number, sync=False)
+
+    async def wait_settled(self) -> None:
+        """Wait until all records so far are durable, or never will be."""
+        with suppress(StoreError, FencedError):
+            await self.wait_durable()
+
+    def _wait(self, number: int, *, sync: bool) -> asyncio.Future[None]:
+        if self.log.failure is not None:
+            raise self.log.failure
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiters.append((number, sync, future))
+        run = self.log.syncing.get(self._name)
+        if run is None or number >= run.first + run.records_count:
+            self.log.start(sync=sync)
+        return future
+
+    async def drop(self, before: int) -> None:
+        """See `LogHome.drop`. Writing goes on meanwhile."""
+        if self.log.failure is not None:
+            raise self.log.failure
+        await asyncio.to_thread(self.log.home.drop, self._name, before)
+
+    def reached(self, *, sync: bool) -> None:
+        """For the log: a write has ended."""
+        news = sync and self.durable != self.written
+        if news:
+            self.durable = self.written
+        waiters, self._waiters = self._waiters, []
+        for waiter in waiters:
+            number, synced, future = waiter
+            if number > (self.durable if synced else self.written):
+                self._waiters.append(waiter)
+            elif not future.done():
+                future.set_result(None)
+        if news and self.on_durable is not None:
+            self.on_durable(self.durable)
+
+    def fail(self, error: StoreError | FencedError) -> None:
+        """For the log: nothing more will be written."""
+        waiters, self._waiters = self._waiters, []
+        for _, _, future in waiters:
+            if not future.done():
+                future.set_exception(error)

@@ -1,0 +1,104 @@
+"""For how many syncs a caller waits, one after another: a call 1, with n steps n + 1, and through three processes 5."""
+
+import asyncio
+
+import msgspec
+import pytest
+
+from cleancut import Agent, Context, handler, value
+from participant.effects.backend import MemoryEffects
+from participant.runtime.disk import log as group_commit
+from tests.integration.fleet import Fleet
+from tests.waiting import until
+
+
+class Work(msgspec.Struct):
+    steps: int = 0
+    then: tuple[str, ...] = ()
+
+
+async def step(number: int) -> int:
+    Disks.steps.append(Disks.rounds)
+    return number
+
+
+class Worker(Agent, kind="worker"):
+    done = value(int, default=0)
+
+    @handler
+    async def on_work(self, ctx: Context, work: Work) -> int:
+        for number in range(work.steps):
+            await ctx.step(step, number)
+        if work.then:
+            await ctx.call(f"worker/{work.then[0]}", Work(then=work.then[1:]))
+        self.done += 1
+        return self.done
+
+
+class Disks:
+    """In place of the logs' threads. A sync takes longer than all else, and those that run side by side end together."""
+
+    rounds = 0
+    steps: list[int] = []  # noqa: RUF012
+
+    def __init__(self):
+        self.syncing = []
+        Disks.rounds, Disks.steps = 0, []
+
+    def submit(self, write):
+        done = asyncio.get_running_loop().create_future()
+        if write.keywords["sync"]:
+            self.syncing.append((write, done))
+        else:
+            done.set_result(write())
+        return done
+
+    async def run(self, awaitable):
+        """Returns the syncs in a row until it ended. Then all writing ends."""
+        task, rounds = asyncio.ensure_future(awaitable), None
+        while True:
+            await asyncio.sleep(0)
+            if asyncio.get_running_loop()._ready:
+                continue
+            if task.done():
+                task.result()
+                rounds = Disks.rounds if rounds is None else rounds
+                if not self.syncing:
+                    return rounds
+            syncing, self.syncing = self.syncing, []
+            Disks.rounds += bool(syncing)
+            for write, done in syncing:
+                done.set_result(write())
+
+
+async def syncs_for(work, tmp_path, monkeypatch, **options):
+    monkeypatch.setattr(group_commit, "LOG_UNSYNCED_SECONDS", 3600)
+    async with Fleet("memory", tmp_path) as fleet:
+        for name in ("a", *work.then):
+            await fleet.join(name, Worker(name), local=str(tmp_path), durability="turn", **options)
+        await fleet.coordinator.wait_members("a", *work.then)
+        first = fleet.participants["a"]
+        await first.call("worker/a", work)
+        drivers = [each._driver for each in fleet.participants.values()]
+        await until(lambda: not any(each.busy or each.log.writing or each.machine.outgoing_bytes for each in drivers))
+        disks = Disks()
+        with monkeypatch.context() as patch:
+            for driver in drivers:
+                patch.setattr(driver.log, "_thread", disks)
+                patch.setattr(driver, "_gil", None)
+            return await disks.run(first.call("worker/a", work, token="t"))
+
+
+@pytest.mark.parametrize("steps", [0, 1, 5])
+async def test_a_call_waits_for_one_sync_and_one_more_for_each_step(tmp_path, monkeypatch, steps):
+    assert await syncs_for(Work(steps), tmp_path, monkeypatch) == steps + 1
+    assert Disks.steps == list(range(1, steps + 1)), "each begins after the sync of its claim"
+
+
+async def test_a_call_through_three_processes_waits_for_five(tmp_path, monkeypatch):
+    assert await syncs_for(Work(then=("b", "c")), tmp_path, monkeypatch) == 5
+
+
+async def test_a_step_in_another_ledger_begins_only_when_its_input_is_durable(tmp_path, monkeypatch):
+    assert await syncs_for(Work(2), tmp_path, monkeypatch, effects=MemoryEffects()) == 2
+    assert Disks.steps == [1, 1]
