@@ -193,6 +193,7 @@ def digests_as_sent(target: str, type_name: str, version: int, body: bytes) -> t
 def digests_with(registry: MessageRegistry) -> InputDigests:
     """`InputDigests` for known message types. The order of fields and sets does not count, nor do written-out defaults."""
 
+    @lru_cache(1)  # the input log asks, and right after it the machine
     def digests(target: str, type_name: str, version: int, body: bytes) -> tuple[bytes, ...]:
         version = abs(version)  # it is the same input, whether it comes as a call or not
         spellings = registry.spellings(type_name, version, body)

@@ -146,6 +146,7 @@ class ParticipantMachine:
             digests: Computes the digests by which repeated outside input is recognised.
         """
         self.participant = participant
+        self.digests = digests
         self._counts: dict[str, int] = dict.fromkeys(_COUNTERS, 0)
         self._streams = Streams(participant, self._counts, channel_limits, logged=logged)
         self.router = Router(self._streams, self._counts, digests)

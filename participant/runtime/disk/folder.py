@@ -61,6 +61,7 @@ class LocalFolder:
 
     def __init__(self, root: Path, participant: str) -> None:
         self.path = root / participant
+        self._owner_path = self.path / OWNER_NAME
         self.space = DiskSpace()
         self._owner: int | None = None
         self._life: Life | None = None
@@ -142,7 +143,7 @@ class LocalFolder:
             CorruptLog: The owner's file cannot be read.
             StoreError: The system's error.
         """
-        path = self.path / OWNER_NAME
+        path = self._owner_path
         try:
             found = json.loads(read_small(path))
             return Life(int(found["incarnation"]), int(found["session"]))
@@ -174,12 +175,12 @@ class LocalFolder:
             raise self._fenced(life, highest)
         data = json.dumps({"incarnation": life.incarnation, "session": life.session}).encode()
         try:
-            write_durably(self.path / OWNER_NAME, data, shared=True)
+            write_durably(self._owner_path, data, shared=True)
             self._close_owner()
             # Keep this file open. As long as it is, no other file gets its inode number.
-            self._owner = os.open(self.path / OWNER_NAME, os.O_RDONLY | os.O_CLOEXEC)
+            self._owner = os.open(self._owner_path, os.O_RDONLY | os.O_CLOEXEC)
         except OSError as error:
-            raise store_error("put", str(self.path / OWNER_NAME), error) from error
+            raise store_error("put", str(self._owner_path), error) from error
         self._life = life
 
     def check(self) -> None:
@@ -193,9 +194,9 @@ class LocalFolder:
         assert self._life is not None, "taken over before"
         try:
             mine = os.fstat(self._owner).st_ino
-            now = os.stat(self.path / OWNER_NAME).st_ino
+            now = os.stat(self._owner_path).st_ino
         except OSError as error:
-            raise store_error("get", str(self.path / OWNER_NAME), error) from error
+            raise store_error("get", str(self._owner_path), error) from error
         if now != mine:
             raise self._fenced(self._life, self.highest())
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from participant.agents.cancelling import Named, WhenBusy, in_the_way, work_of
 from participant.agents.context import encode_envelope, too_long
-from participant.logs.inputs import check_token, digests_with, process_message_id, token_hash, token_message_id
+from participant.logs.inputs import check_token, process_message_id, token_hash, token_message_id
 from participant.machine.events import MessageIngested
 from participant.runtime.disk.folder import Life
 from participant.runtime.outside.input_log import InputLog, Taken, TakenInVain, refusal_code
@@ -112,7 +112,7 @@ class InputGate:
                 enters=self._enters,
                 mint=self._mint,
                 had=self._had,
-                digests=digests_with(program.registry),
+                digests=core.machine.digests,
                 failed=core.end,
                 bytes_max=config.input_log_bytes_max,
                 allow_lost=config.allow_lost_input,

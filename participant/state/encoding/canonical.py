@@ -16,11 +16,14 @@ from participant.state.encoding.exact import difference
 from participant.state.encoding.models import is_pydantic
 
 _ABSENT: Final = object()
+_LEAVES: Final = (str, int, float, bool, bytes, type(None))
 
 
 def canonical(value: Any) -> Any:  # noqa: ANN401 - any value that can be saved; plain data
     """The value's parts in one order, as plain data; times and other leaves as they are."""
     cls = type(value)
+    if cls in _LEAVES:
+        return value
     if isinstance(value, dict):
         return ["map", *_sorted((canonical(key), canonical(item)) for key, item in value.items())]
     if isinstance(value, set | frozenset):

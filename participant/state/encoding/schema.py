@@ -153,6 +153,8 @@ _RELEASED: Final = msgspec.msgpack.Encoder(enc_hook=_released_hook)
 
 def _with_moments(plain: Any) -> Any:  # noqa: ANN401 - plain data
     """The same with times as `moments.written` has them."""
+    if type(plain) in PLAIN_TYPES:
+        return plain
     if isinstance(plain, datetime.datetime | datetime.time):
         return moments.written(plain)
     if isinstance(plain, dict):

@@ -53,3 +53,10 @@ async def test_a_plain_message_pays_only_for_what_it_uses(tmp_path):
     way_in, turn = shortest_round(names, "Participant.ingest_nowait"), shortest_round(names, "Shelf.on_parcel")
     assert len(way_in) <= 20, way_in
     assert len(turn) <= 26, turn
+
+
+async def test_the_digest_of_a_call_with_a_token_is_computed_once(tmp_path):
+    async with Participant(Shelf("one"), folder=tmp_path) as participant:
+        with calls() as names:
+            await participant.call("shelf/one", Parcel(1), token="first")
+    assert names.count("MessageRegistry.spellings") == 1
