@@ -108,6 +108,14 @@ sweep: $(STAMP) ## a long sweep: every kind of fault, every point, every rare st
 chaos: $(STAMP) ## real processes killed, frozen and doubled for two minutes (CHAOS_ARGS="--seconds 3600 --seed 7"; as root, --hosts lets the network fail)
 	@$(PY) -m simulations.chaos $(CHAOS_ARGS)
 
+# atheris has a folder of its own, since it is not built for every system that the lock file serves.
+FUZZ ?= $(VENV)/fuzz
+FUZZ_SECONDS ?= 60
+.PHONY: fuzz
+fuzz: $(STAMP) ## our parsers on inputs that coverage guides, for a minute (FUZZ_SECONDS=3600 FUZZ_ONLY=websocket)
+	@test -d $(FUZZ)/lib/atheris || $(PY) -m pip install -qq --disable-pip-version-check --target $(FUZZ)/lib 'atheris>=2.3'
+	PYTHONPATH=$(FUZZ)/lib $(PY) -m tests.property.fuzz $(FUZZ) $(FUZZ_SECONDS) $(FUZZ_ONLY)
+
 .PHONY: soak
 soak: $(STAMP) ## retention over a simulated month, then ten real minutes with ten epochs a second
 	@$(PY) -m simulations.retention month

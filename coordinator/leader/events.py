@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from coordinator.leader.assembler import AssemblyRequest
     from coordinator.leader.collector_jobs import Job, Outcome
     from coordinator.ledger import Command, CommandId, Result
-    from coordinator.ledger.commands import ReadmitCommand
+    from coordinator.ledger.commands import GrantCommand, ReadmitCommand, RevokeCommand
     from coordinator.policy import PolicySettings
     from coordinator.retention import Retention
     from protocol.control.messages import ToCoordinator, ToParticipant
@@ -285,6 +285,13 @@ class UnpinRequested(Plain, frozen=True, kw_only=True):
     name: str
 
 
+class KeyChangeRequested(Plain, frozen=True, kw_only=True):
+    """A named token is listed, or a name is revoked; answered by `Answer`."""
+
+    request: str
+    command: GrantCommand | RevokeCommand
+
+
 class ForgetRequested(Plain, frozen=True, kw_only=True):
     """An operator takes a participant off the lists; answered by `Answer`."""
 
@@ -357,6 +364,7 @@ Event: TypeAlias = (
     | RestoreRequested
     | PinRequested
     | UnpinRequested
+    | KeyChangeRequested
     | ForgetRequested
     | ReadmitRequested
     | RetentionChanged

@@ -46,6 +46,7 @@ from coordinator.leader.events import (
     ForgetRequested,
     JobEnded,
     KeepAges,
+    KeyChangeRequested,
     LeaderKnown,
     LostLeadership,
     ManifestFailed,
@@ -327,6 +328,8 @@ class Leader:
                 self._policy_changed(event)
             case PinRequested() | UnpinRequested():
                 self._name_requested(event)
+            case KeyChangeRequested():
+                self._key_change_requested(event)
             case ForgetRequested():
                 self._forget_requested(event)
             case RetentionChanged() | CollectRequested() | ReadmitRequested():
@@ -644,6 +647,14 @@ class Leader:
             else:
                 command = UnpinCommand(name=event.name)
             self._context.propose(("savepoint", event.name), command, request=event.request)
+
+    def _key_change_requested(self, event: KeyChangeRequested) -> None:
+        if not self._active:
+            self._context.refuse(event.request, "not-leader", "this coordinator does not lead")
+        elif self._context.proposals.full:
+            self._context.refuse(event.request, "busy", "too many changes are on their way")
+        else:
+            self._context.propose(("key", event.request), event.command, request=event.request)
 
     def _forget_requested(self, event: ForgetRequested) -> None:
         name = event.participant

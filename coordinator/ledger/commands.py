@@ -7,8 +7,8 @@ A command is ASCII JSON of at most `COMMAND_BYTES_MAX` bytes::
 ``id`` is (client, sequence number): a command that is sent again with the same id is applied once. ``done`` says that
 the client has its answers to all numbers up to it, so that the ledger may forget them.
 
-``at`` is the proposer's wall clock in nanoseconds since 1970. It is for people, with one exception: by these times the
-ledger counts the rollbacks within a window. If a clock was set, the leader corrects the time of the entry so that the
+``at`` is the proposer's wall clock in nanoseconds since 1970. It is for people, with two exceptions: by these times the
+ledger knows whether a token has ended, and counts the rollbacks within a window. If a clock was set, the leader corrects the time of the entry so that the
 count stays right (`coordinator.leader.ages.Spacing`).
 
 ``term`` is the proposer's term. The ledger refuses a command of any other term than the current one (`LeadCommand`). So
@@ -40,6 +40,7 @@ from protocol.errors import LimitExceeded
 from protocol.ids import AGENT_PATTERN, IDENTITY_CHARS, SAVEPOINT_PATTERN, has_free_name
 from protocol.limits import COMMAND_BYTES_MAX, DROPPED_MAX, FENCES_MAX, HOSTED_KINDS_MAX, KINDS_MAX, RENAMES_CARRIED_MAX
 from protocol.shards import NO_SHARDS, Shards
+from protocol.tokens import Grant, KeyName
 
 COMMAND_VERSION: Final = 1
 LATER_KINDS: Final = 2
@@ -529,6 +530,30 @@ class ReadmitCommand(CommandBase, frozen=True, kw_only=True, tag="readmit"):
     """The store has none of the epochs from the first to the last of these."""
 
 
+class GrantCommand(CommandBase, frozen=True, kw_only=True, tag="grant"):
+    """List a named token."""
+
+    kind: ClassVar[str] = "grant"
+    command_version: ClassVar[int] = LATER_KINDS
+    v: int = LATER_KINDS
+    grant: Grant
+    by: Word = ""
+    """Who has asked for it; "": it was signed while the cluster stood still."""
+    alone: bool = False
+    """The earlier tokens of its name are revoked."""
+
+
+class RevokeCommand(CommandBase, frozen=True, kw_only=True, tag="revoke"):
+    """All tokens that a name has had are void."""
+
+    kind: ClassVar[str] = "revoke"
+    command_version: ClassVar[int] = LATER_KINDS
+    v: int = LATER_KINDS
+    name: KeyName
+    unlisted: bool = False
+    """Also if none is listed."""
+
+
 Command: TypeAlias = (
     LeadCommand
     | ConfigureCommand
@@ -562,6 +587,8 @@ Command: TypeAlias = (
     | RetainCommand
     | RetireCommand
     | ReadmitCommand
+    | GrantCommand
+    | RevokeCommand
 )
 
 VERSIONS: Final = {each.kind: each.command_version for each in get_args(Command)}

@@ -11,7 +11,7 @@ results. Therefore `apply`:
 
 Applying an entry only changes state. The leader's machine gives the orders, for everything that is still open.
 
-The rules are in the parts: `participants` and `registration`, `epochs`, `savepoints`, `handovers`, `rollbacks`. All of them change the
+The rules are in the parts: `participants` and `registration`, `epochs`, `savepoints`, `handovers`, `rollbacks`, `keys`. All of them change the
 one `LedgerState`.
 
 Results are JSON objects: ``{"ok": true, ...}`` or ``{"ok": false, "code": ..., "sentence": ...}``. Codes:
@@ -53,6 +53,7 @@ Results are JSON objects: ``{"ok": true, ...}`` or ``{"ok": false, "code": ..., 
 ``chain-moved``         `previous` is not the manifest of the epoch sealed before
 ``no-participant``      the participant that is to be forgotten is not listed; ``still-there``: it is live;
                         ``still-awaited``: it is a lost member
+``no-key``              no token has this name; ``key-taken``: its tokens have other rights; ``revoked``; ``too-many-keys``
 ``foreign``             the session has no part in this rollback
 ======================  ===============================================================================================
 """
@@ -82,6 +83,7 @@ from coordinator.ledger.commands import (
     ForgetCommand,
     ForsakeCommand,
     FoundCommand,
+    GrantCommand,
     IdentifyCommand,
     LeadCommand,
     LeaveCommand,
@@ -95,6 +97,7 @@ from coordinator.ledger.commands import (
     ResumeCommand,
     RetainCommand,
     RetireCommand,
+    RevokeCommand,
     RollbackCommand,
     RollbackFailedCommand,
     SealCommand,
@@ -107,6 +110,7 @@ from coordinator.ledger.commands import (
 )
 from coordinator.ledger.epochs import Epochs
 from coordinator.ledger.handovers import Handovers
+from coordinator.ledger.keys import Keys
 from coordinator.ledger.lineage import Lineage
 from coordinator.ledger.participants import Participants
 from coordinator.ledger.records import (
@@ -192,6 +196,7 @@ class Ledger:
         self._registration = Registration(state, self.participants, self.lineage)
         self.epochs = Epochs(state, self.participants)
         self.savepoints = Savepoints(state, self.epochs)
+        self.keys = Keys(state)
         self.retirement = Retirement(state, self.epochs, self.lineage)
         self.handovers = Handovers(state, self.participants, self.lineage)
         self.rollbacks = Rollbacks(state, self.participants, self.epochs, self.lineage, self.handovers)
@@ -264,6 +269,7 @@ class Ledger:
             adoptions=dict(sorted(self.state.adoptions.items())),
             epochs=dict(sorted(self.state.epochs.items())),
             savepoints=dict(sorted(self.state.savepoints.items())),
+            keys=dict(sorted(self.state.keys.items())),
             format=self.state.format_needed,
         )
         clients = [
@@ -375,6 +381,10 @@ class Ledger:
                 return self.retirement.readmit(command)
             case UnpinCommand():
                 return self.savepoints.unpin(command)
+            case GrantCommand():
+                return self.keys.grant(command)
+            case RevokeCommand():
+                return self.keys.revoke(command)
             case _:
                 assert_never(command)
 

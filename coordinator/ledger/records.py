@@ -16,6 +16,7 @@ from coordinator.retention import DEFAULT, KEEP_ALL, Retention
 from protocol.epochs.suspension import SuspendedPart
 from protocol.members import Member, StreamEnd
 from protocol.shards import NO_SHARDS, Shards, Stay
+from protocol.tokens import Grant
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -33,6 +34,8 @@ SHARDS_FORMAT: Final = 10
 """The same for a cluster with agents on demand."""
 RETENTION_FORMAT: Final = 11
 """The same for a dump with rules of retention or retired epochs."""
+KEYS_FORMAT: Final = 12
+"""The same for a dump with named tokens. An older build would forget their revocations."""
 FORMATS: Final = (
     LEDGER_FORMAT,
     SAVEPOINTS_FORMAT,
@@ -41,6 +44,7 @@ FORMATS: Final = (
     FREE_NAMES_FORMAT,
     SHARDS_FORMAT,
     RETENTION_FORMAT,
+    KEYS_FORMAT,
 )
 """Formats that this build reads."""
 
@@ -393,6 +397,30 @@ class ClientRecord(msgspec.Struct, kw_only=True):
     """Number -> result, above the floor."""
 
 
+class KeyRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """The tokens of one name. Instants are milliseconds of the wall clock."""
+
+    grant: Grant | None = None
+    """Of the newest one; None: the name was revoked without having been listed."""
+    by: str = ""
+    ends: int = 0
+    """Of the one that lasts longest."""
+    void_through: int = 0
+    """Those that were issued up to this instant are revoked."""
+    revoked_at: int = 0
+    remembered: int = 0
+    """Until then a token of this name has not ended, revoked or not."""
+
+    @property
+    def is_revoked(self) -> bool:
+        """Whether all are."""
+        return self.grant is None or self.grant.issued <= self.void_through
+
+    def is_good(self, now: int) -> bool:
+        """Whether one of them is."""
+        return not self.is_revoked and now < self.ends
+
+
 class LedgerState(msgspec.Struct, kw_only=True):
     """All of it. One entry of the log changes it from one consistent value to the next."""
 
@@ -467,6 +495,10 @@ class LedgerState(msgspec.Struct, kw_only=True):
     """Oldest first."""
     skipped: tuple[tuple[int, int], ...] = ()
     """First and last of each run of epochs' numbers that a recovery has left out (`coordinator.ledger.recovery`)."""
+    keys: dict[str, KeyRecord] = {}
+    """By name."""
+    key_changes: int = 0
+    """How often `keys` has changed."""
 
     def suspended_shards(self) -> Shards:
         """The shards of all suspended parts."""
@@ -504,6 +536,8 @@ class LedgerState(msgspec.Struct, kw_only=True):
     @property
     def format_needed(self) -> int:
         """The lowest that holds all of this."""
+        if self.keys:
+            return KEYS_FORMAT
         if self.retention is not None:
             return RETENTION_FORMAT
         if self.has_shards:

@@ -40,11 +40,13 @@ from coordinator.ledger import (
 )
 from coordinator.ledger.commands import (
     BeginCommand,
+    GrantCommand,
     ReadmitCommand,
     ReleaseCommand,
     ResumeCommand,
     RetainCommand,
     RetireCommand,
+    RevokeCommand,
     SuspendCommand,
 )
 from protocol.control.messages import CALLER_WAITS
@@ -201,6 +203,10 @@ class LedgerEvents:
                     yield "epoch-pinned", {"epoch": command.epoch, "name": command.name}
             case UnpinCommand():
                 yield "epoch-unpinned", {"epoch": result.get("epoch"), "name": command.name}
+            case GrantCommand():
+                yield "key-issued", {"name": command.grant.name, "role": command.grant.role}
+            case RevokeCommand():
+                yield "key-revoked", {"name": command.name}
             case _:
                 assert_never(command)
         for session in result.get("left", []):

@@ -66,6 +66,7 @@ class Service:
     """One running coordinator. Attributes are set up in `start` and read by the API."""
 
     access: AccessCounts
+    keeps_audit = True
 
     def __init__(self, config: CoordinatorConfig) -> None:
         from coordinator.runtime.driver import Clock

@@ -27,6 +27,7 @@ from coordinator.runtime.http import access
 from coordinator.runtime.http.errors import ApiError, as_api_error
 from coordinator.runtime.http.event_stream import EventLog
 from coordinator.runtime.http.leader_client import LeaderClient
+from coordinator.runtime.http.named_tokens import demand_agent
 from coordinator.runtime.participants.connections import ParticipantHub
 from coordinator.runtime.participants.inputs import Inputs
 from coordinator.runtime.participants.requests import ParticipantRequests
@@ -44,7 +45,7 @@ is 1 if the coordinator that gave it leads.
 An agent's host answers the routes for its input, replies and streams by itself, and sooner: see [Straight to the host](clients.md#straight-to-the-host).
 Its answers have the header `Cleancut-Host`.
 
-- **Token:** `Authorization: Bearer TOKEN`. `cleancut keys token ROLE` prints one. A viewer reads, an operator reads and writes.
+- **Token:** `Authorization: Bearer TOKEN`. `cleancut keys token ROLE` prints one. [Tokens](security.md#tokens) says what each role may do.
 - **Bodies and answers** are JSON. `_ms` at the end of a name means milliseconds; instants count from 1970. An unknown key in a body is an error.
 - **`{agent}`** is `kind/name`.
 - **`{epoch}`** is a number, `latest` for the newest committed epoch, or the name of a savepoint. To restore also `start`: before the first epoch.
@@ -223,6 +224,7 @@ def _errors(routes: list[Route]) -> str:
         as_api_error,
         not_here,
         AtHost.check,
+        demand_agent,
         *(each for each in vars(access).values() if inspect.isfunction(each)),
     ]
     found: dict[str, list[Raised]] = {}

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 from participant.machine.lease import EffectLease
 from participant.runtime.base.part import Part
 from participant.runtime.base.threads import in_thread
+from participant.runtime.control.guard_link import GuardLink
 from protocol.control.messages import LeaseRenewed, RenewLease
 from protocol.epochs.digests import FENCES_PREFIX, fence_key
 from protocol.errors import ObjectMissing, SnapshotError
@@ -49,6 +50,8 @@ class LeaseKeeper(Part):
         self._store = store
         self._now = core.clock.now
         self.lease = EffectLease()
+        self.guard = GuardLink(core, control)
+        """The leader's word on named tokens, which runs out like a lease."""
         self.calls: Sized = ()
         """Calls of steps that are under way. The lease is kept for them, since some may still wait for a thread."""
         self._timer: asyncio.TimerHandle | None = None
@@ -147,6 +150,10 @@ class LeaseKeeper(Part):
         """See `Part`."""
         if self._timer is not None:
             self._timer.cancel()
+
+    async def close(self) -> None:
+        """See `Part`."""
+        self.guard.close()
 
     def statistics(self) -> dict[str, int]:
         """See `Part`."""

@@ -16,8 +16,9 @@ from protocol.system.failpoints import is_loopback
 
 if TYPE_CHECKING:
     import socket  # noqa: TID251 - only its name
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
+    from protocol.audit import Entry
     from protocol.control.messages import Ingest, Ingested
     from protocol.control.operator_requests import Listener, ReadReply
     from protocol.keys import ClusterKeys
@@ -130,6 +131,14 @@ class Hosting(Protocol):
 
     async def events(self, listener: Listener, seconds: float) -> list[dict[str, Any]]:
         """The next events of a stream."""
+        ...
+
+    async def revoked(self) -> Mapping[str, int] | None:
+        """See `protocol.control.messages.Revoked`. None: no leader has said it within the last seconds."""
+        ...
+
+    def refused(self, entry: Entry) -> None:
+        """Have a refusal put into the audit."""
         ...
 
 

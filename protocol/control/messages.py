@@ -11,10 +11,11 @@ Source of the handshake: `Register` -> `Registered` -> `TopologyChanged` -> `Top
 
 from __future__ import annotations
 
-from typing import Final, Literal, TypeAlias, TypeVar
+from typing import Annotated, Final, Literal, TypeAlias, TypeVar
 
 import msgspec
 
+from protocol.audit import ROWS_MAX, Entry
 from protocol.channels.resumption import Resumption
 from protocol.control.alerts import Alerts
 from protocol.control.answered import AnsweredCall
@@ -244,6 +245,27 @@ class CallsAnswered(Control, frozen=True, kw_only=True, tag="calls-answered"):
     session: int
     calls: tuple[tuple[bytes, AnsweredCall], ...]
     """Each with the id of its message."""
+
+
+class AskRevoked(Control, frozen=True, kw_only=True, tag="ask-revoked"):
+    """A host that checks tokens by itself asks what is revoked, and tells whom it has refused. Not one of `ToCoordinator`."""
+
+    session: int
+    asked_at: int
+    """By the participant's clock."""
+    stamp: int = 0
+    """Of the list that it has."""
+    refusals: Annotated[tuple[Entry, ...], msgspec.Meta(max_length=2 * ROWS_MAX)] = ()
+
+
+class Revoked(Control, frozen=True, kw_only=True, tag="revoked"):
+    """Answer to `AskRevoked`. Not one of `ToParticipant`."""
+
+    session: int
+    asked_at: int
+    stamp: int
+    names: dict[str, int] | None
+    """Name -> the instant up to which its tokens are void. None: the participant has this list."""
 
 
 class Inspected(Control, frozen=True, kw_only=True, tag="inspected"):
@@ -620,9 +642,9 @@ ToParticipant: TypeAlias = (
     | Fenced
 )
 
-FromParticipant: TypeAlias = ToCoordinator | Ingested | Inspected | Consulted | CallsAnswered
+FromParticipant: TypeAlias = ToCoordinator | Ingested | Inspected | Consulted | CallsAnswered | AskRevoked
 """All that a participant says on its connection."""
-FromCoordinator: TypeAlias = ToParticipant | Ingest | Inspect | Consult
+FromCoordinator: TypeAlias = ToParticipant | Ingest | Inspect | Consult | Revoked
 """All that a participant is sent."""
 
 _encoder = msgspec.msgpack.Encoder()

@@ -8,6 +8,9 @@ from typing import Any, Final, NoReturn
 
 import msgspec
 
+_EXPONENT_DIGITS_SAFE: Final = 18
+"""`decimal.Decimal` takes every number that is no longer than this."""
+
 
 class Digits(float):
     """A number that knows how it was written."""
@@ -40,6 +43,15 @@ def dumps(document: Any) -> bytes:  # noqa: ANN401 - JSON
         return json.dumps(document).encode()
 
 
+def _number(text: str) -> Digits:
+    if len(text) > _EXPONENT_DIGITS_SAFE:
+        try:
+            decimal.Decimal(text)
+        except decimal.InvalidOperation:
+            raise ValueError(f"the exponent of {text[:40]} is too large") from None
+    return Digits(text)
+
+
 def _refuse(name: str) -> NoReturn:
     raise ValueError(f"{name} is no JSON")
 
@@ -50,5 +62,5 @@ def _written(value: object) -> decimal.Decimal:
     raise TypeError(f"{type(value).__name__} is no JSON")
 
 
-_decode: Final = json.JSONDecoder(parse_float=Digits, parse_constant=_refuse).decode
+_decode: Final = json.JSONDecoder(parse_float=_number, parse_constant=_refuse).decode
 _encode: Final = msgspec.json.Encoder(enc_hook=_written, decimal_format="number").encode

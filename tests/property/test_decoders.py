@@ -31,6 +31,7 @@ from protocol.settings import decode_text
 from protocol.storage import ensure_format
 from protocol.storage.memory import MemoryStore
 from protocol.storage.names import check_key, check_prefix
+from protocol.tokens import decode_grant
 
 KEYS = ClusterKeys.from_secret(bytes(range(32)))
 CODEC = FrameCodec("demo", KEYS)
@@ -98,6 +99,7 @@ DECODERS = {
     "storage.ensure_format": format_document,
 }
 TEXT_DECODERS = {
+    "tokens.decode_grant": decode_grant,
     "digests.check_digest": check_digest,
     "digests.epoch_of_key": epoch_of_key,
     "storage.names.check_key": lambda text: check_key("get", text),
@@ -277,5 +279,5 @@ def test_well_formed_values_of_the_wrong_shape_are_refused_or_accepted(data):
 @given(text=st.text() | st.from_regex(r"[a-z0-9./_-]{0,40}", fullmatch=True) | st.none() | st.integers())
 def test_names_from_anywhere_are_refused_or_accepted_and_nothing_else(text):
     for name, decode in TEXT_DECODERS.items():
-        if isinstance(text, str) or not name.startswith(("keys", "digests.epoch")):
+        if isinstance(text, str) or not name.startswith(("keys", "tokens", "digests.epoch")):
             accepts_or_refuses(decode, text)

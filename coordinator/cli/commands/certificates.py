@@ -12,14 +12,8 @@ _FOLDER = click.argument("folder", type=click.Path(path_type=Path))
 _JSON = click.option("--json", "as_json", is_flag=True, help="One JSON document on standard output, nothing else.")
 
 
-@click.command()
-@_FOLDER
-@_JSON
-def renew(folder: Path, *, as_json: bool) -> None:
-    """Make the certificates in FOLDER/tls valid for ten more years, also if they have expired.
-
-    It needs tls/ca.key. Keys, names and hosts stay, so old and new certificates accept each other and the cluster goes on.
-    """
+def renew_folder(folder: Path, *, as_json: bool) -> None:
+    """Renew the certificates of a folder, and say what to do with them."""
     from coordinator.certificates import renew_certificates
 
     advice = "copy them to the coordinators, and ca.pem to all who use HTTPS; then restart one process at a time"

@@ -1,4 +1,4 @@
-"""``cleancut keys init | token``: everything that a new cluster needs before its first coordinator starts.
+"""``cleancut keys init``: everything that a new cluster needs before its first coordinator starts.
 
 `init` makes one folder with the cluster's secret, a certificate for each coordinator, a settings file for each, and the
 description (``cleancut.json``) that ``--dir`` reads. Paths in it are relative, so the folder can be copied. Nothing is ever
@@ -16,19 +16,18 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from coordinator.cli.commands.certificates import add_coordinator, renew
+from coordinator.cli.commands.certificates import add_coordinator
 from coordinator.cli.commands.encryption import encrypt, rotate
+from coordinator.cli.commands.named_tokens import list_keys, renew, revoke, token
 from coordinator.cli.commands.verify import public
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.output import note, print_json, say
-from coordinator.cli.settings import looks_at_cluster
 from protocol.errors import ConfigError
 from protocol.settings import bare, read_list, read_location
 from protocol.system.folder import DESCRIPTION_NAME, SECRET_NAME
 from protocol.system.fsync import sync_file
 
 if TYPE_CHECKING:
-    from coordinator.cli.settings import Session
     from coordinator.config import Address, PeerConfig
 
 ONE_COORDINATOR: Final = "c1=127.0.0.1:7500:7400"
@@ -37,7 +36,7 @@ TLS_NAME: Final = "tls"
 
 @click.group()
 def keys() -> None:
-    """Make a cluster's secret, certificates and settings."""
+    """Make a cluster's secret, certificates and tokens; revoke tokens."""
 
 
 keys.add_command(encrypt)
@@ -45,7 +44,10 @@ keys.add_command(public)
 keys.add_command(rotate)
 
 
+keys.add_command(token)
+keys.add_command(list_keys)
 keys.add_command(renew)
+keys.add_command(revoke)
 keys.add_command(add_coordinator)
 
 
@@ -317,41 +319,3 @@ def settings_text(each: str, cluster: str, store: str, peers: dict[str, PeerConf
                 peer = peers[name]
                 lines += ["", f"[peers.{name}]", f"raft = {quoted(str(peer.raft))}", f"http = {quoted(str(peer.http))}"]
     return "\n".join(lines) + "\n"
-
-
-@keys.command()
-@click.argument("role", type=click.Choice(["participant", "viewer", "operator"]))
-@click.option("--id", "participant", help="The participant that it is for; without it, any may register with it.")
-@click.option("--out", type=click.Path(path_type=Path), help="New file for it (mode 600); without it: standard output.")
-@looks_at_cluster
-def token(session: Session, role: str, *, participant: str | None, out: Path | None) -> None:
-    """The bearer token of a role, derived from the secret.
-
-    A viewer reads, an operator reads and writes, and a participant only takes part.
-
-    \b
-    For other programs, and for the page at http://127.0.0.1:7400/:
-      curl -H "Authorization: Bearer $(cleancut keys token viewer --dir ./shop)" \\
-        http://127.0.0.1:7400/v1/status
-    """  # noqa: D301 - click wants the character itself
-    if session.keys is None:
-        raise click.UsageError("no secret is named: use --secret-file or --dir")
-    if participant is not None and role != "participant":
-        raise click.UsageError(f"--id goes with the role participant, not {role}")
-    if participant is not None:
-        from protocol.ids import participant_id
-
-        text = session.keys.participant_token(participant_id(participant))
-    else:
-        text = session.keys.token(role)  # type: ignore[arg-type] # click checks that it is a role
-    if out is not None:
-        try:
-            descriptor = os.open(out, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-        except FileExistsError:
-            raise Failure(Exit.REFUSED, f"{out} is there already", "name a new file", code="exists") from None
-        with open(descriptor, "w", encoding="ascii") as file:
-            file.write(text + "\n")
-    if session.as_json:
-        print_json({"role": role, "file": str(out)} if out is not None else {"role": role, "token": text})
-    else:
-        say(text if out is None else out)

@@ -33,6 +33,7 @@ from coordinator.runtime.api.health import (
     group_checks,
     has_quorum,
 )
+from coordinator.runtime.api.keys import KeyRequests, add_key_routes
 from coordinator.runtime.api.ledger_reader import LedgerReader
 from coordinator.runtime.api.metrics import RAFT_HELP, Exposition
 from coordinator.runtime.api.operations import add_write_routes
@@ -44,6 +45,7 @@ from coordinator.runtime.api.stored_epochs import add_stored_routes
 from coordinator.runtime.api.through_leader import ThroughLeader
 from coordinator.runtime.api.watchdogs import add_watchdog_route
 from coordinator.runtime.http.access import AccessCounts, access_middleware
+from coordinator.runtime.http.audit import Audit
 from coordinator.runtime.http.errors import (
     BODY_BYTES_MAX,
     errors_middleware,
@@ -52,7 +54,7 @@ from coordinator.runtime.http.errors import (
     query_number,
 )
 from coordinator.runtime.http.leader_client import LEADER
-from coordinator.runtime.http.order_log import log_orders
+from coordinator.runtime.http.order_log import OrderLog
 from protocol.version import __version__
 
 if TYPE_CHECKING:
@@ -69,8 +71,9 @@ FREE_BYTES_MIN: Final = 100 << 20
 class Api:
     """Handlers that read."""
 
-    def __init__(self, service: RunningCoordinator, reader: LedgerReader) -> None:
+    def __init__(self, service: RunningCoordinator, reader: LedgerReader, audit: Audit) -> None:
         self._service = service
+        self._audit = audit
         self._reader = reader
         self._certificates = of_coordinator(service.config)
         """As at the start: renewed files count only after a restart."""
@@ -282,6 +285,12 @@ class Api:
         except Exception as error:  # noqa: BLE001 - whatever the store says is the finding
             hint = "epochs abort until it can be written again; nothing needs a restart"
             found.append(check("store", ok=False, detail=str(error) or type(error).__name__, hint=hint))
+        if self._audit.trouble:
+            detail, hint = (
+                f"entries wait in memory: {self._audit.trouble}",
+                "they are written when the store works again",
+            )
+            found.append(check("audit", ok=False, detail=detail, hint=hint))
         usage = shutil.disk_usage(service.config.data_dir)
         found.append(
             check(
@@ -362,17 +371,21 @@ def build_app(service: RunningCoordinator) -> web.Application:
     hosts = {service.config.http.host, *service.config.hosts}
     hosts |= {service.config.member(name).http.host for name in service.config.members}
     service.access = AccessCounts()
+    reader = LedgerReader(service)
+    audit = Audit(service.store, service.keys, writes=service.keeps_audit)
+    orders, keys = OrderLog(service.config.id, audit.refused, audit), KeyRequests(service, reader, audit)
     app = web.Application(
         client_max_size=BODY_BYTES_MAX,
         middlewares=[
-            log_orders,
+            orders.around,
             errors_middleware(log),
-            access_middleware(service.keys, hosts, service.access),
+            access_middleware(service.keys, hosts, service.access, named=keys.tokens),
+            orders.ahead,
         ],
     )
     app.on_response_prepare.append(say_who_leads)
-    reader = LedgerReader(service)
-    api = Api(service, reader)
+    app.on_cleanup.append(lambda _: keys.close())
+    api = Api(service, reader, audit)
     app.router.add_get("/healthz", api.health)
     app.router.add_get("/metrics", api.metrics)
     app.router.add_get("/v1/status", api.status)
@@ -396,5 +409,6 @@ def build_app(service: RunningCoordinator) -> web.Application:
     asking = add_consult_routes(app, service)
     add_agent_routes(app, service, reader, asking)
     add_dead_letter_routes(app, service, asking)
+    add_key_routes(app, keys)
     add_page(app)
     return app

@@ -18,7 +18,8 @@ from coordinator.runtime.api.replies import PAUSE_SECONDS, no_reply
 from coordinator.runtime.http.access import AccessCounts, access_middleware
 from coordinator.runtime.http.errors import BODY_BYTES_MAX, ApiError, errors_middleware
 from coordinator.runtime.http.leader_client import LeaderClient
-from coordinator.runtime.http.order_log import log_orders
+from coordinator.runtime.http.named_tokens import NamedTokens
+from coordinator.runtime.http.order_log import OrderLog
 from coordinator.runtime.participants.requests import Unanswered
 from protocol.calls import NO_REPLY, PENDING
 from protocol.control.hosts import (
@@ -37,7 +38,7 @@ from protocol.system.open_files import Shortage, files_max
 if TYPE_CHECKING:
     import socket
     import ssl
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
     from protocol.control.hosts import Hosting
     from protocol.control.messages import Ingest, Ingested
@@ -86,8 +87,12 @@ class AtHost:
         self._tls: ssl.SSLContext | None = None
         self._opening = 0
         self._preparing = asyncio.Lock()
-        guard = access_middleware(hosting.keys, [name], AccessCounts(), at_host=self.check)
-        app = web.Application(client_max_size=BODY_BYTES_MAX, middlewares=[log_orders, errors_middleware(log), guard])
+        self._tokens = NamedTokens(hosting.keys, hosting.cluster, self._revoked)
+        orders = OrderLog(hosting.id, hosting.refused)
+        guard = access_middleware(hosting.keys, [name], AccessCounts(), named=self._tokens, at_host=self.check)
+        app = web.Application(
+            client_max_size=BODY_BYTES_MAX, middlewares=[orders.around, errors_middleware(log), guard]
+        )
         app.on_response_prepare.append(self._say_who_answers)
         add_ingest_routes(app, self)
         self._runner = web.AppRunner(app, access_log=None, keepalive_timeout=HTTP_IDLE_SECONDS, shutdown_timeout=1.0)
@@ -124,6 +129,7 @@ class AtHost:
     async def close(self) -> None:
         """See `HostServer`."""
         self.closed = True
+        await self._tokens.close()
         if (server := self._runner.server) is not None:
             transports = [each.transport for each in server.connections if each.transport is not None]
             await self._runner.cleanup()
@@ -139,6 +145,11 @@ class AtHost:
             )
         if (meant := request.headers.get(CLUSTER_HEADER)) not in {None, self._hosting.cluster}:
             raise not_here(self._hosting.id, f"the cluster {meant!a:.80}")
+
+    async def _revoked(self) -> Mapping[str, int]:
+        if (revoked := await self._hosting.revoked()) is None:
+            raise not_here(self._hosting.id, "named tokens")
+        return revoked
 
     async def _say_who_answers(self, _: web.Request, response: web.StreamResponse) -> None:
         response.headers[HOST_HEADER] = self._hosting.id

@@ -9,13 +9,16 @@ import msgspec
 
 from coordinator.runtime.api.way import checked_agent
 from coordinator.runtime.http.errors import ApiError, json_answer, query_flag
-from protocol.control.hosts import Hosts, hosts_of, is_plain_loopback, needs_authority
+from coordinator.runtime.http.named_tokens import GRANT_KEY
+from protocol.control.hosts import Host, Hosts, hosts_of, is_plain_loopback, needs_authority
 from protocol.lazy import import_quickly
+from protocol.shards import Shards
 
 if TYPE_CHECKING:
     from aiohttp import web
 
     from coordinator.runtime.api.way import Way
+    from protocol.tokens import Grant
 
 
 class HostList:
@@ -42,9 +45,18 @@ class HostList:
         plain = not query_flag(request, "tls") and is_plain_loopback(asked_at)
         cluster, keys, members = self._way.cluster()
         hosts = hosts_of(members, plain=plain, agent=agent and checked_agent(agent))
+        if GRANT_KEY in request and (grant := request[GRANT_KEY]).is_bound:
+            hosts = tuple(_part_for(grant, each) for each in hosts)
         if agent and not hosts:
             raise ApiError(404, "no-host", f"{agent} has no host at the moment", "send its requests to a coordinator")
         if (secure := needs_authority(hosts)) and not self._authority:
             self._authority = (await asyncio.to_thread(import_quickly, "protocol.host_certificates")).authority(keys)
         found = Hosts(cluster=cluster, hosts=hosts, authority=self._authority if secure else None)
         return json_answer(msgspec.to_builtins(found))
+
+
+def _part_for(grant: Grant, host: Host) -> Host:
+    """A host without the agents that a token is not for. Their names may be those of customers."""
+    shards = host.shards & (Shards.around([grant.agent]) if grant.agent else Shards.all_of(grant.kinds))
+    agents = tuple(filter(grant.covers, host.agents))
+    return msgspec.structs.replace(host, agents=agents, shards=shards.naming(filter(grant.covers, shards.named)))

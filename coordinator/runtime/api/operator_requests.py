@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from coordinator.ledger.records import LOST
 from coordinator.runtime.api.way import checked_agent
 from coordinator.runtime.http.errors import ApiError, json_answer, query_flag, query_number, read_large_object
+from coordinator.runtime.http.named_tokens import GRANT_KEY, demand_agent, may_reach
 from coordinator.runtime.participants.requests import NotAsked, Unanswered
 from protocol.control.messages import Consult, Consulted
 from protocol.control.operator_requests import (
@@ -135,7 +136,7 @@ class OperatorRequests:
         return json_answer(listing("effects", Page(rows, page.more), page.rows, asked, silent))
 
     async def questions(self, request: web.Request) -> web.Response:
-        """Questions that nobody has answered, newest first.
+        """Questions that nobody has answered, newest first. A client gets only those of its agents.
 
         Returns:
             ``questions``: a list of `participant.effects.shown.shown_question`, and `listing`.
@@ -143,9 +144,11 @@ class OperatorRequests:
         agent, before, limit = page_wanted(request)
         if not self._service.leads:
             return await self.passed_on(request)
+        agent = agent or (request[GRANT_KEY].agent if GRANT_KEY in request else "")
         asked, silent = await self.ask_all(ListQuestions(agent=agent, before=before, limit=limit), agent)
         page = merged(pages_of(asked, "questions"), limit)
-        return json_answer(listing("questions", page, page.rows, asked, silent))
+        rows = [row for row in page.rows if may_reach(request, str(row.get("agent")))]
+        return json_answer(listing("questions", Page(rows, page.more), page.rows, asked, silent))
 
     async def history(self, request: web.Request) -> web.Response:
         """Turns of one agent, oldest first. They are logged with durability ``turn``.
@@ -227,7 +230,8 @@ class OperatorRequests:
             raise ApiError(400, "bad-value", "answer is needed", "it may be null")
         if not self._service.leads:
             return await self.passed_on(request, body)
-        record, _ = await self._who_knows(ListQuestions(token=token, limit=1), "questions", token)
+        record, row = await self._who_knows(ListQuestions(token=token, limit=1), "questions", token)
+        demand_agent(request, str(row.get("agent")))
         answer = await self.ask(record, AnswerQuestion(token=token, answer=exact_json.dumps(body["answer"])))
         return json_answer(document_of(record, answer))
 

@@ -12,6 +12,7 @@ from urllib.parse import quote
 
 from coordinator.runtime.api.way import checked_agent
 from coordinator.runtime.http.errors import ApiError, json_answer
+from coordinator.runtime.http.named_tokens import demand_agent
 from protocol.calls import ANSWERED, CANCELLED, ELSEWHERE, FAILED, NO_REPLY, NO_REPLY_REASON, PENDING, REJECTED
 from protocol.control.operator_requests import ReadReply
 from protocol.limits import REPLY_WAIT_SECONDS_MAX
@@ -81,6 +82,7 @@ class ReplyRequests:
                 return await self._passed_on(request, seconds)
             end = asyncio.get_running_loop().time() + seconds
             found = await self._way.find(token, end)
+            demand_agent(request, found["agent"])
             return await self.reply(found["agent"], found["message"], end, token=token)
 
     async def by_message(self, request: web.Request) -> web.Response:

@@ -47,6 +47,7 @@ class RunningCoordinator(Protocol):
     driver: Driver
     forward: LeaderClient
     access: AccessCounts
+    keeps_audit: bool
 
     @property
     def group(self) -> Log:

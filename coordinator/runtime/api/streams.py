@@ -21,6 +21,7 @@ from coordinator.runtime.api.way import checked_agent
 from coordinator.runtime.http.errors import ApiError, error_answer, json_answer, query_flag
 from coordinator.runtime.http.event_stream import KEEPALIVE_SECONDS, events_response, write_events
 from coordinator.runtime.http.leader_client import was_passed_on
+from coordinator.runtime.http.named_tokens import demand_agent
 from protocol.control.operator_requests import Listener
 from protocol.streams import EVENT_ID, Pace
 
@@ -69,6 +70,7 @@ class StreamRequests:
                 if answer.status != 200:
                     return answer
                 found = document_of(answer)
+        demand_agent(request, found["agent"])
         return await self.serve(request, found["agent"], found["message"], wait_wanted(request))
 
     async def by_message(self, request: web.Request) -> web.StreamResponse:

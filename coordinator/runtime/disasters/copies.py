@@ -90,7 +90,7 @@ class LedgerCopies:
         """What a recovery needs, and finds in no manifest."""
         state = self._ledger.state
         settings = (state.policy, state.retention_in_force, tuple(state.savepoints.items()))
-        return state.term, state.incarnation, state.membership, settings, state.epoch // EPOCHS_APART
+        return state.term, state.incarnation, state.membership, settings, state.key_changes, state.epoch // EPOCHS_APART
 
     def _is_due(self) -> bool:
         return self._driver.leader.leading and self._essence() != self._written

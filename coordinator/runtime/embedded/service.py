@@ -67,6 +67,7 @@ class FolderService:
     def __init__(self, folder: Path, *, writable: bool, cleaning: bool = False) -> None:
         described = read_description("folder", folder)
         self._folder = folder
+        self.keeps_audit = writable and not cleaning
         self.config = config = CoordinatorConfig(
             id=CoordinatorId(COORDINATOR_ID),
             cluster=described["cluster"],

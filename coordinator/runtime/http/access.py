@@ -2,6 +2,7 @@
 
 Each role has rights of its own. A participant's token opens the control connection and sends messages to agents, and does nothing else.
 A viewer reads. An operator reads and writes. A participant's token may be bound to one id; the role's own token registers any free id.
+A client calls agents and answers their questions, and `named_tokens` keeps it to the agents of its token. The role metrics reads ``/metrics``.
 Tokens are taken from the ``Authorization`` header alone. A request with a token in its URL is refused, because URLs end up in logs and
 histories (T15). Another coordinator proves a token instead of sending it (`signed_requests`).
 
@@ -20,17 +21,21 @@ from typing import TYPE_CHECKING, Any, Final
 from aiohttp import web
 
 from coordinator.runtime.http.errors import ApiError
+from coordinator.runtime.http.named_tokens import GRANT_KEY, PASSED_TOKEN_KEY, demand_agent
 from coordinator.runtime.http.signed_requests import bearer_token, proved_token
+from protocol.tokens import PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
 
+    from coordinator.runtime.http.named_tokens import NamedTokens
     from protocol.keys import ClusterKeys
 
 READ: Final = frozenset({"viewer", "operator"})
 WRITE: Final = frozenset({"operator"})
 PARTICIPATE: Final = frozenset({"participant"})
-INPUT: Final = frozenset({"participant", "operator"})
+INPUT: Final = frozenset({"participant", "operator", "client"})
+ANSWER: Final = frozenset({"operator", "client"})
 NOBODY_NEEDED: Final[frozenset[str]] = frozenset()
 """For answers that tell nothing about the cluster: readiness, and the page's own files."""
 
@@ -41,6 +46,7 @@ _REPLY_PATH: Final = re.compile(
     r"/v1/hosts|/v1/(inputs|streams)/.+|/v1/agents/.+/(replies|streams)/([0-9a-f]+|\{message\})"
 )
 """Who may make a call may find its host, and read its stream and its reply. The reference asks with the route's own pattern."""
+_ANSWER_PATH: Final = re.compile(r"/v1/questions/[^/]+/answer")
 _TOKEN_PARAMETERS: Final = frozenset({"token", "access_token", "authorization", "auth"})
 
 
@@ -69,6 +75,10 @@ def allowed_roles(request: web.Request) -> frozenset[str]:
         return INPUT
     if request.method == "GET" and _REPLY_PATH.fullmatch(path):
         return READ | INPUT
+    if request.method == "POST" and _ANSWER_PATH.fullmatch(path):
+        return ANSWER
+    if request.method in {"GET", "HEAD"} and path in {"/v1/questions", "/metrics"}:
+        return READ | {"metrics" if path == "/metrics" else "client"}
     # Verifications and checks are asked for with POST because they are work, but they change nothing.
     if request.method in {"GET", "HEAD"} or (path.startswith("/v1/epochs/") and path.endswith(("/verify", "/check"))):
         return READ
@@ -80,6 +90,7 @@ def access_middleware(
     hosts: Iterable[str],
     counts: AccessCounts,
     *,
+    named: NamedTokens | None = None,
     at_host: Callable[[web.Request], None] | None = None,
 ) -> Any:  # noqa: ANN401 (aiohttp's middleware type is a private alias)
     """Refuse before any handler runs.
@@ -88,6 +99,7 @@ def access_middleware(
         keys: Prove tokens.
         hosts: Names under which the API may be addressed, besides ``localhost`` and plain addresses.
         counts: Where refusals are counted.
+        named: Checks tokens with a name; None: there are none.
         at_host: A participant serves the request, and checks this first.
     """
     names = frozenset({"localhost", *(host.lower() for host in hosts)})
@@ -119,15 +131,32 @@ def access_middleware(
                 400, "token-in-url", "a token in a URL ends up in logs", "send it as `Authorization: Bearer TOKEN`"
             )
         roles = allowed_roles(request)
-        if roles:
-            _check_token(request, keys, roles, refuse)
-        return await handler(request)
+        if not roles:
+            return await handler(request)
+        _check_token(request, keys, named, roles, refuse)
+        if named is None or (grant := request.get(GRANT_KEY)) is None:
+            return await handler(request)
+        try:
+            await named.demand_good(grant)
+        except ApiError as error:
+            counts.refused["wrong-token"] += error.status == 401
+            raise
+        # Every route names its agent in one of these two ways, or else finds it by a token and looks by itself.
+        for agent in filter(None, (request.match_info.get("agent"), request.query.get("agent"))):
+            demand_agent(request, agent)
+        if grant.role == "metrics":
+            request[PASSED_TOKEN_KEY] = keys.token("viewer")  # metrics are made of the leader's status
+        return await named.watched(request, grant, handler)
 
     return check_access
 
 
 def _check_token(
-    request: web.Request, keys: ClusterKeys, roles: frozenset[str], refuse: Callable[..., ApiError]
+    request: web.Request,
+    keys: ClusterKeys,
+    named: NamedTokens | None,
+    roles: frozenset[str],
+    refuse: Callable[..., ApiError],
 ) -> None:
     token = bearer_token(request) or proved_token(request, keys)
     if token is None:
@@ -138,7 +167,8 @@ def _check_token(
             "send it as `Authorization: Bearer TOKEN`; `cleancut` derives it from --secret-file",
             WWW_Authenticate="Bearer",
         )
-    role = keys.role_of(token)
+    grant = named.grant_of(token) if named is not None and token.startswith(PREFIX) else None
+    role = keys.role_of(token) if grant is None else grant.role
     if role is None:
         raise refuse(
             401,
@@ -148,10 +178,22 @@ def _check_token(
             WWW_Authenticate="Bearer",
         )
     request[ROLE_KEY] = role
+    if grant is not None:
+        request[GRANT_KEY] = grant
     if role not in roles:
         raise refuse(403, "wrong-role", f"role {role} may not do this", f"it takes {' or '.join(sorted(roles))}")
     if role == "participant":
-        request[PARTICIPANT_KEY] = keys.participant_of(token)
+        request[PARTICIPANT_KEY] = keys.participant_of(token) if grant is None else grant.name
+
+
+def name_of(request: web.Request) -> str:
+    """The name of the request's token; "": it has none."""
+    return request[GRANT_KEY].name if GRANT_KEY in request else request.get(PARTICIPANT_KEY, "")
+
+
+def caller_of(request: web.Request) -> str:
+    """The name of the request's token, or else its role."""
+    return name_of(request) or request.get(ROLE_KEY, "")
 
 
 @lru_cache(64)

@@ -28,6 +28,7 @@ else:
     web = LazyModule("aiohttp.web")
 
 FORWARDED: Final = "Cleancut-Forwarded-By"
+AUDITED: Final = "Cleancut-Audited"
 LEADER: Final = "Cleancut-Leader"
 """On every answer: 1 if the coordinator that answered leads, else 0."""
 CONNECT_SECONDS_MAX: Final = 2.0
@@ -86,11 +87,13 @@ class LeaderClient:
             ApiError: No leader known, passed on already, or the leader does not answer (503 with code
                 ``leader-unreachable``: it may have acted).
         """
-        url, token = self._leader_url(), bearer_token(request)
+        from coordinator.runtime.http.named_tokens import AUDITED_KEY, PASSED_TOKEN_KEY
+
+        url, token = self._leader_url(), request.get(PASSED_TOKEN_KEY) or bearer_token(request)
         if was_passed_on(request) or url is None or not token:
             raise no_leader()
         data = b"" if reads else await read_body(request) if body is None else exact_json.dumps(body)
-        headers = {FORWARDED: self._me}
+        headers = {FORWARDED: self._me} | ({AUDITED: request[AUDITED_KEY]} if AUDITED_KEY in request else {})
         if "Content-Type" in request.headers:
             headers["Content-Type"] = request.headers["Content-Type"]
         self.forwarded += 1

@@ -14,6 +14,7 @@ from blake3 import blake3
 
 from protocol.ids import ParticipantId
 from protocol.keys import ROLES
+from protocol.tokens import decode_grant, token_of
 
 if TYPE_CHECKING:
     from aiohttp import ClientHandlerType, ClientMiddlewareType, ClientRequest, ClientResponse, web
@@ -51,9 +52,14 @@ def proved_token(request: web.Request, keys: ClusterKeys) -> str | None:
         return None
     owner, digest, mac = parts
     role, _, participant = owner.partition(".")
-    if role not in ROLES or not "".join(parts).isascii():
+    if not "".join(parts).isascii():
         return ""
-    token = keys.participant_token(ParticipantId(participant)) if participant else keys.token(role)
+    if role in ROLES:
+        token = keys.participant_token(ParticipantId(participant)) if participant else keys.token(role)
+    elif (grant := decode_grant(owner)) is not None:
+        token = token_of(keys, grant)
+    else:
+        return ""
     return token if hmac.compare_digest(mac, _mac(token, request.method, request.raw_path, digest)) else ""
 
 

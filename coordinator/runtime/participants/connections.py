@@ -28,6 +28,7 @@ from coordinator.runtime.participants.waiting_agents import WaitingAgents
 from protocol.control.alerts import BLOCKED_LOOP, Alert, Alerts
 from protocol.control.answered import AnsweredCalls
 from protocol.control.messages import (
+    AskRevoked,
     CallsAnswered,
     Consulted,
     Heartbeat,
@@ -52,7 +53,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from protocol.control.busy import Busy
-    from protocol.control.messages import Consult, Ingest, Inspect, ToCoordinator, ToParticipant
+    from protocol.control.messages import Consult, Ingest, Inspect, Revoked, ToCoordinator, ToParticipant
     from protocol.control.restarts import Restart
 else:
     aiohttp = LazyModule("aiohttp")
@@ -229,6 +230,8 @@ class ParticipantHub:
         """Learns of a participant's alerts when they differ from those before."""
         self.still_sending: Callable[[int], object] = lambda _session: None
         """Learns of a session whose heartbeats may wait behind a large message."""
+        self.guard_asks: Callable[[str, AskRevoked], Revoked | None] = lambda _participant, _asked: None
+        """Answers a host that checks tokens by itself."""
         self._blocked: dict[int, tuple[Alert, asyncio.TimerHandle]] = {}
         """Session -> what holds its event loop, and the timer that forgets it."""
         self._numbers = 0
@@ -373,6 +376,7 @@ class ParticipantHub:
     async def serve(self, request: web.Request) -> web.StreamResponse:
         """`GET /v1/participant`."""
         from coordinator.runtime.http.access import PARTICIPANT_KEY
+        from coordinator.runtime.http.order_log import REFUSAL_KEY
 
         self.admit()
         socket = web.WebSocketResponse(max_msg_size=CONTROL_BYTES_MAX, compress=False, autoping=True)
@@ -385,9 +389,13 @@ class ParticipantHub:
         # `converse` takes the next number before anything else runs.
         keeper = asyncio.create_task(self._keep_alive(socket, self._numbers + 1, moving))
         try:
-            await self.converse(socket, bound_to=request.get(PARTICIPANT_KEY, ""))
+            ended = await self.converse(socket, bound_to=request.get(PARTICIPANT_KEY, ""))
         finally:
             keeper.cancel()
+        if ended.closing == (CLOSE_REFUSED, "wrong-token"):
+            request[REFUSAL_KEY] = "refused: it has registered as another participant"
+        elif ended.closing is not None and ended.closing[0] == CLOSE_FOREIGN_SESSION:
+            request[REFUSAL_KEY] = f"refused: {ended.closing[1]}"
         return socket
 
     async def _keep_alive(self, socket: web.WebSocketResponse, number: int, moving: asyncio.Event) -> None:
@@ -422,7 +430,7 @@ class ParticipantHub:
             self.counts["full"] += 1
             raise ApiError(503, "full", "too many connections", "try again in a second", headers={"Retry-After": "1"})
 
-    async def converse(self, socket: Socket, *, bound_to: str) -> None:
+    async def converse(self, socket: Socket, *, bound_to: str) -> Connection:
         """One connection from its opening to its end.
 
         Args:
@@ -446,6 +454,7 @@ class ParticipantHub:
                     await writer
             finally:
                 writer.cancel()
+        return connection
 
     def _forget(self, connection: Connection) -> None:
         del self._connections[connection.id]
@@ -526,6 +535,10 @@ class ParticipantHub:
             for request, call in message.calls:
                 if (call.participant, call.session) == (connection.participant, connection.session):
                     self.answered_now().add(request, call)
+            return True
+        if isinstance(message, AskRevoked):
+            if (revoked := self.guard_asks(connection.participant, message)) is not None:
+                connection.put(encode_control(revoked))
             return True
         if isinstance(message, Heartbeat):
             self.waiting.heard(connection.participant, message)

@@ -20,6 +20,7 @@ from protocol.control.messages import (
     LocalReport,
     Register,
     Registered,
+    Revoked,
     StartEpoch,
 )
 from protocol.errors import RecoveryError, Refused
@@ -140,6 +141,9 @@ class CoordinatorLink:
         if isinstance(message, Ingest | Inspect | Consult):
             if message.session == core.machine.session and not core.lifetime.closed:
                 self._requests.serve(message)
+            return
+        if isinstance(message, Revoked):
+            self._lease.guard.told(message)
             return
         if (
             isinstance(message, EpochCommitted)

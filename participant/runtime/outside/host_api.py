@@ -26,7 +26,7 @@ from protocol.lazy import import_quickly
 
 if TYPE_CHECKING:
     import socket
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from participant.machine.events import EnterTopology
     from participant.runtime.build import Resources
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from participant.runtime.outside.input_gate import InputGate
     from participant.runtime.outside.replies import Replies
     from participant.runtime.outside.streams import Streams
+    from protocol.audit import Entry
     from protocol.control.hosts import HostServer
     from protocol.control.messages import Ingest
     from protocol.control.operator_requests import Listener, ReadReply
@@ -143,6 +144,14 @@ class HostApi(Part):
             events: list[dict[str, Any]] = json.loads(await self._streams.page(listener, min(left, _LOOK_SECONDS)))
             if events or loop.time() >= end or not self.has(listener.agent):
                 return events
+
+    async def revoked(self) -> Mapping[str, int] | None:
+        """See `Hosting`."""
+        return await self._lease.guard.revoked()
+
+    def refused(self, entry: Entry) -> None:
+        """See `Hosting`."""
+        self._lease.guard.refused(entry)
 
     def _tell(self) -> None:
         self._telling = None

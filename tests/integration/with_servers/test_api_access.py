@@ -166,7 +166,7 @@ def test_the_table_of_roles_defaults_to_the_narrowest():
     assert allowed_roles(Request("GET", "/v1/participant")) == {"participant"}
     assert allowed_roles(Request("POST", "/healthz")) == frozenset()
     assert allowed_roles(Request("POST", "/v1/epochs/1/verify")) == {"viewer", "operator"}
-    assert allowed_roles(Request("POST", "/v1/agents/a/b/messages")) == {"operator", "participant"}
+    assert allowed_roles(Request("POST", "/v1/agents/a/b/messages")) == {"operator", "participant", "client"}
     assert allowed_roles(Request("GET", "/v1/agents/a/b/messages")) == {"viewer", "operator"}
     assert allowed_roles(Request("POST", "/v1/agents/a/b/move")) == {"operator"}
     assert allowed_roles(Request("POST", "/v1/epochs/1/check")) == {"viewer", "operator"}

@@ -1,0 +1,132 @@
+"""Checks named tokens, at the start of a request and for as long as it lasts."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+from functools import lru_cache
+from typing import TYPE_CHECKING, Final
+
+from aiohttp import web
+
+from coordinator.runtime.http.errors import ApiError
+from protocol.tokens import Grant, grant_of
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Mapping
+
+    from protocol.keys import ClusterKeys
+
+GRANT_KEY: Final = web.RequestKey("grant", Grant)
+"""Only for a named token."""
+PASSED_TOKEN_KEY: Final = web.RequestKey("passed token", str)
+"""The leader is asked with this token in place of the request's own."""
+AUDITED_KEY: Final = web.RequestKey("audited", str)
+"""Tells the leader that this order is in the audit already."""
+LOOK_SECONDS: Final = 1.0
+"""So often the tokens of open requests are looked at again."""
+_REMEMBERED_MAX: Final = 4_096
+"""Tokens whose signature need not be checked again."""
+
+
+class NamedTokens:
+    """See the module.
+
+    Args:
+        keys: Have the authority's public half.
+        cluster: Its name.
+        revoked: Gives name -> the instant up to which its tokens are void. Raises `ApiError` if that is not known.
+        used: Learns of each use of a good token.
+    """
+
+    def __init__(
+        self,
+        keys: ClusterKeys,
+        cluster: str,
+        revoked: Callable[[], Awaitable[Mapping[str, int]]],
+        used: Callable[[Grant], None] = lambda _: None,
+    ) -> None:
+        self._revoked = revoked
+        self._used = used
+        self._open: dict[asyncio.Timeout, Grant] = {}
+        self._ended: dict[asyncio.Timeout, ApiError] = {}
+        self._watcher: asyncio.Task[None] | None = None
+
+        @lru_cache(_REMEMBERED_MAX)
+        def granted(token: str) -> Grant | None:
+            grant = grant_of(keys.public_key(), token)
+            return grant if grant is not None and grant.cluster == cluster else None
+
+        self.grant_of = granted
+
+    async def demand_good(self, grant: Grant) -> None:
+        """Raise `ApiError` if the token has ended or is revoked."""
+        if why := grant.why_void(await self._revoked(), time.time_ns() // 1_000_000):
+            raise _void(grant, why)
+        self._used(grant)
+
+    async def watched(
+        self, request: web.Request, grant: Grant, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
+    ) -> web.StreamResponse:
+        """Run a handler, and end it when its token does."""
+        if self._watcher is None or self._watcher.done():
+            self._watcher = asyncio.create_task(self._watch(), name="tokens of open requests")
+        limit = asyncio.timeout(None)
+        try:
+            async with limit:
+                self._open[limit] = grant
+                return await handler(request)
+        except TimeoutError:
+            if limit not in self._ended:
+                raise
+            if request.writer.output_size and request.transport is not None:
+                request.transport.abort()  # the answer has begun, so the reason comes with the next request
+            raise self._ended[limit] from None
+        finally:
+            self._open.pop(limit, None)
+            self._ended.pop(limit, None)
+
+    async def _watch(self) -> None:
+        while True:
+            await asyncio.sleep(LOOK_SECONDS)
+            if not self._open:
+                return
+            try:
+                revoked, now = await self._revoked(), time.time_ns() // 1_000_000
+                ended = {
+                    key: _void(each, why) for key, each in self._open.items() if (why := each.why_void(revoked, now))
+                }
+            except ApiError as error:
+                ended = dict.fromkeys(self._open, error)
+            for limit, refusal in ended.items():
+                del self._open[limit]
+                self._ended[limit] = refusal
+                limit.reschedule(0)
+
+    async def close(self) -> None:
+        """End."""
+        if self._watcher is not None:
+            self._watcher.cancel()
+            with suppress(asyncio.CancelledError):
+                await self._watcher
+
+
+def _void(grant: Grant, why: str) -> ApiError:
+    message, hint = f"the token of {grant.name} {why}", "ask an operator for a new one"
+    headers = {"WWW-Authenticate": "Bearer", "Cleancut-Refusal": f"wrong-token: {message}; {hint}"}
+    return ApiError(401, "wrong-token", message, hint, headers=headers)
+
+
+def may_reach(request: web.Request, agent: str) -> bool:
+    """Whether the token of this request is good for an agent."""
+    grant = request.get(GRANT_KEY)
+    return grant is None or grant.covers(agent)
+
+
+def demand_agent(request: web.Request, agent: str) -> None:
+    """Refuse a request for an agent that its token is not good for. The error does not say which agent that is."""
+    if not may_reach(request, agent):
+        grant = request[GRANT_KEY]
+        bound = grant.agent or f"the kinds {', '.join(grant.kinds)}"
+        raise ApiError(403, "wrong-agent", f"the token of {grant.name} is only for {bound}")

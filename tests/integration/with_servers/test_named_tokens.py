@@ -1,0 +1,293 @@
+"""Named tokens and the audit, on real coordinators and a host."""
+
+import asyncio
+import json
+import re
+import signal
+
+import aiohttp
+import pytest
+
+from cleancut import Client, Refused
+from coordinator.runtime.http.audit import now_ms
+from coordinator.runtime.http.order_log import BEGUN
+from coordinator.runtime.http.signed_requests import signer
+from docs.generate.http_api import _routes
+from participant.runtime.control import guard_link
+from protocol.audit import FURTHER, ROWS_OF_ONE_MAX
+from protocol.control.messages import Register, encode_control
+from protocol.keys import ClusterKeys
+from protocol.tokens import DAY_MS, new_grant, token_of
+from tests.client_program import Line, Refund, Say, Speak, Talker
+from tests.integration.coordinators import CLUSTER, Scripted
+from tests.operator_world import Ask, Buyer, shop
+from tests.waiting import until
+
+ANN, BOB = "/v1/agents/talker/ann", "/v1/agents/talker/bob"
+WRONG_AGENT, WRONG_TOKEN = (403, "wrong-agent"), (401, "wrong-token")
+
+
+@pytest.fixture(autouse=True)
+def hosts_trust_the_leaders_word_however_slow_the_machine(monkeypatch):
+    monkeypatch.setattr(guard_link, "TRUSTED_NS", 600 * 10**9)
+
+
+def say(text, token=""):
+    return {"type": "Say", "body": {"text": text}, "token": token}
+
+
+def bearer(token):
+    return {"Authorization": f"Bearer {token}"}
+
+
+async def send(made, token, url, body=None, *, method=None, headers=None):
+    """The status, and the document or the code of the error."""
+    method = method or ("GET" if body is None else "POST")
+    async with made.session.request(method, url, json=body, headers=bearer(token) | (headers or {})) as answer:
+        found = await answer.json() if answer.content_type == "application/json" else await answer.text()
+        return answer.status, found["error"]["code"] if answer.status >= 400 else found
+
+
+async def issue(made, name, role, at=None, **more):
+    status, document, _ = await made.call("POST", "/v1/keys", {"name": name, "role": role, **more}, at=at)
+    assert status == 201, document
+    return document["token"]
+
+
+async def host_url(made, token):
+    """Once the host has heard from the leader what is revoked."""
+    url = (await made.get("/v1/hosts"))["hosts"][0]["url"]
+
+    async def takes_it():
+        return (await send(made, token, f"{url}/v1/hosts"))[0] == 200
+
+    await until(takes_it)
+    return url
+
+
+async def entries(made, query="", at=None):
+    return (await made.get(f"/v1/audit?{query}", at))["entries"]
+
+
+async def test_a_bound_client_reaches_only_its_agents_on_every_route(tmp_path):
+    gate = tmp_path / "gate"
+    async with shop(tmp_path, durability="turn") as world:
+        made = world.made
+        host = await world.join("p1", Buyer("x"), hosts=[Talker], durability="turn")
+        ann = await issue(made, "ann", "client", agent="talker/ann")
+        talkers = await issue(made, "web", "client", kinds=["talker"])
+        await host.ingest("buyer/x", Ask("buy?"))
+        await host.ingest("talker/ann", Refund())
+        await host.ingest("talker/cat", Refund())
+        asked = {each["agent"]: each["token"] for each in await world.open_questions(3)}
+        speak = {"type": "Speak", "body": {"gate": str(gate)}, "token": "bobs", "call": True}
+        _, bobs = await send(made, talkers, f"{made.c1.url}{BOB}/messages", speak)
+
+        for url in (made.c1.url, await host_url(made, ann)):
+            for path, body in (
+                (f"{BOB}/messages", say("hi")),
+                ("/v1/agents/talker%2Fbob/messages", say("hi")),
+                (f"{ANN}a/messages", say("hi")),
+                (f"{BOB}/cancel", {}),
+                (f"{BOB}/replies/{bobs['message']}", None),
+                (f"{BOB}/streams/{bobs['message']}", None),
+                ("/v1/inputs/bobs", None),
+                ("/v1/streams/bobs", None),
+                ("/v1/streams/bobs?wait=0s", None),
+                ("/v1/hosts?agent=talker/bob", None),
+            ):
+                assert await send(made, ann, url + path, body) == WRONG_AGENT, (url, path)
+            assert await send(made, talkers, f"{url}/v1/agents/buyer/x/cancel", {}) == WRONG_AGENT
+            # Another agent's call is not reached under the own agent's name either.
+            assert (await send(made, talkers, f"{url}/v1/streams/bobs?wait=60s"))[1]["events"]
+            assert (await send(made, ann, f"{url}{ANN}/streams/{bobs['message']}?wait=0s"))[1]["events"] == []
+            assert await send(made, ann, f"{url}{ANN}/replies/{bobs['message']}") == (410, "no-reply")
+            assert not (await send(made, ann, f"{url}{ANN}/cancel", {"token": "bobs"}))[1]["cancelled"]
+            assert "buyer/x" not in json.dumps(await send(made, talkers, f"{url}/v1/hosts"))
+        gate.touch()
+        assert (await send(made, talkers, f"{url}/v1/inputs/bobs?wait=60s"))[1]["reply"] == "hello world"
+        await send(made, ann, f"{url}{ANN}/cancel", {"token": "not yet"})
+        assert (await send(made, talkers, f"{url}{BOB}/messages?wait=60s", say("hi", "not yet")))[0] == 200
+
+        for token, agents in ((ann, {"talker/ann"}), (talkers, {"talker/ann", "talker/cat"})):
+            _, found = await send(made, token, f"{made.c1.url}/v1/questions")
+            assert {each["agent"] for each in found["questions"]} == agents
+            answer = f"{made.c1.url}/v1/questions/{asked['buyer/x']}/answer"
+            assert await send(made, token, answer, {"answer": True}) == WRONG_AGENT
+        assert await send(made, ann, f"{made.c1.url}/v1/questions?agent=talker/cat") == WRONG_AGENT
+
+        async with Client(coordinators=[made.c1.http], token=ann) as client:
+            await client.answer((await client.questions())[0].token, Line(7, "yes"))
+            assert await client.call("talker/ann", Say("hi"), answer=Line) == Line(1, "hi")
+            assert await client.call("talker/ann", Speak(str(gate)), answer=str) == "hello world"
+            with pytest.raises(Refused, match="only for talker/ann"):
+                await client.call("talker/bob", Say("hi"))
+        assert [each["what"] for each in await entries(made, "who=ann&kind=order")] == [
+            f"POST /v1/questions/{asked['talker/ann']}/answer"
+        ]
+
+        async def servers_that_refused():
+            return {each["server"] for each in await entries(made, "who=ann&kind=refusal")} == {"c1", "p1"}
+
+        await until(servers_that_refused)
+
+
+async def test_each_role_has_its_routes_and_no_token_is_good_beyond_its_cluster_and_its_end(tmp_path):
+    async with shop(tmp_path) as world:
+        made, url = world.made, (await world.made.leader()).url
+        calling = r"/v1/(hosts|inputs/|streams/|questions|agents/{agent}/(messages|cancel|replies|streams))"
+        for role, allowed in (
+            ("metrics", lambda _, path: path == "/metrics"),
+            ("client", lambda _, path: bool(re.match(calling, path))),
+            ("viewer", lambda method, path: method == "GET" or path.endswith(("/verify", "/check"))),
+        ):
+            token = await issue(made, role, role)
+            for path, method, _ in _routes():
+                filled = url + re.sub(r"{\w+}", "1a", path.replace("{agent}", "a/b"))
+                async with made.session.request(method, filled, headers=bearer(token)) as answer:
+                    assert (answer.status != 403) == (path == "/healthz" or allowed(method, path)), (role, method, path)
+
+        def signed(keys=made.keys, cluster=CLUSTER, issued=0):
+            return token_of(keys, new_grant(cluster, "alone", "operator", issued or now_ms(), DAY_MS))
+
+        stranger = ClusterKeys.from_secret(bytes(range(32)))
+        for token in (
+            signed(stranger),
+            signed(cluster="fork"),
+            signed(issued=now_ms() - DAY_MS),
+            "cc2.a.b",
+            "cc2.\xe4",
+        ):
+            assert await send(made, token, f"{url}/v1/status") == WRONG_TOKEN
+
+        # A token that was made while the cluster stood still is listed when it is used.
+        assert (await world.refused("POST", "/v1/keys/alone/revoke"))[:2] == (404, "no-key")
+        assert (await send(made, signed(), f"{url}/v1/status"))[0] == 200
+
+        async def is_listed():
+            return "alone" in {each["name"] for each in (await made.get("/v1/keys"))["keys"]}
+
+        await until(is_listed)
+
+        first = await issue(made, "web", "client", kinds=["talker"], life_ms=DAY_MS)
+        assert (await world.refused("POST", "/v1/keys", {"name": "web", "role": "operator"}))[:2] == (409, "key-taken")
+        _, second = await world.call("POST", "/v1/keys/web/renew")
+        assert (second["kinds"], second["ends_at_ms"] - second["issued_at_ms"]) == (["talker"], DAY_MS)
+        assert (await send(made, first, f"{url}/v1/hosts"))[0] == 200
+        _, third = await world.call("POST", "/v1/keys/web/renew", {"revoke_old": True})
+        statuses = [(await send(made, each, f"{url}/v1/hosts"))[0] for each in (first, second["token"], third["token"])]
+        assert statuses == [401, 401, 200]
+        assert third["token"] not in json.dumps(await entries(made)) + made.c1.text()
+
+
+async def test_a_revoked_token_loses_its_streams_waits_and_connections_everywhere_and_for_good(tmp_path, monkeypatch):
+    async with shop(tmp_path, 3, deadline_ms=600_000) as world:
+        made = world.made
+        await world.join("p1", hosts=[Talker])
+        leader = await made.leader()
+        follower = next(each for each in made.coordinators if each is not leader)
+        web = await issue(made, "web", "client", follower, kinds=["talker"])
+        watcher, worker = await issue(made, "watcher", "viewer"), await issue(made, "worker", "participant")
+        scraper = await issue(made, "scraper", "metrics")
+        assert 'cleancut_participants{state="member"} 1' in (await send(made, scraper, f"{follower.url}/metrics"))[1]
+        speak = {"type": "Speak", "body": {"gate": str(tmp_path / "gate")}, "token": "s", "call": True}
+        assert (await send(made, web, f"{follower.url}{ANN}/messages", speak))[0] == 201
+        urls = (leader.url, follower.url, await host_url(made, web))
+
+        waits = [asyncio.create_task(send(made, web, f"{url}/v1/inputs/s?wait=5m")) for url in urls]
+        streams = [await made.session.get(f"{url}/v1/streams/s", headers=bearer(web)) for url in urls]
+        streams.append(await made.session.get(f"{follower.url}/v1/events", headers=bearer(watcher)))
+        for stream in streams:
+            assert await stream.content.readany()
+        async with made.session.ws_connect(f"{leader.url}/v1/participant", headers=bearer(worker)) as socket:
+            register = Register(cluster=CLUSTER, participant="other", boot_id="b", agents=(), address="memory:")
+            await socket.send_bytes(encode_control(register))
+            assert b"wrong-token" in await socket.receive_bytes()
+        with monkeypatch.context() as patched:
+            patched.setattr(ClusterKeys, "participant_token", lambda *_: worker)
+            taken_over = await world.join("worker")
+        for name in ("web", "watcher", "worker"):
+            assert (await world.call("POST", f"/v1/keys/{name}/revoke", at=follower))[1]["state"] == "revoked"
+        with pytest.raises(Refused, match="token"):
+            await taken_over.run()
+        with pytest.raises(Refused):
+            await world.crash("worker")
+        assert "another participant" in json.dumps(await entries(made, "who=worker", leader))
+        assert set(await asyncio.gather(*waits)) == {WRONG_TOKEN}
+        for stream in streams:
+            with pytest.raises(aiohttp.ClientPayloadError):
+                await stream.read()
+
+        async def has_lost_it():
+            rows = (await made.get("/v1/participants"))["participants"]
+            return all(each["state"] != "member" for each in rows if each["id"] == "worker")
+
+        await until(has_lost_it)
+        # An order that has been passed on is there once, and so is one whose end its coordinator has not seen.
+        async with Scripted(made, "silent") as silent:
+            silent.answers = False
+            order = asyncio.create_task(made.call("POST", "/v1/epochs", {"wait": True}, at=leader))
+
+            async def has_begun():
+                return silent.orders and (await entries(made, "kind=order", follower))[0]["outcome"] == BEGUN
+
+            await until(has_begun)
+            await leader.end(signal.SIGKILL)
+            with pytest.raises(aiohttp.ClientError):
+                await order
+        await made.leader(other_than=leader.name)
+        assert await send(made, web, f"{follower.url}/v1/hosts") == WRONG_TOKEN
+        cut_off, *others = await entries(made, "kind=order", follower)
+        assert (cut_off["what"], cut_off["server"], cut_off["outcome"]) == ("POST /v1/epochs", leader.name, BEGUN)
+        assert [
+            (each["role"], each["source"], each["server"], each["outcome"])
+            for each in others
+            if each["what"] == "POST /v1/keys/web/revoke"
+        ] == [("operator", "127.0.0.1", follower.name, "done 200 state=revoked")]
+
+        async def host_refuses():
+            return await send(made, web, f"{urls[2]}/v1/hosts") == WRONG_TOKEN
+
+        await until(host_refuses)
+
+
+async def test_a_host_that_no_leader_answers_soon_takes_no_named_token(tmp_path, monkeypatch):
+    monkeypatch.setattr(guard_link, "TRUSTED_NS", 10**9)
+    async with shop(tmp_path, durability="turn") as world:
+        made = world.made
+        await world.join("p1", hosts=[Talker], durability="turn")
+        web = await issue(made, "web", "client")
+        url = await host_url(made, web)
+        await made.c1.end(signal.SIGKILL)
+
+        async def refuses():
+            return await send(made, web, f"{url}/v1/hosts") == (421, "not-here")
+
+        await until(refuses)
+        assert (await send(made, made.keys.token("operator"), f"{url}/v1/hosts"))[0] == 200
+
+
+async def test_nobody_fills_the_audit_pushes_entries_out_or_keeps_an_order_out_of_it(tmp_path):
+    async with shop(tmp_path) as world:
+        made, url = world.made, (await world.made.leader()).url
+        ops, viewer, client = [await issue(made, name, name) for name in ("operator", "viewer", "client")]
+        assert await send(made, viewer, f"{url}/v1/epochs", {}) == (403, "wrong-role")
+        headers = {"Cleancut-Forwarded-By": "c2", "Cleancut-Audited": f"{now_ms()} b3k:00"}
+        body = '{"reason":"\x9b31m <b>\u202e"}'.encode()
+        async with made.session.post(f"{url}/v1/epochs", data=body, headers=headers, middlewares=(signer(ops, body),)):
+            pass
+        for number in range(3 * ROWS_OF_ONE_MAX):
+            assert await send(made, f"guess-{number}", f"{url}/v1/epochs/{number}") == WRONG_TOKEN
+            assert (await send(made, client, f"{url}/v1/questions/{number}/answer", {"answer": 1}))[0] == 404
+
+        strangers = await entries(made, "kind=stranger&limit=1000")
+        assert len(strangers) <= 2 * (ROWS_OF_ONE_MAX + 1)  # an hour may have ended meanwhile
+        assert sum(each["count"] for each in strangers) == 3 * ROWS_OF_ONE_MAX
+        assert FURTHER in {each["what"] for each in strangers}
+        assert "guess" not in json.dumps(strangers)
+        orders = [each for each in await entries(made, "limit=4") if each["kind"] == "order"]
+        assert len(orders) == 4
+        assert (orders[0]["name"], orders[0]["what"]) == ("operator", r'POST /v1/epochs {"reason":"\x9b31m <b>\u202e"}')
+        assert orders[0]["outcome"].startswith("refused 409 no-members")
+        assert [each["what"] for each in await entries(made, "who=viewer")] == ["POST /v1/epochs"]
+        assert len(list((tmp_path / "store" / CLUSTER / "audit").glob("*/*-*"))) <= 4 + 2

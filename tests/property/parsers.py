@@ -1,0 +1,183 @@
+"""Our parsers, each with the errors by which it refuses, and with inputs that it takes.
+
+`test_parsers.py` feeds them seeded changes of those inputs, and `fuzz.py` inputs that coverage guides. The decoders of
+`protocol` come from `test_decoders.py`.
+"""
+
+import json
+from contextlib import suppress
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+import msgspec
+
+from coordinator.cli.commands.events import parsed as parsed_events
+from coordinator.cli.commands.keys import parse_coordinators
+from coordinator.cli.exits import Failure
+from coordinator.ledger import LeadCommand, Ledger, PinCommand, encode_command
+from coordinator.ledger.commands import GrantCommand, RevokeCommand
+from coordinator.runtime.api.agent_messages import _read_input
+from coordinator.runtime.http.access import _is_ours
+from coordinator.runtime.http.errors import ApiError
+from coordinator.runtime.http.signed_requests import proved_token
+from coordinator.runtime.raft import messages as raft
+from participant.runtime.transports.websocket import framing, opening
+from protocol import settings, tokens
+from protocol.errors import ConfigError, IllegalName, RecoveryError, StoreError, WireError
+from protocol.ids import agent_id
+from protocol.streams import whole_events
+from protocol.values import arrays, exact_json
+from tests.property.test_decoders import DECODERS, KEYS, SAMPLES, TEXT_DECODERS
+
+
+class Parser(NamedTuple):
+    parse: Any
+    refusals: tuple[type[Exception], ...]
+    samples: list[bytes]
+
+    def takes(self, data):
+        """Any other error than a refusal is a bug."""
+        try:
+            self.parse(data)
+        except self.refusals:
+            return False
+        return True
+
+
+def of_text(parse, refusals, *samples):
+    """Bytes that are no UTF-8 become surrogates, as they do in headers and arguments."""
+    return Parser(
+        lambda data: parse(data.decode(errors="surrogateescape")), refusals, [each.encode() for each in samples]
+    )
+
+
+def setting(read, *samples):
+    return of_text(partial(read, "x"), (ConfigError,), *samples)
+
+
+def frames(data, *, masked):
+    """How the bytes were cut on their way changes nothing."""
+
+    def read(pieces):
+        parser, found = framing.Parser(masked=masked, bytes_max=300), []
+        try:
+            for piece in pieces:
+                for frame in parser.feed(piece):
+                    found.append(frame)  # noqa: PERF402 - those before an error count, too
+        except framing.Closed as error:
+            found.append(error.code)
+        return found
+
+    assert read([data]) == read(data[at : at + 3] for at in range(0, len(data), 3))
+
+
+def some_frames(mask):
+    parts = ((framing.BINARY, b"one"), (framing.FINAL | framing.PING, b""), (framing.FINAL, b"two" * 50))
+    return b"".join(framing.encode(first, payload, mask) for first, payload in parts)
+
+
+def events(data):
+    buffer = bytearray()
+    whole = b"".join(whole_events(buffer, data[at : at + 3]) for at in range(0, len(data), 3))
+    assert whole + buffer == data
+    list(parsed_events(whole.splitlines()))
+
+
+RAFT = [
+    {"type": "request_vote", "term": 1, "last_log_index": 2, "last_log_term": 1},
+    {
+        "type": "append_entries",
+        "term": 1,
+        "commit_index": 1,
+        "entries": [[b"\x01", 2, 1]],
+        "prevLogIdx": 1,
+        "prevLogTerm": 1,
+    },
+    {"type": "apply_command_response", "request_id": 1, "log_idx": 2, "log_term": 1},
+]
+GRANT = tokens.new_grant("demo", "web", "client", 1, 1000, kinds=["chat"])
+TOKEN = tokens.token_of(KEYS, GRANT)
+COMMANDS = [
+    encode_command(kind(id=("c1.1", number), term=1, **fields), at=1)
+    for number, (kind, fields) in enumerate(
+        (
+            (LeadCommand, {"coordinator": "c1"}),
+            (GrantCommand, {"grant": GRANT}),
+            (RevokeCommand, {"name": "web", "unlisted": True}),
+            (PinCommand, {"epoch": 1, "name": "kept"}),
+        ),
+        start=1,
+    )
+]
+
+
+def ledger_after(*commands):
+    ledger = Ledger("demo")
+    for each in (*COMMANDS[:1], *commands):
+        ledger.apply(each)
+    Ledger("demo").load(ledger.dump())
+    return ledger
+
+
+def named_token(text):
+    assert tokens.grant_of(KEYS.public_key(), text) == (GRANT if text == TOKEN else None)
+
+
+def signed_request(text):
+    request = SimpleNamespace(headers={"Authorization": text}, method="GET", raw_path="/")
+    assert not proved_token(request, KEYS)
+
+
+def json_again(data):
+    document = exact_json.loads(data)
+    with suppress(RecursionError):
+        exact_json.loads(exact_json.dumps(document))
+
+
+def array_sample():
+    head = json.dumps({"__metadata__": {"array": "numpy"}, "value": {"dtype": "F32", "shape": [1]}}).encode()
+    return arrays.MARK + len(head).to_bytes(8, "little") + head + bytes(4)
+
+
+_OURS = (WireError, StoreError)
+PARSERS = {
+    **{name: Parser(parse, _OURS, SAMPLES) for name, parse in DECODERS.items()},
+    **{name: of_text(parse, _OURS, "epochs/00000000000000000001.json") for name, parse in TEXT_DECODERS.items()},
+}
+"""`test_decoders.py` gives these their seeded inputs."""
+FURTHER = {
+    "websocket.from_client": Parser(partial(frames, masked=True), (), [some_frames(b"mask")]),
+    "websocket.from_server": Parser(partial(frames, masked=False), (), [some_frames(b"")]),
+    "websocket.close": Parser(framing.read_close, (framing.Closed,), [b"\x03\xe8done"]),
+    "websocket.head": Parser(
+        lambda data: opening._parse(data.decode("latin-1")), (), [b"GET /v1 HTTP/1.1\r\nUpgrade: websocket\r\nA: b"]
+    ),
+    "websocket.redirect": Parser(
+        lambda data: opening._locate("http://a:1/x", data.decode("latin-1")), (ConnectionError,), [b"wss://[::1]:7/a?b"]
+    ),
+    "http.input": Parser(
+        _read_input, (ApiError,), [b'{"type":"Say","body":{"a":[1.5,"\\u00e4"]},"token":"t","version":1,"call":true}']
+    ),
+    "http.host": of_text(lambda text: _is_ours(text, frozenset()), (), "[::1]:7400", "localhost:1"),
+    "http.signature": of_text(
+        signed_request, (), "Cleancut-Signed participant.p1 00 00", f"Cleancut-Signed {TOKEN.split('.')[1]} 00 00"
+    ),
+    "http.events": Parser(events, (Failure,), [b'id: 1\nevent: item\ndata: {"a": 1}\n\n: keep-alive\n\n']),
+    "tokens.token": of_text(named_token, (), TOKEN),
+    "tokens.grant": Parser(lambda data: tokens.decode_grant(tokens._text(data)), (), [msgspec.json.encode(GRANT)]),
+    "raft.hello": Parser(raft.decode_hello, (WireError,), [msgspec.msgpack.encode(raft.Hello(1, "demo", "c1", "c2"))]),
+    "ledger.command": of_text(ledger_after, (), *COMMANDS),
+    "ledger.dump": of_text(lambda text: Ledger("demo").load(text), (RecoveryError,), ledger_after(*COMMANDS).dump()),
+    "values.json": Parser(json_again, (ValueError, RecursionError), [b'{"a":[1.50,1e400,null,"\\u00e4"]}']),
+    "values.array": Parser(arrays.split, (ValueError,), [array_sample()]),
+    "ids.agent": of_text(agent_id, (IllegalName,), "chat/Änne 1"),
+    "settings.duration": setting(settings.read_duration_ms, "1m30.5s", "2 hours"),
+    "settings.size": setting(settings.read_size, "1.5 GiB", "4_096"),
+    "settings.number": setting(settings.read_number, "1.5e3"),
+    "settings.whole": setting(settings.read_whole, "1_000"),
+    "settings.list": setting(settings.read_list, "a, b", '["a", "b"]'),
+    "settings.address": setting(settings.read_api_address, "https://[::1]:7400/", "host.example:1"),
+    "settings.coordinators": of_text(parse_coordinators, (ConfigError, IllegalName), "c1=127.0.0.1:1:2,c2=[::1]:3:4"),
+}
+PARSERS |= FURTHER

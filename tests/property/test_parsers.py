@@ -1,0 +1,28 @@
+"""The parsers outside of `protocol`'s decoders, on seeded changes of right inputs. `make fuzz` goes deeper."""
+
+import random
+
+import pytest
+
+from tests.property.parsers import FURTHER
+from tests.property.test_decoders import HOSTILE
+
+INPUTS = 300
+PIECES = [b"\0", b"\xff", b"-", b".", b"/", b":", b'"', b"[", b"\\ud800", b"1e999999", b"9" * 30, "²".encode(), b"\r\n"]
+
+
+def changed(draw, samples):
+    data = bytearray(draw.choice(samples))
+    for _ in range(draw.randint(1, 3)):
+        at, other = draw.randint(0, len(data)), draw.choice(samples)
+        piece = draw.choice((b"", draw.randbytes(1), draw.choice(PIECES), other[draw.randrange(len(other)) :][:20]))
+        data[at : at + draw.choice((0, 1, 1, 8))] = piece
+    return bytes(data)
+
+
+@pytest.mark.parametrize("name", FURTHER)
+def test_a_parser_takes_its_input_or_refuses_it_and_does_nothing_else(name):
+    parser, draw = FURTHER[name], random.Random(name)
+    assert all(map(parser.takes, parser.samples))
+    for data in (*(each[:20_000] for each in HOSTILE), *(changed(draw, parser.samples) for _ in range(INPUTS))):
+        parser.takes(data)

@@ -1,0 +1,89 @@
+"""The audit in a store: pages, retention, forgeries, and a store that fails."""
+
+from contextlib import aclosing
+
+from coordinator.runtime.http import audit as module
+from coordinator.runtime.http.audit import HOUR_MS, KEPT_DAYS, Audit, AuditReader, now_ms
+from protocol.audit import FURTHER, KINDS, ROWS_MAX, ROWS_OF_ONE_MAX, Entry, Tally
+from protocol.errors import StoreError
+from protocol.keys import ClusterKeys
+from protocol.storage.memory import MemoryStore
+from protocol.tokens import DAY_MS
+from tests.waiting import until
+
+KEYS = ClusterKeys.from_secret(bytes(range(32)))
+
+
+class Closing(Audit):
+    aclose = Audit.close
+
+
+def read(source, kinds=KINDS, **wanted):
+    reader = source.reader() if isinstance(source, Audit) else AuditReader(source, KEYS, {})
+    return reader.read(kinds, **{"since": 0, "before": 1 << 62, "who": "", "limit": 1000, **wanted})
+
+
+async def test_pages_have_each_entry_once_also_if_several_have_one_instant():
+    now = now_ms()
+    async with aclosing(Closing(MemoryStore("shop"), KEYS)) as audit:
+        for number in range(100):
+            await audit.order(Entry(kind="order", at_ms=now - number // 3, what=str(number)))
+            audit.refused(Entry(kind="refusal", at_ms=now - number // 3 * HOUR_MS // 2, what=str(number)))
+        for kind in ("order", "refusal"):
+            seen, before = [], 1 << 62
+            while before:
+                page = read(audit, (kind,), before=before, limit=7)
+                seen, before = seen + [int(each.what) for each in page.entries], page.before.get(kind)
+            assert sorted(seen) == list(range(100))
+        assert len(read(audit, ("order",), since=now - 1).entries) == 6
+
+
+async def test_age_alone_removes_entries():
+    store, now = MemoryStore("shop"), now_ms()
+    for days in (KEPT_DAYS + 1, KEPT_DAYS - 1, 0):
+        async with aclosing(Closing(store, KEYS)) as audit:
+            await audit.order(Entry(kind="order", at_ms=now - days * DAY_MS, what=str(days)))
+            await until(lambda: not audit._unwritten)
+    await until(lambda: [each.what for each in read(store).entries] == ["0", str(KEPT_DAYS - 1)])
+
+
+async def test_an_entry_that_was_changed_or_moved_is_named_and_not_shown():
+    store = MemoryStore("shop")
+    async with aclosing(Closing(store, KEYS)) as audit:
+        key = await audit.order(Entry(kind="order", at_ms=now_ms(), name="ann"))
+        await until(lambda: read(store).entries)
+    data = store.get(key, size_max=1000)
+    store.put(f"{key}0", data)
+    store.replace(key, data.replace(b"ann", b"bob"))
+    assert (read(store).entries, read(store).unverified) == ([], [key, f"{key}0"])
+
+
+async def test_a_store_that_fails_stops_no_order_and_loses_no_entry(monkeypatch, caplog):
+    class Failing(MemoryStore):
+        fails = True
+
+        def replace(self, key, data):
+            if self.fails:
+                raise StoreError("replace", key, "no room")
+            super().replace(key, data)
+
+    monkeypatch.setattr(module, "RETRY_SECONDS", 0.01)
+    store = Failing("shop")
+    async with aclosing(Closing(store, KEYS)) as audit:
+        for _ in range(3):
+            await audit.order(Entry(kind="order", at_ms=now_ms()))
+        await until(lambda: "no room" in audit.trouble)
+        assert len(read(audit).entries) == 3
+        store.fails = False
+        await until(lambda: len(read(store).entries) == 3 and not audit.trouble)
+    assert caplog.text.count("the audit waits for the store") == 1
+
+
+def test_a_participant_that_reports_many_callers_uses_up_only_its_own_rows():
+    tally = Tally()
+    for number in range(2 * ROWS_MAX):
+        tally.add(Entry(kind="refusal", at_ms=1, name=f"n{number}", server="p1"), reported=True)
+    tally.add(Entry(kind="refusal", at_ms=2, name="n1", server="c1", what="real"))
+    *_, rest, real = tally.entries
+    assert (len(tally.entries), real.what) == (ROWS_OF_ONE_MAX + 2, "real")
+    assert (rest.name, rest.what, rest.count) == ("", FURTHER, 2 * ROWS_MAX - ROWS_OF_ONE_MAX)
