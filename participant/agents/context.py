@@ -89,7 +89,7 @@ def child_id_with(hasher: blake3, parent: bytes, agent: bytes, ordinal: int) -> 
     """`child_id` with the caller's hasher, which is reset first. To make a hasher costs twice as much as to use one."""
     hasher.reset()
     hasher.update(parent + agent + ordinal.to_bytes(4, "big"))
-    return MessageId(hasher.digest(length=MESSAGE_ID_BYTES))
+    return hasher.digest(MESSAGE_ID_BYTES)  # type: ignore[return-value]  # `MessageId(...)` is a call, and each send comes here
 
 
 _PLAIN: Final = Schema(Any)

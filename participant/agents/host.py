@@ -193,11 +193,9 @@ class Turn(msgspec.Struct, eq=False):
         if result is None:
             return None
         if handler.never_awaits:
-            try:
-                result.send(None)
-            except StopIteration:
-                return None
-            raise LocalProtocolError(f"{handler.name} was found never to await, and did")
+            for _ in result.__await__():  # unlike `send`, this ends without an exception
+                raise LocalProtocolError(f"{handler.name} was found never to await, and did")
+            return None
         if hasattr(result, "__await__"):
             return result  # type: ignore[no-any-return]  # a handler may also be a plain function that returns an awaitable
         return None

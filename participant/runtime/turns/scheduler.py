@@ -11,11 +11,6 @@ Rules:
       over their messages together, before anything else happens. To everybody else they are one moment.
 
 A cut never waits for a turn. If one is running, it has not happened yet for that cut.
-
-Rates, compared with two tasks that wake each other through `asyncio.Queue`s: 0.55 with both agents in one participant,
-0.39 over `memory`, 0.35 over `websocket`, with frames, MACs and acknowledgements of both ends. This is CPU time in one
-run, with 100 messages of 100 bytes under way, and one change of state and one message in each turn. Most of a turn's
-time goes into encoding and into its transaction.
 """
 
 from __future__ import annotations

@@ -62,6 +62,9 @@ PLAIN_TYPES: Final = (int, str, bool, float, bytes)
 IGNORED_NAMED_MAX: Final = 100
 INT_MIN: Final = -(1 << 63)
 INT_MAX: Final = (1 << 64) - 1
+_FIXMAP: Final = 0x80
+"""msgpack begins a small map with this, plus the number of its entries."""
+_FIXMAP_ENTRIES_MAX: Final = 15
 
 
 class Kind(enum.Enum):
@@ -185,6 +188,7 @@ class Schema:
     __slots__ = (
         "_depth_known",
         "_encode",
+        "_full_header",
         "_has_choices",
         "_has_models",
         "_has_records",
@@ -225,7 +229,7 @@ class Schema:
         self._depth_known = not survey.loose and survey.depth <= NESTING_MAX
         self._loose = survey.loose
         self._has_models = survey.models
-        self._has_records = survey.records
+        self._has_records = survey.records > 0
         self._encode = arrays.encoded if arrays.library_of(self.declared) else ENCODER.encode
         self._sure = sure_of(self.info)
         self._make = maker(self.info) if needs_maker(self.info) else None
@@ -243,6 +247,7 @@ class Schema:
             self.decode = self._decode_moments
         else:
             self.decode = self._native
+        self._full_header = _full_header(self.info) if survey.records == 1 and self._make is None else -1
 
     def _decode_moments(self, data: Any) -> Any:  # noqa: ANN401 - bytes-like; any value
         """The native decoder knows no times in other zones than UTC where one is declared."""
@@ -268,7 +273,7 @@ class Schema:
         These are only warned of, since a program may take a field out on purpose.
         """
         value = self.decode(data)
-        if lost := self._unread(data, value):
+        if data[0] != self._full_header and (lost := self._unread(data, value)):
             names = list(dict.fromkeys(each.name[:60] for each in lost))
             warn_once(
                 f"a {self.shown} that was sent or recorded earlier has fields that its class does not have now, and their "
@@ -447,8 +452,8 @@ class _Survey:
         self.loose = False
         """Something inside is Any or recursive: the depth of values is not bounded by the type."""
         self.depth = 0
-        self.records = False
-        """Something inside has fields."""
+        self.records = 0
+        """How many types with fields it has, with itself."""
         self.models = False
         """Something inside is a pydantic model or a protobuf message."""
         self.moments = False
@@ -466,13 +471,13 @@ class _Survey:
             if is_protobuf(info.cls):
                 self.models = True
                 return False
-            self.models = self.records = True
-            self.loose = True
+            self.models = self.loose = True
+            self.records += 1
             return False
         if isinstance(info, msgspec.inspect.RawType | msgspec.inspect.MemoryViewType | msgspec.inspect.ExtType):
             raise TypeError(f"{type(info).__name__.removesuffix('Type')} cannot be declared")
         if hasattr(info, "fields"):
-            self.records = True
+            self.records += 1
         if isinstance(info, msgspec.inspect.DateTimeType | msgspec.inspect.TimeType):
             self.moments = True
         if id(info) in self._above:
@@ -484,6 +489,17 @@ class _Survey:
         inside = [self.frozen(part) for part in parts_of(info)]
         self._above.pop()
         return _is_frozen_itself(info) and all(inside)
+
+
+def _full_header(info: msgspec.inspect.Type) -> int:
+    """The first byte of a small record without defaults; -1 for other types.
+
+    Such a record is decoded only if it has all its fields. So with no more entries than these, it has no unknown field.
+    """
+    if not isinstance(info, msgspec.inspect.StructType | msgspec.inspect.DataclassType):
+        return -1
+    all_required = all(field.required for field in info.fields)
+    return _FIXMAP + len(info.fields) if all_required and len(info.fields) <= _FIXMAP_ENTRIES_MAX else -1
 
 
 def _is_frozen_itself(info: msgspec.inspect.Type) -> bool:

@@ -52,7 +52,7 @@ async def test_a_plain_message_pays_only_for_what_it_uses(tmp_path):
         assert participant.statistics()["messages_ingested"] == 200
     way_in, turn = shortest_round(names, "Participant.ingest_nowait"), shortest_round(names, "Shelf.on_parcel")
     assert len(way_in) <= 20, way_in
-    assert len(turn) <= 26, turn
+    assert len(turn) <= 22, turn
 
 
 async def test_the_digest_of_a_call_with_a_token_is_computed_once(tmp_path):

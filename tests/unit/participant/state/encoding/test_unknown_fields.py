@@ -79,3 +79,15 @@ def test_a_new_field_and_a_time_with_a_zone_cause_no_warning(kind, caplog):
     old, new = record(kind, at=noon, daily=noon.timetz()), record(kind, at=noon, daily=noon.timetz(), note="")
     assert Schema(new).read(Schema(old).encode(old(), "", "")) == new()
     assert not caplog.text
+
+
+@pytest.mark.parametrize("make", [msgspec.defstruct, dataclasses.make_dataclass])
+@pytest.mark.parametrize("shape", ["one more", "renamed", "inside"])
+def test_the_number_of_entries_hides_no_unknown_field(make, shape, caplog):
+    fields, plain = {
+        "one more": ([("cents", int)], {"cents": 5, "amount": 5}),
+        "renamed": ([("cents", int, 0)], {"amount": 5}),
+        "inside": ([("pays", list[make("Pay", [("cents", int)])])], {"pays": [{"cents": 5, "amount": 5}]}),
+    }[shape]
+    Schema(make("Order", fields)).read(msgspec.msgpack.encode(plain))
+    assert "values are dropped: amount" in caplog.text
