@@ -37,6 +37,7 @@ from participant.state.fields import CutClock
 from protocol.calls import ANSWER_TYPE, FAILED, READ_TYPE, Answer
 from protocol.control.alerts import one_line
 from protocol.envelope import OUTSIDE, Envelope
+from protocol.epochs.documents import agent_refs
 from protocol.epochs.packs import ChunkReader
 from protocol.errors import LimitExceeded, LocalProtocolError, Overloaded, Refused, SnapshotError, describe
 from protocol.ids import MESSAGE_ID_BYTES, agent_id
@@ -198,7 +199,7 @@ class Reads(Part):
             return made
         try:
             async with self._loading:
-                read = partial(ChunkReader(self._store).join, size_max=CONTENT_BYTES_MAX)
+                read = partial(ChunkReader(self._store).expect(agent_refs(record)).join, size_max=CONTENT_BYTES_MAX)
                 saved = await in_thread(read_agent, record, read)
         except SnapshotError:
             if self._record(agent) == record:

@@ -7,6 +7,7 @@ import pytest
 from participant import Agent, value
 from participant.testing import Cluster
 from protocol.epochs.digests import digest, pack_key
+from protocol.epochs.packs import remember_index
 from protocol.errors import ConfigError, ObjectConflict, ObjectCorrupt, StoreError
 from protocol.offline.reader import EpochReader
 from protocol.ports import PutResult
@@ -15,6 +16,8 @@ from protocol.storage.encrypted import BLOCK_BYTES, EncryptedStore
 from protocol.storage.keyring import add_key
 from protocol.storage.repair import put_content
 from protocol.storage.rotation import encrypt_store
+from tests.distant_store import DistantStore
+from tests.unit.protocol.epochs.test_distant_packs import read, stored
 
 DATA = random.Random(1).randbytes(2 * BLOCK_BYTES + 5)
 KEY = pack_key(digest(DATA))
@@ -44,6 +47,19 @@ def test_every_range_is_that_of_the_plain_bytes(store, size):
         assert store.get_range(KEY, start, end - start) == DATA[start:end]
     with pytest.raises(ObjectCorrupt):
         store.get_range(KEY, 0, size + 1)
+
+
+def test_a_chunk_of_an_encrypted_bucket_costs_one_request_where_its_pack_was_written(keyring):
+    inner = DistantStore()
+    ensure_format(inner, "test")
+    encrypt_store(inner, keyring)
+    store = EncryptedStore(inner, keyring)
+    data, refs, chunks = stored(store, 100)
+    remember_index(store, refs[0].pack, data)
+    with inner.round_trips(1):
+        assert read(store, refs[7:9]) == chunks[7:9]
+    inner.distant.forget(refs[0].pack)
+    assert read(EncryptedStore(inner, keyring), refs) == chunks
 
 
 def test_puts_are_create_only_also_across_a_rotation(store, keyring):
