@@ -20,6 +20,7 @@ from coordinator.runtime.http.errors import BODY_BYTES_MAX, ApiError, errors_mid
 from coordinator.runtime.http.leader_client import LeaderClient
 from coordinator.runtime.http.named_tokens import NamedTokens
 from coordinator.runtime.http.order_log import OrderLog
+from coordinator.runtime.participants.inputs import ANSWER_SECONDS_MAX
 from coordinator.runtime.participants.requests import Unanswered
 from protocol.calls import NO_REPLY, PENDING
 from protocol.control.hosts import (
@@ -34,6 +35,7 @@ from protocol.control.operator_requests import ReadReply
 from protocol.lazy import import_quickly
 from protocol.system.failpoints import is_loopback
 from protocol.system.open_files import Shortage, files_max
+from protocol.system.slow_links import seconds_for
 
 if TYPE_CHECKING:
     import socket
@@ -169,10 +171,15 @@ class AtHost:
         """Whoever gets so far has found it."""
 
     async def hand_over(
-        self, _: web.Request, agent: AgentId, make: Callable[[int, int], Ingest], __: int
+        self, _: web.Request, agent: AgentId, make: Callable[[int, int], Ingest], size: int
     ) -> tuple[str, Ingested]:
         """See `Way`."""
-        answer = await self._hosting.take(make(0, 0))
+        seconds = ANSWER_SECONDS_MAX + seconds_for(size)
+        try:
+            async with asyncio.timeout(seconds):
+                answer = await self._hosting.take(make(0, 0))
+        except TimeoutError:
+            raise Unanswered(f"not within {seconds:.0f} s") from None
         if answer is None:
             raise Unanswered("it ends, or goes back to an epoch")
         if answer.code in {NOT_HERE, "leaving"}:

@@ -91,6 +91,10 @@ async def test_a_host_answers_and_refuses_as_a_coordinator_does(tmp_path, monkey
         with monkeypatch.context() as patched:
             patched.setattr(at_host, "_is_loopback", lambda _: False)
             assert await send(made, f"{url}{ANN}/messages", say("hi")) == (403, "needs-tls")
+        with monkeypatch.context() as patched:
+            patched.setattr(at_host, "ANSWER_SECONDS_MAX", 0.01)
+            patched.setattr(host._driver.input, "take_asked", lambda _: asyncio.Event().wait())  # its disk hangs
+            assert await send(made, f"{url}{ANN}/messages", say("hi")) == (504, "unknown-outcome")
 
         secure = await made.get("/v1/hosts?tls=1")
         trust, https = ssl.create_default_context(cadata=secure["authority"]), secure["hosts"][0]["url"]
