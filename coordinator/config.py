@@ -60,6 +60,11 @@ class Address(NamedTuple):
     def __str__(self) -> str:
         return address_text(self.host, self.port)
 
+    @property
+    def is_target(self) -> bool:
+        """Whether others can connect to it, as they cannot to port 0 or to "all interfaces"."""
+        return self.port != 0 and self.host not in {"0.0.0.0", "::"}  # noqa: S104 - it is only compared
+
 
 HTTP_DEFAULT: Final = Address("127.0.0.1", 7400)
 RAFT_DEFAULT: Final = Address("127.0.0.1", 7500)
@@ -117,7 +122,7 @@ class CoordinatorConfig:
     raft: Address = RAFT_DEFAULT
     """Where the other coordinators connect. A single coordinator does not use it."""
     peers: Mapping[str, PeerConfig] = field(default_factory=dict)
-    """All coordinators of the group, by id. This one may be named, too, if the others reach it under other addresses than it listens on.
+    """All coordinators of the group at its first start, by id. This one may be named, too, if the others reach it under other addresses than it listens on.
     As a variable or flag: ``c1=host:raftport:httpport,c2=...``."""
     secret_file: Path
     """File with the cluster's secret, which all keys and tokens are derived from."""
@@ -137,6 +142,9 @@ class CoordinatorConfig:
     rejoin: bool = False
     """Set it if this coordinator's folder was lost while the others run. It then takes everything from them before it votes. It does
     nothing if the folder holds anything. Never set it at the first start of a group: all would wait for each other."""
+    join: bool = False
+    """This coordinator comes into a running group by `cleancut coordinators add`, which sets this. It never founds a group; `peers` only
+    says where it finds one. Leave it set."""
     lease_ms: int = 3_000
     """A participant that is silent for this long is lost. At least 1000."""
     fences: Mapping[str, str] = field(default_factory=dict)
@@ -158,7 +166,7 @@ class CoordinatorConfig:
         if self.timing not in TIMINGS:
             raise ConfigError("timing", f"{self.timing!a} is not one of {', '.join(TIMINGS)}")
         _whole_number("lease_ms", self.lease_ms, 1_000)
-        for name in ("log_json", "allow_plain_http", "rejoin"):
+        for name in ("log_json", "allow_plain_http", "rejoin", "join"):
             if not isinstance(getattr(self, name), bool):
                 raise ConfigError(name, "must be true or false")
         if self.http_tls is None and not self.allow_plain_http and not is_loopback(self.http.host):
@@ -179,8 +187,11 @@ class CoordinatorConfig:
         if len(members) > COORDINATORS_MAX:
             raise ConfigError("peers", f"{len(members)} coordinators; at most {COORDINATORS_MAX} form a group")
         if len(members) == 1:
-            if self.rejoin:
-                raise ConfigError("rejoin", "needs peers: a coordinator alone has nobody to take its data from")
+            if self.rejoin or self.join:
+                raise ConfigError(
+                    "join" if self.join else "rejoin",
+                    "needs peers: a coordinator alone has nobody to take its data from",
+                )
             return
         if self.tls is None:
             raise ConfigError(
@@ -217,7 +228,7 @@ class CoordinatorConfig:
 
 _SIMPLE: Final = (
     "id", "cluster", "data_dir", "store", "http", "raft", "secret_file", "timing", "lease_ms", "hosts", "log_json",
-    "allow_plain_http", "rejoin", "log_level",
+    "allow_plain_http", "rejoin", "join", "log_level",
 )  # fmt: skip
 _TABLES: Final[dict[str, tuple[str, ...]]] = {
     "tls": tuple(each.name for each in fields(TlsConfig)),

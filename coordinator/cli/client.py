@@ -24,11 +24,12 @@ from urllib.parse import quote, urlencode
 from coordinator.cli.exits import Exit, Failure, from_http
 from coordinator.cli.output import note, safe
 from protocol.limits import MANIFEST_BYTES_MAX
+from protocol.settings import read_address
 
 if TYPE_CHECKING:
     import socket
     import ssl
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
 CONNECT_SECONDS: Final = 3.0
 """For one connection. A host that does not answer must not use up the time of the others."""
@@ -107,6 +108,14 @@ class Client:
     def places(self) -> tuple[Place, ...]:
         """All coordinators, the one that answered last first."""
         return tuple(self._places)
+
+    def also_ask(self, addresses: Iterable[str]) -> None:
+        """Add coordinators, as ``host:port``. They speak HTTPS if the others do."""
+        first = self._places[0]
+        for address in () if first.connect else addresses:
+            host, port = read_address("coordinators", address)
+            if (place := Place(host=host, port=port, tls=first.tls)) not in self._places:
+                self._places.append(place)
 
     def get(self, *segments: object, query: dict[str, object] | None = None) -> Any:  # noqa: ANN401 - JSON
         """A JSON document.

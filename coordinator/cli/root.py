@@ -37,6 +37,7 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
     "backup": ("coordinator.cli.commands.backup:backup", "Copy a folder or cluster, also while it runs."),
     "completion": ("coordinator.cli.commands.completion:completion", "Print the completion script of a shell."),
     "coordinator": ("coordinator.cli.commands.serve:coordinator", "Run one coordinator."),
+    "coordinators": ("coordinator.cli.commands.coordinators:coordinators", "The coordinators; add or remove one."),
     "dead-letters": (
         "coordinator.cli.commands.dead_letters:dead_letters",
         "Messages that could not be handled; retry or drop them.",

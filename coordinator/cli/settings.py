@@ -87,6 +87,11 @@ class Session:
         named = self.env.get("CLEANCUT_DIR")
         return read_description("CLEANCUT_DIR", self._path("CLEANCUT_DIR")) if named else {}
 
+    @property
+    def folder(self) -> Path | None:
+        """The folder that has `description`."""
+        return self.given.folder or (self._path("CLEANCUT_DIR") if self.env.get("CLEANCUT_DIR") else None)
+
     @functools.cached_property
     def one_folder(self) -> OneFolder | None:
         """The folder of a program that has its coordinator in its own process; None: something else is named."""

@@ -20,7 +20,7 @@ import threading
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from coordinator.config import STORE_FENCE, CoordinatorConfig, is_loopback, load_config
+from coordinator.config import STORE_FENCE, CoordinatorConfig, TlsConfig, is_loopback, load_config, parse_address
 from coordinator.leader.ages import epoch_sealed
 from coordinator.ledger import Ledger
 from coordinator.ledger.results import understood
@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from coordinator.runtime.api.views import LiveView
     from coordinator.runtime.disasters.traces import Traces
     from coordinator.runtime.http.access import AccessCounts
+    from coordinator.runtime.raft.seats import Seat
     from protocol.ports import ObjectStore
     from protocol.restore.forks import Fork
 
@@ -309,6 +310,13 @@ class Service:
     async def _watch_leader(self) -> None:
         known: str | None = ""
         while True:
+            self.driver.hub.tell_coordinators(self.coordinator_urls())
+            if self.group.removed:
+                log.warning(
+                    "this coordinator was removed from the group, and ends; to add it again, empty its data_dir"
+                )
+                self.end()
+                return
             if self.leader_url != known:
                 known = self.leader_url
                 self.driver.leader_known()
@@ -370,9 +378,23 @@ class Service:
     def leader_url(self) -> str | None:
         """URL of the leader's API, if another coordinator leads."""
         leader = self.leader_id
-        if leader is None or leader == self.config.id or leader not in self.config.peers:
-            return None
-        return f"{self.scheme}://{self.config.member(leader).http}"
+        seat = None if leader is None or leader == self.config.id else self.group.members.seats.get(leader)
+        return None if seat is None else f"{self.scheme}://{seat.http}"
+
+    def coordinator_urls(self) -> tuple[str, ...]:
+        """The APIs of all coordinators. Empty while the group is as it was founded, which everybody's settings tell."""
+        members = self.group.members
+        staying = (seat for seat in members.seats.values() if members.version and seat.role != "leaving")
+        return tuple(f"{self.scheme}://{seat.http}" for seat in staying)
+
+    async def change_group(self, name: str, seat: Seat | None) -> None:
+        """See `RaftGroup.change`."""
+        for other, each in self.group.members.seats.items() if seat else ():
+            for address in (each.raft, each.http):
+                if not parse_address(other, address).is_target:
+                    advice = f"name its addresses under [peers.{other}] in its settings, and restart it"
+                    raise Refused("no-address", f"a newcomer cannot connect to {other} at {address}; {advice}")
+        await self.group.change(name, seat)
 
     @property
     def scheme(self) -> str:
@@ -385,13 +407,15 @@ class Service:
         leader = self.leader_id
         peers = status.get("peers", {})
         rows: list[Mapping[str, Any]] = []
-        for name in self.config.members:
+        for name, seat in self.group.members.seats.items():
             me = name == self.config.id
             peer = peers.get(name, {})
             rows.append(
                 {
                     "id": name,
-                    "address": str(self.config.member(name).http),
+                    "address": seat.http,
+                    "raft": seat.raft,
+                    "role": seat.role,
                     "up": True if me else peer.get("connected"),
                     "leader": name == leader,
                     "applied": status.get("applied") if me else peer.get("acknowledged"),
@@ -438,17 +462,25 @@ def raft_config(config: CoordinatorConfig) -> Any:  # noqa: ANN401 (imported lat
     """The group's settings."""
     from coordinator.runtime.disasters.raft_folder import RAFT_NAME
     from coordinator.runtime.raft.config import RaftConfig, TlsFiles, timing_preset
+    from coordinator.runtime.raft.seats import Seat
 
-    tls = config.tls
+    # The settings of a single coordinator name no certificate. `cleancut coordinators add` puts one here.
+    beside = config.secret_file.parent / "tls"
+    tls = config.tls or TlsConfig(
+        ca=beside / "ca.pem", cert=beside / f"{config.id}.pem", key=beside / f"{config.id}.key"
+    )
+    places = {name: config.member(name) for name in config.members}
     return RaftConfig(
         id=config.id,
         cluster=config.cluster,
         folder=config.data_dir / RAFT_NAME,
         peers={name: str(config.member(name).raft) for name in config.members if name != config.id},
         listen=str(config.raft),
-        tls=None if tls is None else TlsFiles(ca=tls.ca, certificate=tls.cert, key=tls.key),
+        seats={name: Seat(raft=str(each.raft), http=str(each.http)) for name, each in places.items()},
+        tls=TlsFiles(ca=tls.ca, certificate=tls.cert, key=tls.key),
         timing=timing_preset(config.timing),
         rejoin=config.rejoin,
+        join=config.join,
     )
 
 

@@ -607,6 +607,12 @@ class Fenced(Control, frozen=True, kw_only=True, tag="fenced"):
     reason: str
 
 
+class Coordinators(Control, frozen=True, kw_only=True, tag="coordinators"):
+    """The APIs of all coordinators, once one was added or removed. The participant's settings may name none of them."""
+
+    urls: tuple[str, ...]
+
+
 ToCoordinator: TypeAlias = (
     Register
     | Heartbeat
@@ -644,7 +650,7 @@ ToParticipant: TypeAlias = (
 
 FromParticipant: TypeAlias = ToCoordinator | Ingested | Inspected | Consulted | CallsAnswered | AskRevoked
 """All that a participant says on its connection."""
-FromCoordinator: TypeAlias = ToParticipant | Ingest | Inspect | Consult | Revoked
+FromCoordinator: TypeAlias = ToParticipant | Ingest | Inspect | Consult | Revoked | Coordinators
 """All that a participant is sent."""
 
 _encoder = msgspec.msgpack.Encoder()

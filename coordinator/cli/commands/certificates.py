@@ -29,14 +29,16 @@ def renew_folder(folder: Path, *, as_json: bool) -> None:
 def add_coordinator(folder: Path, name: str, hosts: tuple[str, ...], *, replace: bool, as_json: bool) -> None:
     """Make key and certificate for a coordinator on a new machine. It needs FOLDER/tls/ca.key.
 
-    The ids of a group are fixed at its first start. After that, a new machine takes the id of the one that it replaces.
+    `cleancut coordinators add --dir FOLDER` does this by itself. Use this if a machine takes the id of the one that it replaces.
     """
     from coordinator.certificates import add_certificate
     from protocol.settings import read_host
 
     files = add_certificate(folder / "tls", name, [read_host("HOST", each) for each in hosts], replace=replace)
     advice = f"put its address into {name}.toml, the others' [peers.{name}] and cleancut.json; " + (
-        "if its data folder is lost, start it with --rejoin" if replace else "a group that has run takes no new id"
+        "if its data folder is lost, start it with --rejoin"
+        if replace
+        else "a running group needs `cleancut coordinators add`"
     )
     _show(files, advice, as_json=as_json)
 

@@ -25,6 +25,7 @@ from coordinator.runtime.api.agents import add_agent_routes
 from coordinator.runtime.api.alerts import ClusterAlerts, add_alert_metrics
 from coordinator.runtime.api.dead_letters import add_dead_letter_routes
 from coordinator.runtime.api.elections import elections
+from coordinator.runtime.api.group import add_group_routes
 from coordinator.runtime.api.health import (
     add_health_metrics,
     check,
@@ -358,6 +359,8 @@ def build_app(service: RunningCoordinator) -> web.Application:
     async def say_who_leads(_: web.Request, response: web.StreamResponse) -> None:
         """Also in the answer that opens a participant's WebSocket."""
         response.headers.setdefault(LEADER, "1" if service.leads else "0")
+        if urls := service.coordinator_urls():
+            response.headers.setdefault("Cleancut-Coordinators", ",".join(urls))
         response.headers.setdefault("X-Content-Type-Options", "nosniff")
 
     async def serve_participant(request: web.Request) -> web.StreamResponse:
@@ -402,6 +405,7 @@ def build_app(service: RunningCoordinator) -> web.Application:
     app.router.add_get("/v1/participant", serve_participant)
     add_watchdog_route(app, service)
     app.router.add_post("/v1/store/gc", StoreCollection(service).collect)
+    add_group_routes(app, service, reader)
     add_stored_routes(app, service, reader)
     add_write_routes(app, service, reader)
     add_ingest_routes(app, ThroughLeader(service, reader))

@@ -55,7 +55,11 @@ def failed_checks(status: dict[str, Any]) -> list[dict[str, Any]]:
 
 def has_quorum(status: dict[str, Any]) -> bool:
     """Whether more than half of the coordinators are reached."""
-    return 2 * sum(bool(each["up"]) for each in status["coordinators"]) > len(status["coordinators"])
+    return 2 * sum(bool(each["up"]) for each in _voters(status)) > len(_voters(status))
+
+
+def _voters(status: dict[str, Any]) -> list[dict[str, Any]]:
+    return [each for each in status["coordinators"] if each.get("role", "voter") == "voter"]
 
 
 def group_checks(status: dict[str, Any]) -> list[dict[str, Any]]:
@@ -63,7 +67,7 @@ def group_checks(status: dict[str, Any]) -> list[dict[str, Any]]:
     leader, count, quorum = status["leader"], len(status["coordinators"]), has_quorum(status)
     down = [each["id"] for each in status["coordinators"] if not each["up"]]
     if not quorum:
-        who = f"no quorum: {count // 2 + 1} of {count} coordinators are needed; no epoch or rollback is made"
+        who = f"no quorum: {len(_voters(status)) // 2 + 1} of {len(_voters(status))} coordinators are needed; no epoch or rollback is made"
     else:
         who = f"{leader} leads in term {status['term']}" if leader else "nobody leads: an election, or no quorum"
     reached = f"{count - len(down)} of {count} up" + (f"; not reached: {_names(down)}" if down else "")

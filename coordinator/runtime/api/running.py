@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from coordinator.runtime.http.access import AccessCounts
     from coordinator.runtime.http.event_stream import EventLog
     from coordinator.runtime.http.leader_client import LeaderClient
+    from coordinator.runtime.raft.seats import Seat
     from protocol.keys import ClusterKeys
     from protocol.ports import ObjectStore
 
@@ -90,6 +91,14 @@ class RunningCoordinator(Protocol):
 
     def coordinators(self) -> list[Mapping[str, Any]]:
         """All coordinators as this one sees them."""
+        ...
+
+    def coordinator_urls(self) -> tuple[str, ...]:
+        """The APIs of all coordinators, if the group has ever changed."""
+        ...
+
+    async def change_group(self, name: str, seat: Seat | None) -> None:
+        """Add a coordinator with this seat, or remove it. Raises `Refused` or `Unreachable`."""
         ...
 
     def raft_numbers(self) -> dict[str, int]:

@@ -49,6 +49,11 @@ class Admission:
         """Set the data folder up, before Raft opens it. Returns the settings to start with. Blocks."""
         config, copy = self._config, self._traces.copy
         if copy is not None and copy.recovered_at:
+            if config.join:
+                raise ConfigError(
+                    "join",
+                    "after `cleancut recover` the settings found the group anew: give all coordinators the same peers, and none join",
+                )
             recovered = Ledger(config.cluster)
             recovered.load(copy.ledger)
             self.check(recovered.state)
@@ -78,6 +83,9 @@ class Admission:
         config, now = self._config, time.monotonic()
         if not status.get("rejoining"):
             self.waiting = ""
+            return
+        if config.join:
+            self.waiting = f"it waits for the group's log; `cleancut coordinators` must list {config.id}"
             return
         if not self.waiting:
             self.waiting = f"it has no data, and waits to take it from the others; if theirs is lost, too, {_WAY_OUT}"

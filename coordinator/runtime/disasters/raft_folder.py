@@ -7,7 +7,7 @@ from contextlib import closing
 from typing import TYPE_CHECKING, Final, cast
 
 from coordinator.ledger import Ledger
-from coordinator.runtime.raft.commands import NO_OP, restricted_loads
+from coordinator.runtime.raft.commands import NO_OP, REGULAR, restricted_loads
 from coordinator.runtime.raft.journal import JOURNAL_NAME, DurableJournal, FilesToRead
 from coordinator.runtime.raft.replica import identity_of
 from coordinator.runtime.raft.snapshot_file import SNAPSHOT_NAME, Snapshot, encode_snapshot, read_snapshot
@@ -77,7 +77,7 @@ def read_ledger(config: CoordinatorConfig) -> Ledger:
     if snapshot is not None:
         ledger.load(snapshot.state)
     for command, index, _ in journal[:]:
-        if index > after and command != NO_OP:
+        if index > after and command[0] == REGULAR:
             ledger.apply(cast("tuple[int, tuple[str]]", restricted_loads(command[1:]))[1][0])
     return ledger
 

@@ -200,6 +200,14 @@ class FolderService:
         full = {"disk_full": why} if why else {}
         return [{"id": COORDINATOR_ID, "address": str(self._folder), "up": up, "leader": up, "applied": None, **full}]
 
+    def coordinator_urls(self) -> tuple[str, ...]:
+        """There is no group."""
+        return ()
+
+    async def change_group(self, name: str, seat: object) -> None:
+        """There is no group."""
+        raise ApiError(409, "one-folder", "this coordinator is part of a program", "see `cleancut keys init --from`")
+
     def raft_numbers(self) -> dict[str, int]:
         """There is no Raft."""
         return {}

@@ -31,6 +31,7 @@ from protocol.control.messages import (
     AskRevoked,
     CallsAnswered,
     Consulted,
+    Coordinators,
     Heartbeat,
     Ingested,
     Inspected,
@@ -234,6 +235,7 @@ class ParticipantHub:
         """Answers a host that checks tokens by itself."""
         self._blocked: dict[int, tuple[Alert, asyncio.TimerHandle]] = {}
         """Session -> what holds its event loop, and the timer that forgets it."""
+        self._coordinators = Coordinators(urls=())
         self._numbers = 0
         self._ending = False
         self.counts: dict[str, int] = {
@@ -264,6 +266,8 @@ class ParticipantHub:
                 found.session = session
                 self._by_session[session] = found
                 found.put(self._orders.encode(message))
+                if self._coordinators.urls:
+                    found.put(encode_control(self._coordinators))
             case RegisterRefused(code=code):
                 self.counts["not_leader" if code == "not-leader" else "refused"] += 1
                 if code != "not-leader" and found.participant:
@@ -280,6 +284,13 @@ class ParticipantHub:
         """Send on the session's present connection. False: it has none."""
         found = self._by_session.get(session)
         return found is not None and self.send(found.id, message)
+
+    def tell_coordinators(self, urls: tuple[str, ...]) -> None:
+        """Let all participants know where the coordinators are, now and when they register."""
+        if urls != self._coordinators.urls:
+            self._coordinators = Coordinators(urls=urls)
+            for connection in self._by_session.values():
+                connection.put(encode_control(self._coordinators))
 
     def ask(self, session: int, message: Ingest | Inspect | Consult) -> bool:
         """Ask a session something. False: it has no connection."""

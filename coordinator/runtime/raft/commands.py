@@ -71,8 +71,8 @@ def check_entry(command: bytes) -> None:
     """Check a log entry that comes from a peer.
 
     Raises:
-        MalformedFrame: Neither a no-op nor one call ``apply(text)`` within the limits. Entries that change the members are refused,
-            too, because a group's members are fixed.
+        MalformedFrame: Neither a no-op nor one call ``apply(text)`` within the limits. The library's entries that change the members are
+            refused, too; see `membership.py` for ours.
     """
     if command == NO_OP:
         return

@@ -8,14 +8,15 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from coordinator.runtime.raft.seats import Seat
 from protocol.errors import ConfigError
-from protocol.ids import check_name
+from protocol.ids import CoordinatorId, check_name
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from pathlib import Path
 
-    from protocol.ids import ClusterName, CoordinatorId
+    from protocol.ids import ClusterName
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -115,7 +116,9 @@ class RaftConfig:
     """Journal, snapshot and lock live here; made if missing. Belongs to exactly one coordinator for ever."""
     peers: Mapping[CoordinatorId, str] = field(default_factory=dict)
     """The other coordinators' Raft addresses, ``host:port``. Empty: a group of one, which opens no port at all.
-    The *ids* of a group are fixed when it is created; addresses may change at a restart."""
+    They found the group, and their addresses may change at a restart. Later the log says who belongs to it."""
+    seats: Mapping[str, Seat] = field(default_factory=dict)
+    """All addresses of this coordinator and its peers. The first change of the group writes them into the log."""
     listen: str = "127.0.0.1:0"
     """Address to bind, exactly; nothing is ever bound to all interfaces unless that is written here."""
     tls: TlsFiles | None = None
@@ -124,6 +127,8 @@ class RaftConfig:
     rejoin: bool = False
     """Start with an empty folder in a group that is running, because the old folder is lost. Without it an empty folder means a new
     group. It has no effect on a folder that is not empty, so it may stay set."""
+    join: bool = False
+    """This coordinator is no founder: it has no seat until a leader's log gives it one."""
     compact_entries: int = 5000
     """The journal is compacted into a snapshot once it holds more entries than this."""
     compact_seconds: float = 300.0
@@ -150,6 +155,13 @@ class RaftConfig:
             raise ConfigError("compact_entries", "at least 2 entries must stay in the journal")
         if self.compact_seconds <= 0:
             raise ConfigError("compact_seconds", "must be above 0 s")
+
+    def seat(self, name: str, logged: Seat) -> Seat:
+        """A member's seat, with the addresses that count here: the settings' for a founder, else the log's."""
+        if logged.added or not (name in self.seats or name in self.peers):
+            return logged
+        named = self.seats.get(name) or Seat(raft=self.peers[CoordinatorId(name)])
+        return Seat(raft=named.raft, http=named.http, role=logged.role)
 
     @property
     def members(self) -> tuple[CoordinatorId, ...]:

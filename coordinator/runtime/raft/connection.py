@@ -6,6 +6,8 @@ import asyncio
 import socket
 from typing import TYPE_CHECKING, Protocol
 
+import msgspec
+
 from coordinator.runtime.raft.messages import (
     ALIVE_FRAME,
     LENGTH,
@@ -30,8 +32,12 @@ class ConnectionOwner(Protocol):
     id: CoordinatorId
     cluster: str
 
-    def is_member(self, name: str) -> bool:
-        """Whether `name` is another coordinator of this group."""
+    def admits(self, name: str, version: int) -> bool:
+        """Whether to talk to a coordinator that knows this version of the group."""
+        ...
+
+    def members_version(self) -> int:
+        """What to say in the hello."""
         ...
 
     def connection_opened(self, connection: Connection) -> None:
@@ -71,6 +77,7 @@ class Connection(asyncio.Protocol):
         self.peer: CoordinatorId | None = None
         """Who is at the other end, once certificate and hello agree."""
         self.peer_rejoining = False
+        self.peer_members = 0
         self.peer_validity = 0, 0
         self.heard_at = self.spoke_at = loop.time()
         self.closed: asyncio.Future[None] = loop.create_future()
@@ -88,8 +95,6 @@ class Connection(asyncio.Protocol):
             self.peer_validity = validity(transport.get_extra_info("peercert"))
             if self._dialled is not None and self._certified != self._dialled:
                 raise RemoteProtocolError(f"{self._dialled}'s address shows the certificate of {self._certified!a}")
-            if not self._owner.is_member(self._certified):
-                raise RemoteProtocolError(f"certificate of {self._certified!a}, who is not in this group")
         except SnapshotError as error:
             # In order, so that the peer's handshake ends too, and it can tell who has hung up.
             self._reason = str(error)
@@ -127,7 +132,7 @@ class Connection(asyncio.Protocol):
                 self._reason = (
                     f"{self._certified!a} hung up after it saw the certificate of {self._owner.id}; "
                     "it has another version of Cleancut, or its settings lack this name at this address, or this "
-                    "cluster; its log says which"
+                    "cluster, or this coordinator is not in its group; its log says which"
                 )
             elif exc is not None:
                 self._reason = explained(exc)
@@ -167,6 +172,7 @@ class Connection(asyncio.Protocol):
             source=self._owner.id,
             target=target,
             rejoining=self._owner.is_rejoining(),
+            members=self._owner.members_version() or msgspec.UNSET,
         )
         self.write(encode_frame(hello))
 
@@ -191,6 +197,9 @@ class Connection(asyncio.Protocol):
             raise RemoteProtocolError(
                 f"{self._certified!a} claims to be {hello.source[:80]!a} and to want {hello.target[:80]!a}"
             )
+        self.peer_members = hello.members or 0
+        if not self._owner.admits(hello.source, self.peer_members):
+            raise RemoteProtocolError(f"certificate of {self._certified!a}, who is not in this group")
         self.peer = coordinator_id(hello.source)
         self.peer_rejoining = hello.rejoining
         if self._dialled is None:

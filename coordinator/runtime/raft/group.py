@@ -43,6 +43,7 @@ from coordinator.runtime.raft import pinned
 from coordinator.runtime.raft.commands import check_text
 from coordinator.runtime.raft.pinned import FAIL_REASON
 from coordinator.runtime.raft.replica import BARRIER, Replica
+from coordinator.runtime.raft.seats import Members
 from coordinator.runtime.raft.transport import TlsTransport
 from protocol.errors import ConfigError, Refused, SnapshotError, StoreError, Unreachable
 from protocol.ids import CoordinatorId
@@ -54,6 +55,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from coordinator.runtime.raft.config import RaftConfig
+    from coordinator.runtime.raft.seats import Seat
 
 logger = logging.getLogger(__name__)
 
@@ -122,6 +124,10 @@ class RaftGroup:
         self._thread: threading.Thread | None = None
         self._core: _Core | None = None
         self._view = _View()
+        self.members = Members(seats=dict(config.seats))
+        """The group as this coordinator's log has it, with the addresses that count here."""
+        self.removed = False
+        """Whether this coordinator was removed from the group. That is final."""
         self._numbers = itertools.count(1)
         self._submitted: dict[int, asyncio.Future[tuple[str | None, int]]] = {}
         self._changed = asyncio.Event()
@@ -210,6 +216,16 @@ class RaftGroup:
 
         core.call(call)
         return await future
+
+    async def change(self, name: str, seat: Seat | None) -> None:
+        """As the leader, let a coordinator join with this seat, or leave. Returns when that is committed; the rest goes by itself.
+
+        Raises:
+            Refused: See `Membership`; or ``no-raft-port``.
+            Unreachable: It may have been, or still be, committed. Asking again does no harm.
+        """
+        await self.read(partial(self._running_core().change, name, seat))
+        await self.barrier()
 
     def compact(self) -> None:
         """Write a snapshot and trim the journal soon, whatever the limits say."""
@@ -385,6 +401,7 @@ class _Core:
         self._led = self._raw_leads = False
         self._told_term = 0
         self._resigned = False
+        self._members: Members | None = None
         self.space = DiskSpace(self._resign)
         self._replica: Replica | None = None
         self.transport = TlsTransport(self._config, loop, traffic=self.tick_soon, failed=self.fail)
@@ -397,7 +414,8 @@ class _Core:
             self._lock = _lock(folder)
         except OSError as error:
             raise ConfigError("data_dir", f"{folder} cannot be used: {error.strerror}") from error
-        self.transport.bind()
+        if self._config.peers:
+            self.transport.bind()
         self.space.may_wait = True
         self._replica = Replica(
             coordinator=self._config.id,
@@ -415,6 +433,8 @@ class _Core:
             compact_seconds=self._config.compact_seconds,
             where=str(folder),
             rejoin=self._config.rejoin,
+            join=self._config.join,
+            seats=self._config.seats,
         )
         self.transport.start(self._replica)
         self._tick()
@@ -478,6 +498,19 @@ class _Core:
             self._replica.forceLogCompaction()
             self.tick_soon()
 
+    def change(self, name: str, seat: Seat | None) -> None:
+        """See `RaftGroup.change`."""
+        if self._replica is None or self._ended.done():
+            raise Refused("stopped", "this coordinator's Raft is not running")
+        if seat is None:
+            self._replica.membership.remove(name)
+            return
+        try:
+            self.transport.bind()
+        except ConfigError as error:
+            raise Refused("no-raft-port", f"{self._config.id} cannot listen for other coordinators: {error}") from None
+        self._replica.membership.add(name, seat)
+
     def propose(self, number: int, command: str) -> None:
         """Give a command to the library."""
         if self._replica is None or self._ended.done():
@@ -503,6 +536,7 @@ class _Core:
             self._replica.doTick(0.0)
             self._replica.store.check()
             synced = self.transport.flush()
+            self.transport.follow()
             if self._resigned:
                 self._resigned = False
                 pinned.step_down(self._replica)
@@ -517,13 +551,13 @@ class _Core:
         if self._deliveries:
             deliveries, self._deliveries = self._deliveries, []
             self._group._post(deliveries)  # noqa: SLF001
-        if synced and not self._config.peers:
+        if synced and not self._replica.otherNodes:
             self.tick_soon()  # The entry is durable now. In a group of one no acknowledgement will cause the next tick.
         self._idle = self._loop.call_later(IDLE_TICK_SECONDS, self._tick)
 
     def _resign(self) -> None:
         """A write waits for room. The library may be in the middle of a step, so it steps down only after that."""
-        if not self._config.peers:
+        if not (self._config.peers if self._replica is None else self._replica.otherNodes):
             return
         self._resigned = True
         self._group._view = _View(term=self._group.term, ticked_at=self._group._view.ticked_at)  # noqa: SLF001
@@ -545,6 +579,12 @@ class _Core:
             ticked_at=time.monotonic(),
         )
         new = self._group._view  # noqa: SLF001
+        if (members := replica.membership.current) is not self._members:
+            self._members = members
+            seats = {name: self._config.seat(name, seat) for name, seat in members.seats.items()}
+            self._group.members = Members(version=members.version, seats=seats or dict(self._config.seats))
+        # A newcomer may read of an earlier coordinator with its id.
+        self._group.removed = replica.membership.role == "leaving" and not replica.journal.rejoining
         if self._raw_leads and not raw_leads:
             # The next leader decides about these commands. The library would let their callers wait for ever.
             for number in list(self._proposed):
@@ -568,6 +608,7 @@ class _Core:
         if replica is None:
             return {}
         matched = pinned.match_index_of(replica)
+        peers = [CoordinatorId(peer) for peer in replica.membership.peers]
         return {
             "applied": int(replica.raftLastApplied),
             "commit": int(replica.raftCommitIndex),
@@ -582,10 +623,10 @@ class _Core:
                     "connected": self.transport.connected(peer),
                     "acknowledged": int(matched.get(pinned.Member(peer), 0)) if self._raw_leads else None,
                 }
-                for peer in sorted(self._config.peers)
+                for peer in peers
             },
             "guards": dict(replica.guards.counts),
-            "rejoining_peers": [peer for peer in sorted(self._config.peers) if self.transport.rejoins(peer)],
+            "rejoining_peers": [peer for peer in peers if self.transport.rejoins(peer)],
             "certificates": dict(self.transport.certificates),
             "refused_connections": dict(self.transport.refused),
         }

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from coordinator.runtime.raft.journal import Entry
+    from coordinator.runtime.raft.membership import Membership
     from coordinator.runtime.raft.pre_vote import PreVote
     from coordinator.runtime.raft.snapshot_file import SnapshotStore
 
@@ -50,12 +51,14 @@ class Guards:
         raft: The library's object.
         store: Its snapshot store; None only around a library that has its own (simulations).
         pre_vote: Takes the messages of rule 8.
+        membership: Follows the log, and hears who keeps up.
     """
 
-    def __init__(self, raft: Any, store: SnapshotStore | None, pre_vote: PreVote) -> None:  # noqa: ANN401 - the library is untyped
+    def __init__(self, raft: Any, store: SnapshotStore | None, pre_vote: PreVote, membership: Membership) -> None:  # noqa: ANN401 - the library is untyped
         self._raft = raft
         self._store = store
         self._pre_vote = pre_vote
+        self._membership = membership
         self._verified: int | None = None
         self._answered = False
         self._committed = (0, 0)
@@ -94,6 +97,7 @@ class Guards:
         """A connection is up, before the library hears of it."""
         if rejoining:
             pinned.forget_match(self._raft, node)
+            self._membership.acknowledged(node.id, 0, rejoining=True)
 
     @property
     def has_caught_up(self) -> bool:
@@ -109,6 +113,8 @@ class Guards:
             return message
         self._answered = True
         message = {**message, "term": self._raft.raftCurrentTerm}
+        if self._raft.journal.rejoining:
+            message["rejoining"] = True
         if message["reset"]:
             settled = max(self._raft.raftCommitIndex, self._raft.raftLastApplied)
             message["next_node_idx"] = min(settled, pinned.log_of(self._raft)[-1][1]) + 1
@@ -133,6 +139,7 @@ class Guards:
             for entry in kept:
                 pinned.log_of(self._raft).add(*entry)
             self.counts["kept_behind_snapshot"] += bool(kept)
+        self._membership.follow()
         if self._answered:
             return []
         alive = {"type": "next_node_idx", "next_node_idx": 1, "reset": False, "success": False}
@@ -172,9 +179,13 @@ class Guards:
             return
         following = pinned.next_index_of(self._raft)
         before = following.get(node)
+        if before is None:
+            return  # It is no member any more, or this coordinator has never led.
         deliver(message)
         is_acknowledgement = message["success"] and not message["reset"]
-        if is_acknowledgement and before is not None and following.get(node, before) < before:
+        if is_acknowledgement:
+            self._membership.acknowledged(node.id, message["next_node_idx"] - 1, rejoining="rejoining" in message)
+        if is_acknowledgement and following[node] < before:
             following[node] = before  # Rule 3.
             self.counts["rewind_stopped"] += 1
 

@@ -188,7 +188,8 @@ class DurableJournal:
 
     Args:
         files: The coordinator's folder.
-        identity: Cluster and coordinator: written into a new file, and compared with an old one.
+        identity: Cluster and coordinator: written into a new file, and compared with an old one. Its ``members`` are the founders;
+            an old file keeps its own.
         where: The file's full path, for messages.
 
     Raises:
@@ -200,6 +201,8 @@ class DurableJournal:
         self._files = files
         self._where = where
         self._head = _encode_head(identity)
+        self.identity = identity
+        """As the file has it."""
         self._entries: list[Entry] = []
         self._term, self._commit = 0, 1
         self._vote: str | None = None
@@ -403,13 +406,13 @@ class DurableJournal:
         if len(text) != length or zlib.crc32(text) != crc:
             raise CorruptJournal(self._where, 0, "its header is unreadable")
         owner = json.loads(text)
-        if owner != identity:
+        if {**owner, "members": None} != {**identity, "members": None}:
             raise StoreError(
                 "open",
                 self._where,
-                f"this folder belongs to {_describe(owner)}, the configuration says {_describe(identity)}; a group's "
-                "coordinators are fixed when it is created",
+                f"this folder belongs to {describe(owner)}, the configuration says {describe(identity)}",
             )
+        self.identity, self._head = owner, data[:end]
         return end
 
     def _replay(self, batch: _Batch, offset: int) -> None:
@@ -437,7 +440,8 @@ def _encode_head(identity: dict[str, object]) -> bytes:
     return _FILE_HEADER.pack(_FILE_MAGIC, len(text), zlib.crc32(text)) + text
 
 
-def _describe(identity: dict[str, object]) -> str:
+def describe(identity: dict[str, object]) -> str:
+    """Whose folder this is, for messages."""
     members = identity.get("members")
     among = ", ".join(map(str, members)) if isinstance(members, list) else "?"
     return f"coordinator {identity.get('coordinator')} (of {among}) in cluster {identity.get('cluster')}"

@@ -13,6 +13,7 @@ from typing import Annotated, Any, Final, TypeAlias
 import msgspec
 
 from coordinator.runtime.raft.commands import check_entry
+from coordinator.runtime.raft.seats import MEMBERS, decode_members
 from protocol.errors import LimitExceeded, MalformedFrame
 from protocol.limits import RAFT_FRAME_BYTES_MAX, RAFT_HELLO_BYTES_MAX
 
@@ -33,6 +34,8 @@ class Hello(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     target: str
     rejoining: bool = False
     """The source has lost its folder. Its earlier acknowledgements do not count any more."""
+    members: Counter | msgspec.UnsetType = msgspec.UNSET
+    """The version of the group that the source knows. Left out while it is 0, so that an older release can read the hello."""
 
 
 class _RequestVote(msgspec.Struct, tag_field="type", tag="request_vote", forbid_unknown_fields=True):
@@ -71,6 +74,7 @@ class _NextNodeIndex(msgspec.Struct, tag_field="type", tag="next_node_idx", forb
     reset: bool
     success: bool
     term: Counter
+    rejoining: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class _ApplyCommand(msgspec.Struct, tag_field="type", tag="apply_command", forbid_unknown_fields=True):
@@ -138,7 +142,7 @@ def decode_hello(body: bytes) -> Hello:
     """
     try:
         return _hello_decoder.decode(body)
-    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise MalformedFrame(f"not a hello: {error}") from error
 
 
@@ -150,7 +154,7 @@ def decode_message(body: bytes) -> dict[str, Any]:
     """
     try:
         message = _message_decoder.decode(body)
-    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise MalformedFrame(f"not a message between coordinators: {error}") from error
     if isinstance(message, _AppendEntries):
         _check_append(message)
@@ -180,4 +184,7 @@ def _check_append(message: _AppendEntries) -> None:
     for command, _, term in message.entries:
         if term > message.term:
             raise MalformedFrame("an append holds an entry of a later term")
-        check_entry(command)
+        if command.startswith(MEMBERS):
+            decode_members(command)
+        else:
+            check_entry(command)

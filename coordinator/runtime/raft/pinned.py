@@ -28,7 +28,7 @@ from coordinator.runtime.raft import commands
 from protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
     from coordinator.runtime.raft.journal import Entry
 
@@ -109,6 +109,20 @@ def forget_match(raft: Any, node: Member) -> None:  # noqa: ANN401 - the library
     """As a leader, forget what a follower has acknowledged."""
     if node in match_index_of(raft):
         match_index_of(raft)[node] = 0
+
+
+def set_members(raft: Any, voters: Iterable[str], listeners: Iterable[str]) -> None:  # noqa: ANN401 - the library is untyped
+    """Name the other coordinators that count for a majority, and those that only get the log."""
+    voting, listening = set(map(Member, voters)), set(map(Member, listeners))
+    before = raft.otherNodes | raft.readonlyNodes
+    raft._SyncObj__otherNodes, raft._SyncObj__readonlyNodes = voting, listening  # noqa: SLF001 - pinned
+    for node in before - voting - listening:
+        next_index_of(raft).pop(node, None)
+        match_index_of(raft).pop(node, None)
+        raft.store.cancelTransmisstion(node)
+    for node in (voting | listening) - before:
+        next_index_of(raft)[node], match_index_of(raft)[node] = log_of(raft)[-1][1] + 1, 0
+        raft._SyncObj__lastResponseTime[node] = now()  # noqa: SLF001 - pinned
 
 
 def now() -> float:

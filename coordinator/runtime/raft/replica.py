@@ -7,16 +7,18 @@ from __future__ import annotations
 
 import logging
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from coordinator.runtime.raft import pinned
 from coordinator.runtime.raft.config import RaftTiming
 from coordinator.runtime.raft.guards import Guards
-from coordinator.runtime.raft.journal import DurableJournal
+from coordinator.runtime.raft.journal import DurableJournal, describe
+from coordinator.runtime.raft.membership import Membership
 from coordinator.runtime.raft.pinned import Member, SyncObj, SyncObjConf, Transport, replicated
 from coordinator.runtime.raft.pre_vote import PreVote
+from coordinator.runtime.raft.seats import Members, Seat
 from coordinator.runtime.raft.snapshot_file import CorruptSnapshot, SnapshotStore, align, read_snapshot
-from protocol.errors import UnsupportedVersion
+from protocol.errors import StoreError, UnsupportedVersion
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -46,7 +48,7 @@ class Replica(SyncObj):  # type: ignore[misc] # the library is untyped
 
     Args:
         coordinator: This coordinator.
-        members: All ids of the group.
+        members: All ids of the group, as the settings have them.
         cluster: The cluster's name.
         files: The coordinator's folder.
         transport: Carries the library's messages; calls `guards`.
@@ -61,6 +63,8 @@ class Replica(SyncObj):  # type: ignore[misc] # the library is untyped
         batch_bytes: Entries in one append, about.
         where: The folder, for messages.
         rejoin: See `RaftConfig`.
+        join: See `RaftConfig`.
+        seats: Addresses of the `members`.
 
     Raises:
         CorruptJournal, CorruptSnapshot, JournalPoisoned, StoreError: The folder must not be started from.
@@ -85,15 +89,18 @@ class Replica(SyncObj):  # type: ignore[misc] # the library is untyped
         batch_bytes: int = 1 << 20,
         where: str = ".",
         rejoin: bool = False,
+        join: bool = False,
+        seats: Mapping[str, Seat] | None = None,
     ) -> None:
-        identity = identity_of(coordinator, cluster, members)
+        identity = identity_of(coordinator, cluster, () if join else members)
         self.journal = DurableJournal(files, identity, f"{where}/journal")
         found = read_snapshot(files, identity, f"{where}/snapshot")
-        if rejoin and self.journal.is_new and found is None:
+        if (rejoin or join) and self.journal.is_new and found is None:
             self.journal.rejoining = True
         align(self.journal, found, f"{where}/snapshot")
-        self.store = SnapshotStore(files, identity, take=snapshot, restore=restore, now=now)
+        self.store = SnapshotStore(files, identity, take=snapshot, restore=restore, now=now, log=self.journal)
         self._hold_seconds = 2 * timing.election_max
+        self._timing = timing
         self._machine_apply = apply
         self._machine_applied = applied
         super().__init__(
@@ -111,12 +118,24 @@ class Replica(SyncObj):  # type: ignore[misc] # the library is untyped
         )
         self.store.raft = self
         self._pre_vote = PreVote(self, transport.send, timing)
-        self.guards = Guards(self, self.store, self._pre_vote)
+        names = cast("list[str]", self.journal.identity["members"])
+        founders = Members(seats={name: (seats or {}).get(name, Seat()) for name in names})
+        self.membership = Membership(self, founders, members, timing)
+        self.guards = Guards(self, self.store, self._pre_vote, self.membership)
         pinned.set_serializer(self, self.store)
         pinned.load_snapshot(self, present=found is not None)
         self.store.check()
         if found is not None and self.raftLastApplied != found.last[1]:
             raise CorruptSnapshot(f"{where}/snapshot", "the library did not take it")
+        self.membership.follow()
+        if names and names != list(members) and not self.membership.current.version:
+            raise StoreError(
+                "open",
+                f"{where}/journal",
+                f"this folder belongs to {describe(self.journal.identity)}, the configuration says "
+                f"{describe(identity_of(coordinator, cluster, members))}; start it with the peers that it had, and change "
+                "the group with `cleancut coordinators add` and `remove`",
+            )
 
     @replicated  # type: ignore[untyped-decorator] # the library is untyped
     def apply(self, command: str) -> str:
@@ -140,15 +159,19 @@ class Replica(SyncObj):  # type: ignore[misc] # the library is untyped
         return result
 
     def doTick(self, timeToWait: float = 0.0) -> None:  # noqa: N802, N803 - the library's names
-        """The library's tick. It has an election in it only after a pre-vote, and never while rejoining."""
-        if not self.journal.rejoining:
+        """The library's tick. It has an election in it only after a pre-vote, and only for a voter that is not rejoining."""
+        if self.conf.raftMinTimeout != self._timing.election_min and self.membership.peers:
+            for name, seconds in _timeouts(self._timing).items():  # It was alone, and has company now.
+                setattr(self.conf, name, seconds)
+        if self.membership.role == "voter" and not self.journal.rejoining:
             self._pre_vote.tick(partial(super().doTick, timeToWait))
-            return
-        pinned.hold_election(self, self._hold_seconds)
-        super().doTick(timeToWait)
-        if self.guards.has_caught_up:
+        else:
+            pinned.hold_election(self, self._hold_seconds)
+            super().doTick(timeToWait)
+        if self.journal.rejoining and self.guards.has_caught_up:
             logger.info("caught up: this coordinator votes again")
             self.journal.rejoining = False
+        self.membership.advance()
 
     def flush(self, send: Callable[[], None]) -> bool:
         """Make the journal durable, and have the queued messages sent. Returns whether there was anything to write.
@@ -175,6 +198,15 @@ class Replica(SyncObj):  # type: ignore[misc] # the library is untyped
         return index is not None and bool(self.raftLastApplied >= index)
 
 
+def _timeouts(timing: RaftTiming) -> dict[str, float]:
+    return {
+        "appendEntriesPeriod": timing.heartbeat,
+        "raftMinTimeout": timing.election_min,
+        "raftMaxTimeout": timing.election_max,
+        "leaderFallbackTimeout": timing.leader_fallback,
+    }
+
+
 def _library_settings(
     timing: RaftTiming,
     journal: DurableJournal,
@@ -186,10 +218,7 @@ def _library_settings(
     settings: Mapping[str, object] = {
         "autoTick": False,  # Our driver ticks: at once after traffic, and it syncs before anything is sent.
         "appendEntriesUseBatch": False,  # True waits for the next heartbeat: 100 ms per commit.
-        "appendEntriesPeriod": timing.heartbeat,
-        "raftMinTimeout": timing.election_min,
-        "raftMaxTimeout": timing.election_max,
-        "leaderFallbackTimeout": timing.leader_fallback,
+        **_timeouts(timing),
         "connectionTimeout": timing.connection,
         "connectionRetryTime": timing.reconnect,
         "commandsWaitLeader": False,  # Refuse at once; waiting is the caller's choice.
@@ -203,7 +232,7 @@ def _library_settings(
         "fullDumpFile": "snapshot",  # Only a name to the library: our store reads and writes.
         "serializer": store.serialize,
         "deserializer": store.deserialize,
-        "dynamicMembershipChange": False,  # Members are fixed, so no message can add one.
+        "dynamicMembershipChange": False,  # `membership.py` does it, so that no message can add one.
         "password": None,  # Mutual TLS with an identity per coordinator instead of one shared password.
     }
     return SyncObjConf(**settings)

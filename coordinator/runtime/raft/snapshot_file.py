@@ -1,7 +1,7 @@
 """The snapshot: one checksummed file in place of the beginning of the log.
 
 Layout: magic, CRC, length, then canonical JSON with the group's identity, the last two entries that it covers (the library compares them
-with the journal) and the state machine's own text.
+with the journal), the state machine's own text, and the members if they have ever changed.
 
 Rules:
     * A snapshot is verified before it is used: at the start, before it is sent to a follower, and after it has arrived. At the start
@@ -26,6 +26,7 @@ import msgspec
 from pysyncobj.config import SERIALIZER_STATE
 
 from coordinator.runtime.raft import pinned
+from coordinator.runtime.raft.seats import Members, newest_in
 from protocol.errors import StoreError
 from protocol.limits import RAFT_SNAPSHOT_BYTES_MAX
 from protocol.system.files import read_if_there
@@ -67,6 +68,8 @@ class Snapshot:
     """The last entry that it covers."""
     previous: Entry
     """The entry before."""
+    members: Members | None = None
+    """The group as of `last`; None: it has never changed."""
 
 
 def encode_snapshot(snapshot: Snapshot, identity: dict[str, object]) -> bytes:
@@ -83,6 +86,11 @@ def encode_snapshot(snapshot: Snapshot, identity: dict[str, object]) -> bytes:
         "state": snapshot.state,
         "version": 1,
     }
+    if snapshot.members is not None:
+        document |= {
+            "members": snapshot.members,
+            "version": 2,
+        }  # An older release would go by its settings, so it must refuse.
     body = msgspec.json.encode(document, order="sorted")  # many times faster than `json` on megabytes of text
     return _HEADER.pack(_MAGIC, zlib.crc32(body), len(body)) + body
 
@@ -103,16 +111,18 @@ def decode_snapshot(data: bytes, identity: dict[str, object], where: str) -> Sna
     if len(body) != length or zlib.crc32(body) != crc:
         raise CorruptSnapshot(where, "its checksum does not fit")
     document = json.loads(body)
-    if document["version"] != 1:
+    if document["version"] not in (1, 2):
         raise CorruptSnapshot(where, f"its version {document['version']} is unknown")
     group = {"cluster": identity["cluster"], "members": identity["members"]}
-    if document["group"] != group:
+    if document["group"]["cluster"] != group["cluster"]:  # Those who came later do not know the founders.
         raise StoreError("open", where, f"it belongs to {document['group']}, the configuration says {group}")
 
     def unpacked(entry: list[Any]) -> Entry:
         return base64.b64decode(entry[0]), entry[1], entry[2]
 
-    return Snapshot(state=document["state"], last=unpacked(document["last"]), previous=unpacked(document["previous"]))
+    members = msgspec.convert(document.get("members"), Members | None)
+    last, previous = unpacked(document["last"]), unpacked(document["previous"])
+    return Snapshot(state=document["state"], last=last, previous=previous, members=members)
 
 
 def read_snapshot(files: Files, identity: dict[str, object], where: str = SNAPSHOT_NAME) -> Snapshot | None:
@@ -159,6 +169,7 @@ class SnapshotStore:
         take: Gives the state machine's text; called between two commands.
         restore: Replaces the state machine's state.
         now: Seconds, monotonic; only to space out retries of a failing disk.
+        log: Says who the members are at a snapshot's end.
     """
 
     RETRY_SECONDS: Final = 5.0
@@ -172,7 +183,9 @@ class SnapshotStore:
         take: Callable[[], str],
         restore: Callable[[str], None],
         now: Callable[[], float],
+        log: DurableJournal | None = None,
     ) -> None:
+        self._log: DurableJournal | list[Entry] = [] if log is None else log
         self._files = files
         self._identity = identity
         self._take = take
@@ -189,6 +202,8 @@ class SnapshotStore:
         """Why a snapshot could not be loaded. The library ignores the exception; the driver must not."""
         self.last_index = 0
         """Last entry in the newest snapshot of this process."""
+        self.members: Members | None = None
+        """The members in that snapshot."""
 
     def check(self) -> None:
         """Raise the exception that the library ignored."""
@@ -210,7 +225,10 @@ class SnapshotStore:
         if self._finished is not None or self._now() < self._retry_at:
             return
         _, last, previous, _ = data
-        encoded = encode_snapshot(Snapshot(state=self._take(), last=last, previous=previous), self._identity)
+        _, members = newest_in([entry for entry in self._log[:] if entry[1] <= last[1]]) or (0, self.members)
+        encoded = encode_snapshot(
+            Snapshot(state=self._take(), last=last, previous=previous, members=members), self._identity
+        )
         try:
             self._files.replace(SNAPSHOT_NAME, encoded)
         except OSError as error:
@@ -218,7 +236,7 @@ class SnapshotStore:
             logger.warning("no snapshot was written, trying again in %s s: %s", self.RETRY_SECONDS, error)
             self._retry_at = self._now() + self.RETRY_SECONDS
             return
-        self.last_index = last[1]
+        self.last_index, self.members = last[1], members
         self._finished = (SERIALIZER_STATE.SUCCESS, index)
 
     # Reading one.
@@ -232,7 +250,7 @@ class SnapshotStore:
         except BaseException as error:
             self.failure = error
             raise
-        self.last_index = snapshot.last[1]
+        self.last_index, self.members = snapshot.last[1], snapshot.members
         return None, snapshot.last, snapshot.previous, ()
 
     # Shipping it to a follower.

@@ -1,6 +1,7 @@
 """The library's transport, on asyncio and mutual TLS. Nothing is promised before the journal is durable.
 
-Two coordinators have one connection; the one with the greater id dials. Messages wait in a queue until `flush`, which makes the journal
+Two coordinators have one connection; the one with the greater id dials. In a group that has changed, it may not know the other
+one, so that one dials, too, after a while. Messages wait in a queue until `flush`, which makes the journal
 durable (`Replica.flush`). So a crash cannot make a coordinator forget a vote or acknowledgement that it has sent.
 """
 
@@ -17,6 +18,7 @@ from coordinator.runtime.raft.connection import Connection
 from coordinator.runtime.raft.messages import decode_message, encode_frame
 from coordinator.runtime.raft.pinned import Member, Transport
 from protocol.errors import ConfigError, RemoteProtocolError
+from protocol.ids import CoordinatorId
 from protocol.limits import RAFT_UNKNOWN_CONNECTIONS_MAX
 
 if TYPE_CHECKING:
@@ -25,7 +27,7 @@ if TYPE_CHECKING:
 
     from coordinator.runtime.raft.config import RaftConfig
     from coordinator.runtime.raft.replica import Replica
-    from protocol.ids import CoordinatorId
+    from coordinator.runtime.raft.seats import Members
 
 logger = logging.getLogger(__name__)
 
@@ -57,7 +59,8 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
         self._loop = loop
         self._traffic = traffic
         self._failed = failed
-        self._nodes = {peer: Member(peer) for peer in config.peers}
+        self._dialling: dict[CoordinatorId, tuple[str, asyncio.Task[None]]] = {}
+        self._members: Members | None = None
         self._connections: dict[CoordinatorId, Connection] = {}
         self._unknown: list[Connection] = []
         self._outgoing: list[tuple[Connection, bytes]] = []
@@ -78,14 +81,15 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
     def bind(self) -> None:
         """Read the certificates and bind the listening socket, exactly to the configured address.
 
-        A group of one binds nothing.
+        A group of one does not call this before it grows.
 
         Raises:
             ConfigError: Certificates or port are not usable.
         """
-        if not self._nodes:
+        if self._listener is not None:
             return
-        assert self._config.tls is not None, "the configuration was checked"
+        if self._config.tls is None:
+            raise ConfigError("tls", "is required with more than one coordinator")
         name = tls.own_name(self._config.tls)
         if name != self.id:
             raise ConfigError("tls.cert", f"it is the certificate of {name!a}, this coordinator is {self.id}")
@@ -94,6 +98,7 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
         tls.tell_refusals(self._server_tls, self._count_refused)
         tls.tell_refusals(self._client_tls, self._count_refused)
         self._listener = _listen(self._config.listen)
+        self._spawn(self._accept(self._listener))
 
     @property
     def address(self) -> str | None:
@@ -106,11 +111,36 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
     def start(self, replica: Replica) -> None:
         """Accept and dial from now on."""
         self._replica = replica
-        if self._listener is not None:
-            self._spawn(self._accept(self._listener))
-        for peer in self._nodes:
-            if self.id > peer:
-                self._spawn(self._dial(peer))
+        self.follow()
+
+    def follow(self) -> None:
+        """Have connections to those who are in the group now, and to no others.
+
+        Raises:
+            ConfigError: As `bind`.
+        """
+        assert self._replica is not None, "start comes first"
+        membership = self._replica.membership
+        if membership.current is self._members:
+            return
+        members = self._members = membership.current
+        wanted = {}
+        for peer in map(CoordinatorId, membership.peers):
+            self.bind()
+            seat = members.seats.get(peer)
+            if self.id > peer or members.version:
+                wanted[peer] = self._config.peers[peer] if seat is None else self._config.seat(peer, seat).raft
+        for peer, (address, task) in list(self._dialling.items()):
+            if wanted.get(peer) != address:
+                task.cancel()
+                del self._dialling[peer]
+        for peer, address in wanted.items():
+            if peer not in self._dialling and address:
+                self._dialling[peer] = address, self._spawn(self._dial(peer, address))
+        for peer, connection in list(self._connections.items()):
+            if not self.admits(peer, connection.peer_members):
+                connection.abort("it is not in the group any more")
+        self.certificates = {name: each for name, each in self.certificates.items() if name in membership.peers}
 
     def destroy(self) -> None:
         """Close everything at once; called by the library as well."""
@@ -183,9 +213,13 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
 
     # What connections call.
 
-    def is_member(self, name: str) -> bool:
+    def admits(self, name: str, version: int) -> bool:
         """See `ConnectionOwner`."""
-        return name in self._nodes
+        return self._replica is not None and self._replica.membership.admits(name, version)
+
+    def members_version(self) -> int:
+        """See `ConnectionOwner`."""
+        return 0 if self._replica is None else self._replica.membership.current.version
 
     def is_rejoining(self) -> bool:
         """See `ConnectionOwner`."""
@@ -200,7 +234,7 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
         self._connections[connection.peer] = connection
         if older is not None:
             older.abort("replaced by a newer connection")
-        node = self._nodes[connection.peer]
+        node = Member(connection.peer)
         assert self._replica is not None, "connections exist only after start"
         self._replica.guards.connected(node, rejoining=connection.peer_rejoining)
         self._onNodeConnected(node)
@@ -215,7 +249,7 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
             logger.info("coordinator %s: connection to %s is gone: %s", self.id, connection.peer, reason)
             del self._connections[connection.peer]
             if not self._destroyed:
-                self._onNodeDisconnected(self._nodes[connection.peer])
+                self._onNodeDisconnected(Member(connection.peer))
                 self._traffic()
 
     def frame_received(self, connection: Connection, body: bytes) -> None:
@@ -224,7 +258,7 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
         if self._destroyed or self._connections.get(connection.peer) is not connection:
             return
         message = decode_message(body)
-        node = self._nodes[connection.peer]
+        node = Member(connection.peer)
         assert self._replica is not None, "connections exist only after start"
         try:
             answers = self._replica.guards.receive(node, message, lambda mended: self._onMessageReceived(node, mended))
@@ -268,9 +302,14 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
             self._drop_unknown(connection)
             self._count_refused(f"TLS: {tls.explained(error)}")
 
-    async def _dial(self, peer: CoordinatorId) -> None:
-        host, port = split_address(f"peers.{peer}", self._config.peers[peer])
+    async def _dial(self, peer: CoordinatorId, address: str) -> None:
+        host, port = split_address(f"peers.{peer}", address)
         while True:
+            if self.id < peer:
+                await asyncio.sleep(self._config.timing.connection)
+            if (other := self._connections.get(peer)) is not None:
+                await asyncio.shield(other.closed)
+                continue
             connection = Connection(self, peer, self._loop)
             try:
                 # Without a limit, an attempt to reach a host that drops packets takes two minutes, with pauses of up to a minute. The host
@@ -286,17 +325,18 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
                         ssl_shutdown_timeout=self._config.timing.handshake,
                     )
                 self._unknown.append(connection)
-                await connection.closed
+                await asyncio.shield(connection.closed)
             except ssl.SSLError as error:
                 self._count_refused(f"TLS with {peer}: {tls.explained(error)}")
             except OSError as error:
                 logger.debug("coordinator %s cannot reach %s: %s", self.id, peer, error)
             await asyncio.sleep(self._config.timing.reconnect)
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = self._loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._task_done)
+        return task
 
     def _task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)

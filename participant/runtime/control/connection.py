@@ -32,6 +32,7 @@ from participant.runtime.transports.websocket.framing import Closed
 from participant.runtime.transports.websocket.opening import NotUpgraded, connect
 from protocol.control.messages import (
     Consulted,
+    Coordinators,
     Fenced,
     Ingested,
     Inspected,
@@ -260,6 +261,8 @@ class ControlClient:
         if not coordinators:
             raise ConfigError("coordinators", "name at least one, as host:port")
         self.urls = [_url(text) for text in coordinators]
+        """Those of the settings, then those that a leader has told of."""
+        self._given = len(self.urls)
         self.tls = tls
         self._dialer: Dialer = dialer or WebSocketDialer(token, tls, self.urls)
         self._listener: ControlListener | None = None
@@ -310,17 +313,17 @@ class ControlClient:
 
     async def _stay_connected(self) -> None:
         backoff = Backoff(first=0.05, most=1.0, later=LATER_SECONDS)
-        turn, count = 0, len(self.urls)
+        turn = 0
         unanswered = searched = 0
         pointed = ""
         said: dict[int, tuple[str, str]] = {}
         async with self._dialer:
             while self._listener is not None:
-                url = pointed or self.urls[turn % count]
+                url = pointed or self.urls[turn % len(self.urls)]
                 connections = self._counts["connections"]
                 try:
                     pointed = await self._talk(url)
-                    if unanswered >= count:
+                    if unanswered >= len(self.urls):
                         backoff.reset()  # a coordinator answers again, so there will soon be a leader
                     unanswered = 0
                     problem = f"not the leader; it says {pointed or 'nobody'} is"
@@ -349,6 +352,7 @@ class ControlClient:
                     # Go there at once. The hint is usually right, and after an election every moment counts.
                     await asyncio.sleep(0.01)
                     continue
+                count = len(self.urls)
                 if said.get(turn % count) != (url, problem):
                     # Log a problem once for each coordinator. Otherwise each round would repeat the same lines while
                     # all are gone.
@@ -405,7 +409,13 @@ class ControlClient:
         try:
             message: FromCoordinator = answer
             while True:
-                listener.control_received(message)
+                if isinstance(message, Coordinators):
+                    given = self.urls[: self._given]
+                    self.urls[self._given :] = [
+                        each for each in message.urls if each not in given and self._may_follow(each)
+                    ]
+                else:
+                    listener.control_received(message)
                 if isinstance(message, Fenced):
                     raise FencedError(f"session {message.session} has ended: {message.reason}")
                 message = await self._receive(socket)

@@ -11,6 +11,7 @@ from participant.events import EpochPartFailed, Lost
 from participant.machine.events import ControlArrived
 from protocol.control.messages import (
     Consult,
+    Coordinators,
     EpochCommitted,
     EpochFailed,
     Ingest,
@@ -138,6 +139,7 @@ class CoordinatorLink:
     def control_received(self, message: FromCoordinator) -> None:
         """Handle a message: an answer or order, outside input, or a request of an operator."""
         core = self._core
+        assert not isinstance(message, Coordinators), "the connection keeps those for itself"
         if isinstance(message, Ingest | Inspect | Consult):
             if message.session == core.machine.session and not core.lifetime.closed:
                 self._requests.serve(message)

@@ -82,7 +82,9 @@ class ApiLink:
         direct: bool = True,
         hosts: Callable[[bool], Awaitable[Hosts]] | None = None,
     ) -> None:
-        self._find = find
+        self._given = find
+        self._told: tuple[str, ...] = ()
+        """The coordinators, as one of them has named them. The group may have changed since the settings were made."""
         self._hosts = hosts
         advice = "" if hosts else ". With direct=False a client does not try"
         self._finder = HostFinder(self._list_hosts, self._probe, advice) if direct else None
@@ -95,6 +97,12 @@ class ApiLink:
         self.trouble = ""
         """Why the last request has failed; "": it has not."""
         self._warn_at: float | None = None
+
+    def _find(self) -> Entrance:
+        entrance = self._given()
+        plain = all(url.startswith("http://") for url in entrance.urls)
+        told = (url for url in self._told if url.startswith("https://") or (plain and url.startswith("http://")))
+        return entrance._replace(urls=tuple(dict.fromkeys((*entrance.urls, *told))))
 
     async def ask(
         self,
@@ -210,7 +218,7 @@ class ApiLink:
         headers = {"Authorization": f"Bearer {entrance.token}", "Content-Type": "application/json"}
         if to_host is not None and to_host.directory.hosts is not None:
             headers[CLUSTER_HEADER] = to_host.directory.hosts.cluster
-        return await (await self._session(entrance)).request(
+        response = await (await self._session(entrance)).request(
             method,
             url,
             params=query,
@@ -220,6 +228,9 @@ class ApiLink:
             allow_redirects=False,
             timeout=aiohttp.ClientTimeout(sock_connect=2, sock_read=silence or WAIT_SECONDS + 5),
         )
+        if to_host is None and (told := response.headers.get("Cleancut-Coordinators")):
+            self._told = tuple(told.split(","))
+        return response
 
     async def _refused_by_host(self, finder: HostFinder, url: str, response: aiohttp.ClientResponse) -> None:
         """Raise what a host has answered. Return if nothing has happened, and the coordinators may know better."""

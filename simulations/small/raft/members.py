@@ -168,6 +168,7 @@ class GuardedMember:
         compact_entries: int,
         *,
         rejoin: bool = False,
+        join: bool = False,
     ) -> None:
         self.name = name
         self._post = post
@@ -193,6 +194,7 @@ class GuardedMember:
             compact_seconds=1e9,
             batch_bytes=BATCH_BYTES,
             rejoin=rejoin,
+            join=join,
         )
 
     @property

@@ -29,7 +29,7 @@ from simulations.small.raft.prng import Prng
 from simulations.storage.log_disk import ProcessDied, SimulatedFiles
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
 STEP_SECONDS = (0.0005, 0.002, 0.01)
 HEALED_STEPS_MAX = 60_000
@@ -56,6 +56,9 @@ class Options:
     compact_entries: int = 10**9
     bad_minority: bool = False
     """The schedule begins with faults of a minority of followers, in a group that is quick otherwise. The leader must stay."""
+    world: Callable[[int, Options], World] = lambda seed, options: World(seed, options)  # noqa: PLW0108 - it is defined below
+    voters_min: int = 1
+    """In a `ChangingWorld`, coordinators are removed down to so many voters."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -69,6 +72,7 @@ class Outcome:
     term: int = 0
     crashes: int = 0
     wipes: int = 0
+    changes: int = 0
     guards: dict[str, int] = field(default_factory=dict)
     violations: list[str] = field(default_factory=list)
     sequences: dict[str, list[int]] = field(default_factory=dict)
@@ -77,11 +81,11 @@ class Outcome:
 class World:
     """The world of one schedule. Use it as ``with simulated_library(world): ...`` or call `run_schedule`."""
 
-    def __init__(self, seed: int, options: Options) -> None:
+    def __init__(self, seed: int, options: Options, machines: int = 0) -> None:
         self.options = options
         self.prng = Prng(seed)
         self.now = 1000.0
-        self.names = [f"c{number}" for number in range(1, options.size + 1)]
+        self.names = [f"c{number}" for number in range(1, (machines or options.size) + 1)]
         self.outcome = Outcome(seed=seed)
         self.members: dict[str, SimulatedMember] = {}
         self._links: dict[tuple[str, str], bool] = {}
@@ -231,6 +235,10 @@ class World:
             for member in self.members.values()
         )
 
+    def may_lose(self, leader: str) -> bool:
+        """Whether the group has to go on without this leader."""
+        return True
+
     def finish(self) -> Outcome:
         """Record violations of the invariants that must hold at the end."""
         outcome = self.outcome
@@ -308,7 +316,7 @@ class World:
             return True
         draw -= options.link_faults
         doomed = sum(self._is_doomed(name) for name in self.members)
-        spare = len(self.members) - doomed > self.options.size // 2 + 1
+        spare = len(self.members) - doomed > len(self.names) // 2 + 1
         if draw < options.crashes:
             if spare:
                 self._hurt(self.prng.pick(sorted(self.members)))
@@ -375,7 +383,7 @@ def simulated_library(world: World) -> Iterator[None]:
 
 def run_schedule(seed: int, options: Options) -> Outcome:
     """Run one schedule and judge it."""
-    world = World(seed, options)
+    world = options.world(seed, options)
     with simulated_library(world):
         try:
             world.open()
@@ -433,7 +441,10 @@ def _run_phases(world: World) -> Outcome:
         leaders = [name for name, member in world.members.items() if member.raft._isLeader()]  # noqa: SLF001
         if leaders:
             gone = max(leaders, key=lambda name: int(world.members[name].raft.raftCurrentTerm))
-            world.crash(gone, power=True)
+            if world.may_lose(gone):
+                world.crash(gone, power=True)
+            else:
+                gone = None
     world.heal(without=gone)
     for step in range(HEALED_STEPS_MAX):
         world.step(submit=False, faults=False)

@@ -209,11 +209,13 @@ def test_another_coordinators_folder_is_refused():
         DurableJournal(files, {**IDENTITY, "coordinator": "c2"})
 
 
-def test_a_group_with_other_members_is_refused():
+def test_a_journal_keeps_its_founders_whatever_the_settings_say():
     files = disk()
     filled(files, 3)
-    with pytest.raises(StoreError, match="fixed when it is created"):
-        DurableJournal(files, {**IDENTITY, "members": ["c1", "c2", "c3", "c4", "c5"]})
+    journal = DurableJournal(files, {**IDENTITY, "members": ["c1", "c2", "c3", "c4", "c5"]})
+    journal.start_with(journal[1:])
+    journal.sync()
+    assert DurableJournal(files, {**IDENTITY, "members": []}).identity == IDENTITY
 
 
 def test_a_failed_sync_poisons_the_journal_even_if_the_next_one_would_succeed():
