@@ -14,17 +14,23 @@ from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.output import note, print_json, say
 
 FILES: Final = (
+    ".dockerignore",
     ".gitignore",
+    "Dockerfile",
     "Makefile",
     "README.md",
     "agents.py",
+    "compose.yaml",
     "demo.py",
     "host.py",
+    "kubernetes.yaml",
+    "kustomization.yaml",
     "pytest.ini",
     "services.py",
     "settings.py",
     "test_simulation.py",
     "test_team.py",
+    "worker.py",
 )
 
 
@@ -32,7 +38,7 @@ FILES: Final = (
 @click.argument("folder", type=click.Path(path_type=Path))
 @click.option("--json", "as_json", is_flag=True, help="One JSON document on standard output, nothing else.")
 def new(folder: Path, *, as_json: bool) -> None:
-    """Write a project with five agents, their settings and their tests into FOLDER.
+    """Write a project with five agents, their tests, and files for Docker and Kubernetes into FOLDER.
 
     The folder must be new or empty; a .git or .venv may be in it. `make demo` and `make test` work there.
     """

@@ -18,6 +18,7 @@ from urllib.parse import urlsplit
 
 from participant.runtime.base.part import Part
 from participant.runtime.base.threads import in_thread
+from participant.runtime.outside.health import answer_probe
 from participant.runtime.transports.shared_port import Shares
 from protocol.calls import ELSEWHERE
 from protocol.control.hosts import NOT_HERE, Hosts, hosts_of, keeps, needs_authority
@@ -81,11 +82,22 @@ class HostApi(Part):
             self._wire.share_port(self._serve)
 
     async def _serve(self, connected: socket.socket, *, tls: bool) -> None:
+        if await answer_probe(connected, self._unready):
+            return
         async with self._loading:
             if self._server is None:
                 routes = await in_thread(import_quickly, _ROUTES)
                 self._server = routes.AtHost(self, urlsplit(self._wire.address).hostname)
         await self._server.serve(connected, tls=tls)
+
+    def _unready(self) -> list[str]:
+        """The coordinators are not asked: agents work on through an election."""
+        core = self._core
+        if self._gate.closed or core.machine.leaving or core.machine.suspending or core.lifetime.ended.is_set():
+            return ["it is leaving"]
+        if not core.lifetime.member.is_set():
+            return ["it is no member of the cluster yet"]
+        return [] if self._running else ["its agents wait for a rollback to end"]
 
     @property
     def members(self) -> Sequence[Member]:

@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 
 _TLS: Final = b"\x16"
 _REQUEST: Final = re.compile(rb"[A-Z]{3,7} /v1/")
-_TOO_SHORT: Final = re.compile(rb"[A-Z]{1,7}( (/(v1?)?)?)?")
+PROBE: Final = re.compile(rb"(GET|HEAD) /(healthz|livez)[ ?]")
+_TOO_SHORT: Final = re.compile(rb"[A-Z]{1,7}( (/(v1?|[hl][a-z]{0,6})?)?)?")
 _PAUSE_SECONDS: Final = 0.02
 
 
@@ -79,7 +80,7 @@ class SharedPort:
         try:
             async with asyncio.timeout(HTTP_IDLE_SECONDS / 3):
                 first = await _first_bytes(connected)
-            if first.startswith(_TLS) or _REQUEST.match(first):
+            if first.startswith(_TLS) or _REQUEST.match(first) or PROBE.match(first):
                 await self._requests(connected, tls=first.startswith(_TLS))
             elif first:
                 await asyncio.get_running_loop().connect_accepted_socket(self._peer, connected)

@@ -1,0 +1,19 @@
+# One image for workers, coordinators and the command `cleancut`.
+# Cleancut is not on PyPI. First: pip wheel --no-deps -w wheels /path/to/cleancut
+FROM python:3.11-slim
+
+COPY wheels/ /wheels/
+RUN pip install --no-cache-dir "$(ls /wheels/cleancut-*.whl)[s3]" "psycopg[binary]>=3.2"
+
+# A new volume takes the owner of the folder that it is mounted on.
+RUN useradd --uid 10001 --user-group team && install -d -o team -g team /data /keys /store
+
+WORKDIR /app
+COPY *.py ./
+RUN python -m compileall -q .
+
+USER 10001:10001
+ENV PYTHONUNBUFFERED=1
+EXPOSE 7400 7500 7600
+# No shell in between: SIGTERM must reach the worker.
+CMD ["python", "worker.py"]
