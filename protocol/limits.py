@@ -61,6 +61,10 @@ SLEEPERS_CHECK_NS: Final = 250_000_000
 """A restore checks the packs of sleeping agents for so long, the newest first. A restart must not grow with their state."""
 SLEEPERS_FALLBACK_NS_MAX: Final = 600_000_000_000
 """For damage in sleeping agents all go back by at most so much. Beyond that it is better that only these agents wait."""
+SLEEPERS_FILED_AT: Final = 512
+"""So many sleeping agents have their records in memory. Then these go into a file, which holds the event loop for about 10 ms."""
+SLEEPER_FILES_MAX: Final = 32
+"""More sleeper files of one host are merged. The first message to a new agent looks into each, for about 20 µs."""
 RESTORE_RETRY_NS: Final = 10_000_000_000
 """How long a store that does not answer is asked again before a restore fails; the leader then begins another."""
 PARKED_FRAMES_BYTES_MAX: Final = 4 * MIB

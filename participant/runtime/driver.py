@@ -52,6 +52,7 @@ from participant.machine.machine import ParticipantMachine
 from participant.runtime.alerts import AlertCollector, disk_alerts
 from participant.runtime.base.clock import LoopClock
 from participant.runtime.base.gil import GilSharing
+from participant.runtime.base.scratch import ScratchFile
 from participant.runtime.base.tasks import TaskSet
 from participant.runtime.control.activity import ActivityReporter
 from participant.runtime.control.connection import ControlClient
@@ -403,6 +404,9 @@ class Driver:
             busy=lambda: self.busy,
             guarded=self.guarded,
             idle_after=config.idle_after,
+            new_scratch=partial(
+                ScratchFile, getattr(resources.folder, "path", None), encrypted=getattr(store, "encrypted", False)
+            ),
         )
         self.replies: Replies = Replies(
             core, scheduler=scheduler, sleepers=sleepers, gate=gate, turn_log=turn_log, store=store
@@ -414,6 +418,7 @@ class Driver:
             core,
             program=program,
             scheduler=scheduler,
+            sleepers=sleepers,
             gate=gate,
             output_delivery=output_delivery,
             steps=steps,

@@ -193,8 +193,12 @@ def describe(written: WrittenAgent) -> Generator[None, None, AgentSnapshot]:
 
 def record_of(agent: AgentSnapshot) -> Record:
     """An agent's part as a table holds it."""
-    state_bytes = sum(ref.bytes for ref in agent_refs(agent))
-    return Record(msgspec.msgpack.encode(agent), state_bytes, timed=agent.timers_at is not None)
+    return Record(msgspec.msgpack.encode(agent), state_bytes_of(agent), timed=agent.timers_at is not None)
+
+
+def state_bytes_of(agent: AgentSnapshot) -> int:
+    """Of all its chunks."""
+    return sum(ref.bytes for ref in agent_refs(agent))
 
 
 def _refs(chunks: Sequence[Chunk]) -> Generator[None, None, tuple[ChunkRef, ...]]:

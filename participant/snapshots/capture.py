@@ -26,14 +26,16 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 import msgspec
 
 from participant.snapshots.agents import IDLE, describe, freeze_agent, record_of, write_agent
+from participant.snapshots.filed import Filed, FrozenFiles
 from participant.snapshots.lists import array_chunks, block_chunks, joined_chunks
 from participant.snapshots.objects import Objects, still_holds, write_objects
-from participant.snapshots.packing import PRODUCTION, Chunk, ChunkWriter, EncodingLimits, Pack
+from participant.snapshots.packing import PRODUCTION, Chunk, ChunkWriter, EncodingLimits, Pack, at_once
 from participant.snapshots.table import ALONE_BYTES, GONE, Record, Table
 from protocol.channels.items import message_count
 from protocol.epochs.documents import agent_refs
-from protocol.epochs.layers import TOKENS, Head, decode_record, names_digest, placed_by_name
+from protocol.epochs.layers import NO_AGENTS, SLEEPERS, TOKENS, Head, decode_record, names_digest, placed_by_name
 from protocol.epochs.manifest import LAYERED, IncomingCut, LocalSnapshot
+from protocol.epochs.sleeper_files import find, tombstone
 from protocol.errors import LocalProtocolError
 
 if TYPE_CHECKING:
@@ -42,6 +44,7 @@ if TYPE_CHECKING:
     from participant.agents.host import AgentHost
     from participant.machine.events import RecordedChannel
     from participant.snapshots.agents import FrozenAgent, WrittenAgent
+    from participant.snapshots.file_writer import LocalFile, NewScratch
     from participant.state.fields import CutClock
     from protocol.epochs.manifest import AgentSnapshot, ChunkRef, OutgoingCut
 
@@ -57,6 +60,7 @@ class _Base(NamedTuple):
     table: Table = Table()
     tokens: dict[bytes, tuple[Chunk, ...]] = {}  # noqa: RUF012 - never changed
     unrouted: tuple[Chunk, ...] = ()
+    files: FrozenFiles = FrozenFiles()
     head: Head | None = None
     name: str = ""
     """Digest of the object with that head."""
@@ -65,6 +69,7 @@ class _Base(NamedTuple):
         """The packs of what belongs to no agent."""
         channels = self.head.snapshot.incoming if self.head is not None else ()
         recorded = {ref.pack for channel in channels for ref in channel.chunks}
+        recorded |= self.files.packs()
         return recorded | {chunk.ref().pack for chunks in (self.unrouted, *self.tokens.values()) for chunk in chunks}
 
     def shares(self, packs: set[str]) -> bool:
@@ -96,6 +101,8 @@ class Capturer:
         """Agents that cuts look at, until the cut with this number or a later one is committed."""
         self._given: dict[str, Record] = {}
         """Records for those of them that have no host."""
+        self.filed = Filed()
+        """Agents that are in all later epochs through sleeper files."""
         self._origin = 0
         """Driver time from which timers count. The first cut sets it. It stays, so that their chunks do."""
         self._has_cut = False
@@ -137,6 +144,7 @@ class Capturer:
         self.clock.touched.clear()
         frozen = self._frozen[epoch] = Frozen(self, epoch, (self._since, generation), self._base, now)
         frozen.unrouted = tuple(unrouted)
+        frozen.files = self.filed.freeze()
         frozen.input_position = input_position
         frozen.input_tokens = tuple(input_tokens)
         for agent in self._dirty:
@@ -182,6 +190,7 @@ class Capturer:
                 if written is not None and written.host is self._hosts.get(agent):
                     self._saved[agent] = written
             self._base, self._since = frozen.result, frozen.generation
+            self._base.files.committed()
             self._dirty = {agent: cut for agent, cut in self._dirty.items() if cut > self._since}
             self._given = {agent: record for agent, record in self._given.items() if agent in self._dirty}
             for host in frozen.with_history:
@@ -226,12 +235,19 @@ class Capturer:
         """Of all records of the last committed epoch."""
         return self._base.table.size
 
+    def file_packs(self) -> set[str]:
+        """The packs with the sleeper files of the last committed epoch."""
+        return self._base.files.packs()
+
     def pack_users(self) -> Generator[None, None, dict[str, list[str]]]:
-        """The packs of the last committed epoch, each with the agents that need it. Yields after each small step."""
+        """The packs of the last committed epoch, each with the agents in its layers that need it. Yields after each small step."""
         base = self._base
         users: dict[str, list[str]] = {pack: [] for pack in base.shared_packs()}
+        for view in base.files.views:
+            users.update((pack, []) for pack in view.file.packs())
+            yield
         for agent, record in (yield from base.table.flat()).records.items():
-            if agent != TOKENS:
+            if agent not in NO_AGENTS:
                 for pack in {ref.pack for ref in agent_refs(decode_record(agent, record.data, "memory"))}:
                     users.setdefault(pack, []).append(agent)
             yield
@@ -274,10 +290,17 @@ class Capturer:
 
     def remove(self, agent: str) -> None:
         """Leave an agent out of all later epochs."""
-        self._give(agent, GONE)
+        self._give(agent, record_of(tombstone(agent)) if self.filed.hide(agent) else GONE)
+
+    def file(self, records: Sequence[AgentSnapshot], new_scratch: NewScratch) -> LocalFile:
+        """Move the records of agents without a host, and tombstones, from memory into a new sleeper file."""
+        file = self.filed.add(records, new_scratch, self.limits.page_bytes)
+        for record in records:
+            self._give(record.id, GONE)
+        return file
 
     def record(self, agent: str) -> AgentSnapshot | None:
-        """The part of an agent without a host; None: there is no such agent."""
+        """The part of an agent without a host, unless it is filed; None: there is no such agent."""
         data = (self._given[agent] if agent in self._given else self._base.table.get(agent)).data
         return decode_record(agent, data, "memory") if data else None
 
@@ -320,6 +343,7 @@ class Frozen:
         """Position in the participant's input log at the cut."""
         self.input_tokens: tuple[bytes, ...] = ()
         self.unrouted: tuple[bytes, ...] = ()
+        self.files = FrozenFiles()
         self._capturer = capturer
         self._now = now
         self._hosts: dict[str, AgentHost] = {}
@@ -372,9 +396,10 @@ class Frozen:
         old = _Base() if base.shares(self._capturer.damaged_packs) else base
         unrouted = yield from self._steps(array_chunks(self.unrouted, len(self.unrouted), old.unrouted, writer))
         tokens = yield from self._steps(block_chunks(self.input_tokens, bytes, old.tokens, writer))
-        self.result = _Base(base.table, tokens, unrouted)
         self.encoded = True
         self._capturer.clock.close(self.generation)
+        self.files = yield from self._steps(self.files.store(writer, self._capturer.damaged_packs))
+        self.result = _Base(base.table, tokens, unrouted, self.files)
         yield from self._packs()
 
     def channel_slices(self, channels: Sequence[RecordedChannel]) -> Generator[Pack | None, None, None]:
@@ -396,6 +421,7 @@ class Frozen:
             yield None
         tokens = self.token_refs()
         self.change(TOKENS, Record(msgspec.msgpack.encode(tokens)) if tokens else GONE)
+        self.change(SLEEPERS, self.files.record())
         table = yield from self._base.table.changed(self._changes, self.epoch, doubted=self._capturer.doubted)
         self.result = self.result._replace(table=table)
         self.state_bytes = table.state_bytes
@@ -471,13 +497,13 @@ class Frozen:
         return objects
 
     def agent_snapshots(self) -> tuple[AgentSnapshot, ...]:
-        """The agents' part, sorted by id. Call this after `channel_slices` has finished."""
+        """The agents that are not filed, sorted by id. Call this after `channel_slices` has finished."""
         return at_once(self._described())
 
     def list_records(self, out: list[bytes]) -> Generator[None, None, None]:
         """As `agent_snapshots`, encoded and in any order. Yields after each small step."""
         records = (yield from self.result.table.flat()).records
-        out += [record.data for agent, record in records.items() if agent != TOKENS]
+        out += [record.data for agent, record in records.items() if agent not in NO_AGENTS]
 
     def token_refs(self) -> tuple[ChunkRef, ...]:
         """See `LocalSnapshot.input_tokens`."""
@@ -494,10 +520,9 @@ class Frozen:
         before, damaged = self._before.get(host.id), self._capturer.damaged_packs
         if damaged and self._base.table.get(host.id).names(damaged):
             before = None
-        if (before is None or before.frozen.stored) and (data := self._base.table.get(host.id).data):
+        if (before is None or before.frozen.stored) and (record := self._record_in_base(host.id)):
             # Only its record tells which chunks there are.
-            refs = agent_refs(decode_record(host.id, data, "memory"))
-            self._writer.know(ref for ref in refs if ref.pack not in damaged)
+            self._writer.know(ref for ref in agent_refs(record) if ref.pack not in damaged)
         cuts = self.since, self.generation
         written = yield from write_agent(host, self._busy.get(host.id, IDLE), before, cuts, self._writer)
         self._capturer.release(host, self.generation)
@@ -506,11 +531,17 @@ class Frozen:
             if any(cell.shape == "keyed" for cell in host.state.cells.values()):
                 self.with_history.append(host)
 
+    def _record_in_base(self, agent: str) -> AgentSnapshot | None:
+        if data := self._base.table.get(agent).data:
+            return decode_record(agent, data, "memory")
+        entry = find(self._base.files.views, agent) if agent in self._capturer.filed.lifted else None
+        return None if entry is None else entry.record()
+
     def _described(self) -> Generator[None, None, tuple[AgentSnapshot, ...]]:
         assert self.finished, "every chunk's pack must be known"
         records = (yield from self.result.table.flat()).records
         agents: list[AgentSnapshot] = []
-        for agent in sorted(records.keys() - {TOKENS}):
+        for agent in sorted(records.keys() - NO_AGENTS):
             agents.append(decode_record(agent, records[agent].data, "memory"))
             if len(agents) % AGENTS_PER_STEP == 0:
                 yield
@@ -532,12 +563,3 @@ class Frozen:
             pack = self._writer.ready.pop(0)
             self.new_bytes += pack.size
             yield pack
-
-
-def at_once(steps: Generator[None, None, _T]) -> _T:
-    """Run small steps without a pause, and return their result."""
-    while True:
-        try:
-            next(steps)
-        except StopIteration as end:
-            return end.value  # type: ignore[no-any-return]  # what the generator returns

@@ -73,8 +73,8 @@ def write_objects(head: Head, table: Table) -> Generator[None, None, Objects]:
     stored = 0 if not table.layers or table.layers[-1].name else len("".join(table.layers[-1].records).encode())
     if table.size + stored + table.agents * _ENTRY_BYTES > SNAPSHOT_OBJECT_BYTES_MAX:
         raise LimitExceeded(
-            f"the records of {table.agents} agents take {table.size} bytes, and could not be restored; "
-            "epochs go on when agents are forgotten. Spread so many over more hosts"
+            f"the records of {table.agents} agents that are awake take {table.size} bytes, and could not be restored; "
+            "epochs go on when agents are forgotten. Let them sleep sooner (idle_after), or spread them over more hosts"
         )
     new: dict[str, bytes] = {}
 

@@ -8,17 +8,18 @@ large state still needs few packs and few fsyncs.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from protocol.epochs.digests import digest, pack_key
 from protocol.epochs.manifest import ChunkRef
 from protocol.epochs.packs import PackBuilder
 from protocol.ids import Digest
-from protocol.limits import KIB, MIB, PACK_TARGET_BYTES, SEGMENT_TARGET_BYTES
+from protocol.limits import KIB, MIB, PACK_TARGET_BYTES, SEGMENT_TARGET_BYTES, SLEEPERS_FILED_AT
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Generator, Iterable, Mapping
 
+_T = TypeVar("_T")
 
 PACK_BYTES_MIN: Final = 2 * MIB
 """Only the last pack may be smaller than this."""
@@ -43,6 +44,9 @@ class EncodingLimits:
     pack_bytes: int = PACK_TARGET_BYTES
     """A pack is finished at about this size, even if `PACK_SHARE` would allow more."""
     pack_chunks: int = PACK_CHUNKS_MAX
+    filed_at: int = SLEEPERS_FILED_AT
+    page_bytes: int = 32 * KIB
+    """Records in one page of a sleeper file. To wake an agent, its page is unfolded."""
     salt: bytes = b""
     """Goes into each pack of an encrypted store. A pack's name is its digest, and would confirm a guess of a small value."""
 
@@ -105,13 +109,13 @@ class ChunkWriter:
         self.written_bytes = 0
         """Uncompressed bytes of all new chunks."""
 
-    def put(self, data: bytes, known: Mapping[Digest, Chunk]) -> Chunk:
+    def put(self, data: bytes, known: Mapping[Digest, Chunk], *, compress: bool = True) -> Chunk:
         """Return a chunk with these bytes. It is written now, unless it is `known` or this epoch has written it before."""
         name = digest(data)
         chunk = known.get(name) or self._new.get(name)
         if chunk is not None:
             return chunk
-        self._builder.add(data, name, readable=self.as_json)
+        self._builder.add(data, name, readable=self.as_json or not compress)
         chunk = self._new[name] = Chunk(name, len(data))
         self._waiting.append(chunk)
         self.written_bytes += len(data)
@@ -144,3 +148,12 @@ class ChunkWriter:
         self.ready.append(Pack(pack_key(name), name, parts, self._builder.size_bytes))
         self._waiting = []
         self._builder = PackBuilder(self._epoch, self.limits.salt)
+
+
+def at_once(steps: Generator[None, None, _T]) -> _T:
+    """Run small steps without a pause, and return their result."""
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            return end.value  # type: ignore[no-any-return]  # what the generator returns

@@ -52,13 +52,19 @@ def with_ledgers(record: AgentSnapshot, ledgers: Iterable[str]) -> AgentSnapshot
     return replace(record, ledgers=tuple(sorted(added(dict.fromkeys(record.ledgers), ledgers))))
 
 
+def bounded_ledgers(record: AgentSnapshot) -> AgentSnapshot:
+    """The record with no more ledgers than an agent carries."""
+    return with_ledgers(replace(record, ledgers=()), record.ledgers) if record.ledgers else record
+
+
 def samples(records: Iterable[AgentSnapshot]) -> list[AgentSnapshot]:
     """One record of each kind, state version and set of fields. Code that fits none of its like is found by loading these."""
-    by_form = {
-        (each.id.partition("/")[0], each.state_version, *[field.name for field in each.fields]): each
-        for each in records
-    }
-    return list(by_form.values())
+    return list({form_of(each): each for each in records}.values())
+
+
+def form_of(record: AgentSnapshot) -> tuple[object, ...]:
+    """See `samples`."""
+    return record.id.partition("/")[0], record.state_version, *[field.name for field in record.fields]
 
 
 def waking(host: AgentHost, record: AgentSnapshot) -> AgentHost:

@@ -123,6 +123,8 @@ def chunk_refs(snapshot: LocalSnapshot) -> Iterator[ChunkRef]:
         yield from agent_refs(agent)
     yield from snapshot.unrouted
     yield from snapshot.input_tokens or ()
+    for file in snapshot.sleepers.files if snapshot.sleepers else ():
+        yield from file.chunks
     for incoming in snapshot.incoming:
         yield from incoming.chunks
 

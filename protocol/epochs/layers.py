@@ -11,7 +11,7 @@ is its `AgentSnapshot` in msgpack, from its record in the layers below:
 * bytes are the whole record. No bytes: the agent is gone;
 * an array is a *patch*. Its parts joined are the record: new bytes, or ``[start, end]`` of the record so far.
 
-The record under `TOKENS` holds `LocalSnapshot.input_tokens`.
+The record under `TOKENS` holds `LocalSnapshot.input_tokens`, and that under `SLEEPERS` holds `LocalSnapshot.sleepers`.
 """
 
 from __future__ import annotations
@@ -25,7 +25,16 @@ from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
 import msgspec
 
 from protocol.epochs.digests import digest
-from protocol.epochs.manifest import LAYERED, AgentSnapshot, ChunkRef, Count, DigestText, LocalSnapshot, MaybeDigest
+from protocol.epochs.manifest import (
+    LAYERED,
+    AgentSnapshot,
+    ChunkRef,
+    Count,
+    DigestText,
+    FiledSleepers,
+    LocalSnapshot,
+    MaybeDigest,
+)
 from protocol.errors import ObjectCorrupt, UnsupportedVersion, printable
 from protocol.limits import KIB, SNAPSHOT_OBJECT_BYTES_MAX
 
@@ -43,6 +52,8 @@ _T = TypeVar("_T")
 
 MAGIC: Final = b"CLSN"
 TOKENS: Final = ""
+SLEEPERS: Final = "/"
+NO_AGENTS: Final = frozenset((TOKENS, SLEEPERS))
 LAYERS_MAX: Final = 96
 """Objects of one local snapshot. A writer merges them long before."""
 
@@ -63,7 +74,7 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
     """All that a leader reads of a local snapshot."""
 
     snapshot: LocalSnapshot
-    """Without agents and input tokens."""
+    """Without agents, sleeper files and input tokens."""
     placed: DigestText
     """`names_digest` of its agents that are placed by name."""
     below: MaybeDigest = ""
@@ -74,6 +85,7 @@ _head: Final = msgspec.msgpack.Decoder(Head)
 _page: Final = msgspec.msgpack.Decoder(dict[str, tuple[Step, ...]])
 _record: Final = msgspec.msgpack.Decoder(AgentSnapshot)
 _tokens: Final = msgspec.msgpack.Decoder(tuple[ChunkRef, ...])
+_sleepers: Final = msgspec.msgpack.Decoder(FiledSleepers)
 
 
 def names_digest(agents: Iterable[str]) -> str:
@@ -84,7 +96,7 @@ def names_digest(agents: Iterable[str]) -> str:
 def placed_by_name(snapshot: LocalSnapshot, agents: Iterable[str]) -> tuple[str, ...]:
     """Those of a snapshot's agents that ledger and manifest list."""
     shards = snapshot.shards or ()
-    return tuple(agent for agent in agents if agent != TOKENS and agent not in shards)
+    return tuple(agent for agent in agents if agent not in NO_AGENTS and agent not in shards)
 
 
 # --- writing ----------------------------------------------------------------------------------------------------------
@@ -98,7 +110,7 @@ def encode_object(head: Head, frames: Iterable[bytes] = ()) -> bytes:
 def encode_alone(snapshot: LocalSnapshot) -> bytes:
     """A whole local snapshot as one object."""
     records = whole_records(snapshot)
-    bare = msgspec.structs.replace(snapshot, agents=(), input_tokens=msgspec.UNSET)
+    bare = msgspec.structs.replace(snapshot, agents=(), input_tokens=msgspec.UNSET, sleepers=msgspec.UNSET)
     frames = layer_frames((agent, (record,)) for agent, record in records.items())
     return encode_object(Head(bare, names_digest(placed_by_name(snapshot, records))), frames)
 
@@ -106,7 +118,8 @@ def encode_alone(snapshot: LocalSnapshot) -> bytes:
 def whole_records(snapshot: LocalSnapshot) -> dict[str, bytes]:
     """The records of a whole local snapshot."""
     records = {agent.id: msgspec.msgpack.encode(agent) for agent in snapshot.agents}
-    return records | {TOKENS: msgspec.msgpack.encode(snapshot.input_tokens)} if snapshot.input_tokens else records
+    others = {TOKENS: snapshot.input_tokens, SLEEPERS: snapshot.sleepers}
+    return records | {key: msgspec.msgpack.encode(value) for key, value in others.items() if value}
 
 
 def layer_frames(entries: Iterable[tuple[str, tuple[Step, ...]]]) -> Iterator[bytes]:
@@ -202,6 +215,11 @@ def decode_record(agent: str, record: bytes, name: str) -> AgentSnapshot:
 def decode_token_refs(record: bytes, name: str) -> tuple[ChunkRef, ...]:
     """The record under `TOKENS`."""
     return _decoded(_tokens.decode, record, name)
+
+
+def decode_sleepers(record: bytes, name: str) -> FiledSleepers:
+    """The record under `SLEEPERS`."""
+    return _decoded(_sleepers.decode, record, name)
 
 
 def _patched(old: bytes, patch: Patch, size_max: int, name: str) -> bytes:

@@ -129,6 +129,32 @@ class AgentSnapshot(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_de
     """Digest of the messages that have led to its state (`participant.agents.trail.past_after`); 0: its handlers make no steps."""
 
 
+class SleeperFileRef(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A file with the records of sleeping agents (`protocol.epochs.sleeper_files`), and how to read them."""
+
+    chunks: tuple[ChunkRef, ...] = ()
+    """Chunks that joined are the file."""
+    directory: Count
+    """Where its last frame begins."""
+    shards: Shards
+    """Only the records of these shards count."""
+    shift: int = 0
+    """Nanoseconds to add to each `AgentSnapshot.timers_at`."""
+    known: tuple[LedgerName, ...] = ()
+    """Names to take out of each `AgentSnapshot.ledgers`."""
+    ledgers: dict[LedgerName, Shards] = {}
+    """Names to put there after that, for the agents of these shards."""
+
+
+class FiledSleepers(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The sleeper files of a local snapshot."""
+
+    files: tuple[SleeperFileRef, ...]
+    """The oldest first."""
+    purge_at: Count = 0
+    """After this epoch all become one, so that the names of agents that are gone leave the store; 0: there are none."""
+
+
 class OutgoingCut(msgspec.Struct, frozen=True, kw_only=True):
     """One outgoing channel at the cut."""
 
@@ -197,7 +223,9 @@ class LocalSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     """The effect ledger of this participant (`participant.effects.reach`). It has the steps that the agents did here, also those after
     the cut. Unset: it is not known which ledger it was."""
     shards: Shards | msgspec.UnsetType = msgspec.UNSET
-    """The shards that the participant had. Their agents are among `agents`."""
+    """The shards that the participant had. Their agents are among `agents`, or in `sleepers`."""
+    sleepers: FiledSleepers | msgspec.UnsetType = msgspec.UNSET
+    """Further agents, which sleep. A reader that wants all of them in `agents` uses `sleeper_files.with_sleepers`."""
     shard_notes: dict[LedgerName, Shards] | msgspec.UnsetType = msgspec.UNSET
     """What agents must know that begin in these shards (`participant.agents.shard_notes`)."""
     build: Text = ""

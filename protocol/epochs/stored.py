@@ -14,6 +14,8 @@ from msgspec.structs import replace
 from protocol.epochs import documents, layers
 from protocol.epochs.digests import manifest_key, snapshot_key
 from protocol.epochs.outlines import decode_rows
+from protocol.epochs.packs import ChunkReader
+from protocol.epochs.sleeper_files import with_sleepers
 from protocol.errors import ObjectCorrupt, printable
 from protocol.limits import MANIFEST_BYTES_MAX, SNAPSHOT_OBJECT_BYTES_MAX
 from protocol.ports import side_by_side
@@ -81,9 +83,10 @@ def filled_in(outline: Manifest, snapshots: Mapping[str, LocalSnapshot]) -> Mani
     return replace(outline, members=tuple(rows), channels=channels, packs=packs, merkle_root=root, parts=msgspec.UNSET)
 
 
-def read_snapshot(store: ObjectStore, named: str) -> LocalSnapshot:
-    """The local snapshot with this digest, with all its agents."""
-    return snapshot_of(list(read_objects(store, named)))
+def read_snapshot(store: ObjectStore, named: str, *, sleepers: bool = True) -> LocalSnapshot:
+    """The local snapshot with this digest, with all its agents. Without `sleepers`, those in sleeper files stay there."""
+    found = snapshot_of(list(read_objects(store, named)))
+    return with_sleepers(found, ChunkReader(store)) if sleepers else found
 
 
 def read_objects(store: ObjectStore, named: str, first: SnapshotObject | None = None) -> Iterator[SnapshotObject]:
@@ -120,18 +123,19 @@ def records_of(objects: Sequence[SnapshotObject]) -> dict[str, bytes]:
 
 
 def snapshot_of(objects: Sequence[SnapshotObject]) -> LocalSnapshot:
-    """The local snapshot in all its objects."""
+    """The local snapshot in all its objects. Its sleeper files are not read."""
     key, data, head = objects[0]
     if not data.startswith(layers.MAGIC):
         return head.snapshot
     records = records_of(objects)
     if layers.names_digest(layers.placed_by_name(head.snapshot, records)) != head.placed:
         raise ObjectCorrupt("get", key, "its layers do not hold the agents that its head stands for")
-    tokens = records.pop(layers.TOKENS, b"")
+    tokens, sleepers = records.pop(layers.TOKENS, b""), records.pop(layers.SLEEPERS, b"")
     snapshot = replace(
         head.snapshot,
         agents=tuple(layers.decode_record(agent, records[agent], key) for agent in sorted(records)),
         input_tokens=layers.decode_token_refs(tokens, key) if tokens else msgspec.UNSET,
+        sleepers=layers.decode_sleepers(sleepers, key) if sleepers else msgspec.UNSET,
     )
     return documents.checked_snapshot(snapshot, key)
 
@@ -150,15 +154,18 @@ class StoredEpoch:
     Args:
         store: Where the epoch is.
         manifest: Its manifest, or the outline.
+        sleepers: See `read_snapshot`.
     """
 
-    def __init__(self, store: ObjectStore, manifest: Manifest) -> None:
+    def __init__(self, store: ObjectStore, manifest: Manifest, *, sleepers: bool = True) -> None:
+        self._sleepers = sleepers
         self._store = store
         self.outline = with_members(store, manifest)
         self.rows = {row.participant: row for row in self.outline.members}
         """They may lack their agents: see `placement`."""
         self._heads: dict[str, SnapshotObject] = {}
         self._objects: dict[str, list[SnapshotObject]] = {}
+        self._bare: dict[str, LocalSnapshot] = {}
         self._snapshots: dict[str, LocalSnapshot] = {}
 
     @cached_property
@@ -178,9 +185,16 @@ class StoredEpoch:
     def snapshot(self, participant: str) -> LocalSnapshot:
         """The local snapshot that a row names."""
         if participant not in self._snapshots:
-            found = snapshot_of(self._read(participant))
-            self._snapshots[participant] = found if self.rows[participant].left else at_cut(found, self.outline)
+            found = self.without_sleepers(participant)
+            self._snapshots[participant] = with_sleepers(found, ChunkReader(self._store)) if self._sleepers else found
         return self._snapshots[participant]
+
+    def without_sleepers(self, participant: str) -> LocalSnapshot:
+        """As `snapshot`. The agents in its sleeper files stay there."""
+        if participant not in self._bare:
+            found = snapshot_of(self._read(participant))
+            self._bare[participant] = found if self.rows[participant].left else at_cut(found, self.outline)
+        return self._bare[participant]
 
     def placement(self, participant: str, likely: Sequence[str] = ()) -> ManifestMember:
         """A row with its agents. No record is decoded for that, and if they are the `likely` ones, only the head is read."""

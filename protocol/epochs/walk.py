@@ -6,19 +6,32 @@ is incomplete: nothing may be deleted because of it. Errors are those of `protoc
 
 from __future__ import annotations
 
+from heapq import merge
+from itertools import takewhile
 from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
 from protocol.epochs.digests import manifest_key, pack_key, snapshot_key
 from protocol.epochs.documents import agent_refs, chunk_refs
-from protocol.epochs.layers import MAGIC, TOKENS, apply_layer, decode_record, decode_token_refs
+from protocol.epochs.layers import (
+    MAGIC,
+    SLEEPERS,
+    TOKENS,
+    apply_layer,
+    decode_record,
+    decode_sleepers,
+    decode_token_refs,
+)
+from protocol.epochs.packs import ChunkReader
+from protocol.epochs.sleeper_files import entries, find, stored_view
 from protocol.epochs.stored import read_objects, read_outline, with_members
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
-    from protocol.epochs.manifest import ChunkRef
+    from protocol.epochs.manifest import AgentSnapshot, ChunkRef, SleeperFileRef
+    from protocol.epochs.sleeper_files import Entry
     from protocol.epochs.stored import SnapshotObject
     from protocol.ports import ObjectStore
 
@@ -44,9 +57,10 @@ class _Unfolded:
         self._records: dict[str, bytes] = {}
         self._layers: list[tuple[str, dict[str, bytes]]] = []
         """From the bottom: key, and the records that the layer has replaced."""
+        self._files: tuple[SleeperFileRef, ...] = ()
 
     def move_to(self, objects: Sequence[SnapshotObject]) -> dict[str, bytes]:
-        """Become another snapshot. Returns its records that differ from the last one's."""
+        """Become another snapshot. Returns its records that differ from the last one's; empty ones for those that it lacks."""
         layers = objects[::-1] if objects[0].data.startswith(MAGIC) else ()
         keys, records = {each.key for each in layers}, self._records
         before: dict[str, bytes] = {}
@@ -60,13 +74,46 @@ class _Unfolded:
             apply_layer(records, each.data, each.key, undo)
             self._layers.append((each.key, undo))
             before.update({agent: old for agent, old in undo.items() if agent not in before})
-        return {agent: records[agent] for agent, old in before.items() if records.get(agent, old) != old}
+        return {agent: new for agent, old in before.items() if (new := records.get(agent, b"")) != old}
+
+    def files(self, key: str) -> tuple[SleeperFileRef, ...]:
+        """Its sleeper files."""
+        return decode_sleepers(self._records[SLEEPERS], key).files if SLEEPERS in self._records else ()
+
+    def filed(
+        self, files: tuple[SleeperFileRef, ...], uncovered: list[str], reader: ChunkReader
+    ) -> Iterator[AgentSnapshot]:
+        """The records in its sleeper files that count, without most of those that counted in the last snapshot.
+
+        Args:
+            files: Its sleeper files.
+            uncovered: Agents that only the last one had in its layers.
+            reader: Reads the files.
+        """
+        old, self._files = self._files, files
+        pairs = zip(old, files, strict=False)
+        same = len([*takewhile(lambda pair: len({(ref.chunks, ref.shards) for ref in pair}) == 1, pairs)])
+        if not files or (same == len(old) == len(files) and not uncovered):
+            return
+        views = tuple(stored_view(reader, ref) for ref in files)
+        found: Iterable[Entry | None] = entries(views)
+        if same:
+            others = entries((*views[same:], *(stored_view(reader, ref) for ref in old[same:])), records=False)
+            found = (find(views, agent) for agent in merge(sorted(uncovered), (each.agent for each in others)))
+        for each in found:
+            if each is not None and each.due is not False and each.agent not in self._records:
+                yield each.record()
 
 
 class Seen:
-    """What earlier walks have yielded."""
+    """What earlier walks have yielded.
 
-    def __init__(self) -> None:
+    Args:
+        on_file: Gets each sleeper file of each snapshot. The walks then leave out the agents in these files.
+    """
+
+    def __init__(self, on_file: Callable[[SleeperFileRef], None] | None = None) -> None:
+        self.on_file = on_file
         self.snapshots: set[str] = set()
         self.last: dict[str, _Unfolded] = {}
         """By participant."""
@@ -116,9 +163,20 @@ def walk_snapshot(
         yield from chunks(part.id, agent_refs(part))
     # It is taken out meanwhile, so that nothing counts as yielded if this walk does not end.
     unfolded = seen.last.pop(head.snapshot.participant, None) or _Unfolded()
-    for agent, record in unfolded.move_to(objects).items():
-        refs = decode_token_refs(record, key) if agent == TOKENS else agent_refs(decode_record(agent, record, key))
-        yield from chunks(agent, refs)
+    changed = unfolded.move_to(objects)
+    for agent, record in changed.items():
+        if record and agent != SLEEPERS:
+            refs = decode_token_refs(record, key) if agent == TOKENS else agent_refs(decode_record(agent, record, key))
+            yield from chunks(agent, refs)
     yield from chunks("", chunk_refs(msgspec.structs.replace(head.snapshot, agents=())))
+    files = unfolded.files(key)
+    for file in files if SLEEPERS in changed else ():
+        yield from chunks("", file.chunks)
+        if seen.on_file is not None:
+            seen.on_file(file)
+    if seen.on_file is None:
+        uncovered = [agent for agent, record in changed.items() if not record]
+        for part in unfolded.filed(files, uncovered, ChunkReader(store)):
+            yield from chunks(part.id, agent_refs(part))
     seen.snapshots.add(named)
     seen.last[head.snapshot.participant] = unfolded

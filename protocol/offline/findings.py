@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final, Literal, TypeAlias, TypeVar
 
 import msgspec
 
-from protocol.epochs.digests import SNAPSHOTS_PREFIX
+from protocol.epochs.digests import PACKS_PREFIX, SNAPSHOTS_PREFIX
 from protocol.errors import ObjectCorrupt, ObjectMissing, StoreError, UnsupportedVersion
 
 if TYPE_CHECKING:
@@ -118,7 +118,8 @@ class Findings:
                 return read()
             except StoreError as error:
                 # A local snapshot has several objects, and a manifest may have a member table.
-                key = error.key if error.key.startswith(SNAPSHOTS_PREFIX) else key
+                of_sleepers = key.startswith(SNAPSHOTS_PREFIX) and error.key.startswith(PACKS_PREFIX)
+                key = error.key if of_sleepers or error.key.startswith(SNAPSHOTS_PREFIX) else key
                 raise
         except ObjectMissing as error:
             kind, detail = "missing", error.reason

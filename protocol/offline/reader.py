@@ -39,6 +39,7 @@ from protocol.epochs.digests import snapshot_key
 from protocol.epochs.journal import TRAIL, FinishedStep, OpenQuestion
 from protocol.epochs.manifest import AgentSnapshot, ChunkRef, FieldRef, LocalSnapshot, Manifest
 from protocol.epochs.packs import ChunkReader
+from protocol.epochs.sleeper_files import record_in
 from protocol.epochs.stored import StoredEpoch, read_outline
 from protocol.epochs.suspension import kept_with
 from protocol.errors import ObjectCorrupt, StoreError, UnknownAgent
@@ -104,6 +105,7 @@ class EpochReader:
         self._snapshots: dict[str, LocalSnapshot] = {}
         self._digests = {member.participant: member.snapshot for member in manifest.members}
         self._hosts: dict[str, str] = {}
+        self._alone: dict[str, tuple[str, AgentSnapshot]] = {}
         self._unlisted = dict.fromkeys(self._digests)
         """Members whose agents are not in `_hosts` yet."""
         self._suspended = {member.participant: member for member in manifest.members if member.left}
@@ -127,6 +129,8 @@ class EpochReader:
 
     def host_of(self, agent: str) -> str:
         """The participant that hosted an agent. Raises `UnknownAgent`."""
+        if alone := self._read_alone(agent):
+            return alone[0]
         failure: StoreError | None = None
         for participant in list(self._unlisted):
             if agent in self._hosts:
@@ -138,6 +142,17 @@ class EpochReader:
         if agent not in self._hosts:
             raise failure or UnknownAgent(f"epoch {self._manifest.epoch} holds no agent {ascii(agent)[:150]}")
         return self._hosts[agent]
+
+    def _read_alone(self, agent: str) -> tuple[str, AgentSnapshot] | None:
+        """The host and the part of an agent on demand, if that saves reading all sleepers of that host."""
+        if agent not in self._alone:
+            host = next((name for name in self._unlisted if agent in (self._stored.rows[name].shards or ())), None)
+            if host is None or host in self._snapshots or not (part := self._stored.without_sleepers(host)).sleepers:
+                return None
+            if (record := record_in(part, agent, self._chunks)) is None:
+                raise UnknownAgent(f"epoch {self._manifest.epoch} holds no agent {ascii(agent)[:150]}")
+            self._alone = {agent: (host, record)}
+        return self._alone[agent]
 
     def _list(self, participant: str) -> None:
         row = self._stored.placement(participant)
@@ -164,6 +179,8 @@ class EpochReader:
 
     def agent_snapshot(self, agent: str) -> AgentSnapshot:
         """An agent's part of its host's local snapshot: references, not yet values."""
+        if alone := self._read_alone(agent):
+            return alone[1]
         host = self.host_of(agent)
         agents = self.snapshot(host).agents
         place = bisect_left(agents, agent, key=lambda each: each.id)
@@ -200,7 +217,7 @@ class EpochReader:
         return [(max(0, left - age), message) for left, message in found]
 
     def _timers_age(self, agent: str) -> int:
-        return self.snapshot(self.host_of(agent)).timers_age(self.agent_snapshot(agent))
+        return self._stored.without_sleepers(self.host_of(agent)).timers_age(self.agent_snapshot(agent))
 
     def outputs(self, agent: str) -> list[Output]:
         """Outputs of the agent that had not left at the cut, in order of emission."""

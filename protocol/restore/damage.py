@@ -58,10 +58,19 @@ def way_back(failure: str) -> int | None:
 
 
 def find_damage(
-    store: ObjectStore, agents: Collection[AgentSnapshot], snapshots: Iterable[str], has_time: Callable[[], bool]
+    store: ObjectStore,
+    agents: Collection[AgentSnapshot],
+    snapshots: Iterable[str],
+    has_time: Callable[[], bool],
+    *,
+    filed: Iterable[AgentSnapshot] = (),
+    filed_packs: Iterable[str] = (),
 ) -> Damage:
-    """Check the packs of agents against their digests. Those that these local snapshots have got last come first."""
-    unread = dict.fromkeys(ref.pack for agent in agents for ref in agent_refs(agent))
+    """Check the packs of agents against their digests. Those that these local snapshots have got last come first.
+
+    `filed` are further agents, with packs among `filed_packs`. They are looked at only if a pack is damaged.
+    """
+    unread = dict.fromkeys(chain((ref.pack for agent in agents for ref in agent_refs(agent)), filed_packs))
     count, suspects = len(unread), set[str]()
     newest = chain.from_iterable(zip_longest(*(_packs_in(store, each) for each in snapshots if count > _PACKS_MIN)))
     group: list[str] = []
@@ -76,7 +85,7 @@ def find_damage(
         group.clear()
         if not unread or (count - len(unread) >= _PACKS_MIN and not has_time()):
             break
-    return Damage(_hit(store, agents, suspects) if suspects else {}, len(unread))
+    return Damage(_hit(store, chain(agents, filed), suspects) if suspects else {}, len(unread))
 
 
 def epoch_without(store: ObjectStore, damage: Damage, epoch: int | None, ancestry: Ancestry | None = None) -> int:
@@ -143,7 +152,7 @@ def _is_whole(store: ObjectStore, pack: str) -> bool:
     return whole
 
 
-def _hit(store: ObjectStore, agents: Collection[AgentSnapshot], suspects: set[str]) -> dict[str, str]:
+def _hit(store: ObjectStore, agents: Iterable[AgentSnapshot], suspects: set[str]) -> dict[str, str]:
     """Damage may lie in chunks that nobody needs any more."""
     reader, found, lost = ChunkReader(store), {}, set()
     for pack in sorted(suspects):

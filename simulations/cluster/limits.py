@@ -27,7 +27,7 @@ from coordinator.runtime.logs import refusals
 from participant.machine.machine import ParticipantMachine
 from participant.machine.peers import ChannelLimits
 from participant.snapshots.packing import PACK_BYTES_MIN, EncodingLimits
-from protocol.limits import LOG_BATCH_TARGET_BYTES, MIB, SCRUB_NS
+from protocol.limits import LOG_BATCH_TARGET_BYTES, MIB, SCRUB_NS, SLEEPERS_FILED_AT
 from simulations.world.event_queue import MS
 from simulations.world.prng import stream
 
@@ -71,6 +71,9 @@ class Limits:
         self.write_seconds = random.pick((2.0, 20.0))
         self._rules = Retention(keep_last=stream(seed, "retention").pick((2, 3)), keep_hourly=0, keep_daily=0)
         self.quick_scrub = stream(seed, "scrub").chance(1, 4)
+        random = stream(seed, "sleeper files")
+        self.filed_at = random.pick((1, 1, 2, 4)) if random.chance(3, 4) else SLEEPERS_FILED_AT
+        self.page_bytes = random.pick((1, 1000, 32768))
         random = stream(seed, "knobs of logs")
         self.segment_bytes = random.pick((1, 2000, 20_000)) if random.chance(3, 4) else log_files.SEGMENT_BYTES
         self.batch_bytes = random.pick((400, 4000)) if random.chance(1, 3) else LOG_BATCH_TARGET_BYTES
@@ -129,6 +132,8 @@ class Limits:
             piece_bytes=options.piece_bytes,
             pack_bytes=options.pack_bytes,
             pack_bytes_min=min(PACK_BYTES_MIN, options.pack_bytes),
+            filed_at=self.filed_at,
+            page_bytes=self.page_bytes,
         )
         # Encoding looks at the stopwatch after each step, and each look takes the time of a turn.
         slice_ns = options.slice_steps * options.turn_ns

@@ -34,6 +34,7 @@ from participant.machine.events import (
 )
 from participant.runtime.epochs.loader import Loaded
 from participant.runtime.turn_log.base import read_base
+from participant.snapshots.filed import Filed
 from simulations.cluster.loop import Killed
 from simulations.oracles.recovery.checkpoints import check_restart, check_taken
 from simulations.world.violations import Violation
@@ -160,7 +161,7 @@ class ParticipantObserver:
             assert driver is not None, "it has loaded agents"
             sleep.asleep.clear()
             sleep.adopted(map(driver.sleepers.record, driver.sleepers.asleep))
-            loaded = Loaded(sleep.hosts(), event.state, event.unrouted, None, (), ShardNotes(), {})
+            loaded = Loaded(sleep.hosts(), event.state, event.unrouted, None, (), ShardNotes(), {}, Filed())
             self._judged(self._life.ghost.restored, order, loaded)
 
     # --- effects ------------------------------------------------------------------------------------------------------
@@ -184,6 +185,7 @@ class ParticipantObserver:
     def _recorded(self, effect: RecordLocal) -> None:
         life = self._life
         self._judged(life.ghost.cut, effect)
+        self._judged(life.ghost.sleep.cut, life.driver)
         life.cluster.trace.note(life.now, life.name, "RecordLocal", effect.epoch, b"%d" % effect.epoch)
         life.probe_cut()
 
@@ -216,7 +218,7 @@ class ParticipantObserver:
         assert life.driver is not None, "it has loaded agents"
         arrival = life.driver.arrival
         hosts = [host for host in arrival.loaded if not host.forgotten] + life.ghost.sleep.adopted(
-            arrival.asleep.values()
+            (*arrival.asleep.values(), *arrival.filed.records())
         )
         self._judged(life.cluster.handovers.resumed, life, effect, hosts)
 
@@ -261,7 +263,9 @@ class ParticipantObserver:
             told: tuple[Any, ...] = None, number, {}, (), hosts
         else:
             waking = (host.stored for host in recovered.hosts if host.stored is not None)
-            self._life.ghost.sleep.adopted((*recovered.shards.asleep.values(), *waking))
+            self._life.ghost.sleep.adopted(
+                (*recovered.shards.asleep.values(), *recovered.shards.filed.records(), *waking)
+            )
             told = recovered.base, number, recovered.streams, recovered.unrouted, hosts
         self._judged(self._life.ghost.recovered, self._found, *told)
         if recovered is not None and self._life.cluster.options.checkpoint_bytes:

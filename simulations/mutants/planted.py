@@ -1418,6 +1418,21 @@ MUTANTS: Final[dict[str, Mutant]] = {
         patch=at_sleep.sleeper_stays,
         **_SLEEP,
     ),
+    "filed-without-tombstone": Mutant(
+        what="nothing hides the filed record of a forgotten agent", patch=at_sleep.filed_without_tombstone, **_SLEEP
+    ),
+    "file-drops-tombstones": Mutant(
+        what="a sleeper file gets no tombstones", patch=at_sleep.file_drops_tombstones, **_SLEEP
+    ),
+    "filed-oversleeps": Mutant(
+        what="only one timer of a page wakes its agent", patch=at_sleep.filed_oversleeps, **_SLEEP
+    ),
+    "files-keep-shards": Mutant(
+        what="a host keeps the filed agents of shards that have left", patch=at_sleep.files_keep_shards, **_SLEEP
+    ),
+    "collects-filed": Mutant(
+        what="the collector deletes what filed records name", patch=at_sleep.collects_filed, **_SLEEP, collects=True
+    ),
     "forget-unlogged": Mutant(
         what="the log of turns does not say that an agent is forgotten",
         patch=at_sleep.forget_unlogged,

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from coordinator.runtime.collector import work
 from participant.agents.shard_notes import ShardNotes
 from participant.runtime.epochs import loader
 from participant.runtime.hosting import forgetting, waker
 from participant.runtime.hosting.sleepers import Sleepers
 from participant.runtime.turn_log.log import TurnLog
+from participant.snapshots import filed
 from participant.snapshots.capture import Capturer
+from participant.snapshots.filed import Filed
+from protocol.epochs.sleeper_files import is_tombstone
 
 if TYPE_CHECKING:
     from simulations.mutants.planted import Patcher
@@ -41,7 +45,7 @@ def asleep_with_mail(patcher: Patcher) -> None:
 
 def sleeper_stays(patcher: Patcher) -> None:
     """Epochs keep a sleeping agent that is forgotten, or whose shard has left."""
-    patcher.method(Sleepers, "remove", lambda _: lambda self, agent: self.asleep.pop(agent, None))
+    patcher.method(Sleepers, "remove", lambda _: lambda self, agent: self.asleep.recent.pop(agent, None))
 
 
 def forget_unlogged(patcher: Patcher) -> None:
@@ -62,3 +66,32 @@ def forget_keeps_own(patcher: Patcher) -> None:
 def begins_with_old_ids(patcher: Patcher) -> None:
     """The next agent of a name has the message ids of the forgotten one."""
     patcher.method(ShardNotes, "renewed", lambda _: lambda self, agent: False)
+
+
+def filed_without_tombstone(patcher: Patcher) -> None:
+    """Nothing hides the filed record of a forgotten agent."""
+    patcher.method(Filed, "hide", lambda hide: lambda self, agent: hide(self, agent) and False)
+
+
+def file_drops_tombstones(patcher: Patcher) -> None:
+    """A file gets no tombstones, though older files have the records that they hide."""
+
+    def without(write: Any) -> Any:  # noqa: ANN401 - as the function
+        return lambda records, *more: write((None if each and is_tombstone(each) else each for each in records), *more)
+
+    patcher.method(filed, "write_file", without)
+
+
+def filed_oversleeps(patcher: Patcher) -> None:
+    """Only the first timer of a page wakes its agent."""
+    patcher.method(Filed, "take_due", lambda take: lambda self, now: take(self, now + 10**9)[:1])
+
+
+def files_keep_shards(patcher: Patcher) -> None:
+    """A host keeps the filed agents of shards that have left."""
+    patcher.method(Filed, "drop", lambda _: lambda self, gone: [])
+
+
+def collects_filed(patcher: Patcher) -> None:
+    """The collector keeps sleeper files, but not what their records name."""
+    patcher.method(work._Marks, "_add_file", lambda _: lambda self, ref: None)  # noqa: SLF001 - that is where the bug goes

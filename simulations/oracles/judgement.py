@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from protocol.epochs.digests import digest, pack_key
 from protocol.epochs.packs import ChunkReader, PackReader, is_pack
+from protocol.epochs.sleeper_files import with_sleepers
 from protocol.epochs.stored import SnapshotObject, at_cut, filled_in, read_objects, snapshot_of, with_members
 from protocol.errors import ObjectCorrupt, ObjectMissing
 from protocol.offline.reader import EpochReader
@@ -64,7 +65,7 @@ class SeenObjects(ChunkReader):
         known = self._snapshots.get(name)
         if known is None or any(self.bytes_of(each.key) != each.data for each in known[0]):
             objects = list(read_objects(self._view, name))
-            known = self._snapshots[name] = objects, snapshot_of(objects)
+            known = self._snapshots[name] = objects, with_sleepers(snapshot_of(objects), self)
         return known[1]
 
     def keys_of(self, name: str) -> list[str]:

@@ -1,9 +1,12 @@
 """Sleeping and forgotten agents of a real process that is killed, as the command shows them."""
 
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
+from protocol.epochs import layers
+from protocol.limits import SLEEPERS_FILED_AT
 from tests.e2e.test_one_folder import cleancut, start  # noqa: F401 - fixtures
 from tests.waiting import block_until
 
@@ -59,3 +62,40 @@ def test_a_forgotten_agent_leaves_the_store_that_it_shares_with_sleepers(start, 
         cleancut("epoch trigger")
     block_until(lambda: cleancut("store gc --thorough") and not stored())
     assert program.order("x a") == [["hi", "x"]]
+
+
+def test_filed_sleepers_outlast_a_kill_encryption_a_collection_and_an_import(start, cleancut, monkeypatch):  # noqa: F811
+    names = [str(number) for number in range(SLEEPERS_FILED_AT + 20)]
+
+    def filed():
+        (store,) = Path("shop/store").iterdir()
+        return b"directory" in b"".join(map(unfolded, (store / "snapshots").glob("[0-9a-f]*")))
+
+    def unfolded(path):
+        with suppress(FileNotFoundError):
+            return b"".join(layers._frames(path.read_bytes(), ""))
+        return b""
+
+    program = start("turn", program=PROGRAM)
+    program.order(f"hi {' '.join(names)}")
+    block_until(filed)
+    cleancut("agent forget chat/2")
+    program.order("again 1")
+    cleancut("epoch trigger")
+    program.crash()
+    cleancut("keys encrypt")
+    assert len(cleancut("agent list --limit 1000 --kind chat")["agents"]) == len(names) - 1
+
+    program = start("turn", program=PROGRAM)
+    cleancut("policy set --keep-last 2 --keep-hourly 0 --keep-daily 0")
+    assert program.order("x 1") == [["hi", "again", "x"]]
+    cleancut("epoch trigger")
+    cleancut("store gc --thorough")
+    for command in ("store check", "store usage", "backup backup"):
+        cleancut(command)
+    assert cleancut("epoch state latest chat/3")["fields"]["said"] == ["hi"]
+    cleancut("epoch export latest --out all.cleancut")
+    Path("copy").mkdir()
+    cleancut("epoch import all.cleancut --trust --into copy/shop --live", None)
+    monkeypatch.chdir("copy")
+    assert start("turn", program=PROGRAM).order("y 1 2 3") == [["hi", "again", "x", "y"], ["y"], ["hi", "y"]]

@@ -61,6 +61,16 @@ def test_a_store_verifies_and_restores(name, tmp_path):
     restored(store, Buyer)
 
 
+def test_sleeper_files_are_read_with_their_timers_and_without_the_forgotten():
+    store = opened("sleepers")
+    reports = list(verify_all(store, KEYS))
+    assert {(report.signature, report.findings) for report in reports} == {("verified", ())}
+    reader = EpochReader.open(store, max(report.epoch for report in reports))
+    assert reader.state("buyer/c").fields["orders"][1]["price"] == "2.50"
+    assert [round(left / 1e11) for left, _ in reader.timers("buyer/c")] == [32]
+    assert (reader.agents(), len(reader.snapshot("p1").sleepers.files)) == (("buyer/a", "buyer/c"), 1)
+
+
 def test_json_times_arrays_and_protobuf_come_back():
     agent = restored(opened("format-2"), rich_agent())
     assert (agent.noon, agent.noon.tzinfo, agent.took.seconds, agent.odd) == (NOON, NOON.tzinfo, 3, {1: float("inf")})
@@ -116,6 +126,7 @@ def test_the_page_is_enough_to_decrypt():
 def test_the_page_names_every_field_of_a_local_snapshot():
     page = (HERE.parents[1] / "docs/design/objects.md").read_text()
     maps = manifest.LocalSnapshot, manifest.AgentSnapshot, manifest.FieldRef, manifest.IncomingCut, manifest.OutgoingCut
+    maps += manifest.FiledSleepers, manifest.SleeperFileRef
     assert not [
         name for cls in maps for name in cls.__struct_fields__ if f"`{name.removesuffix('_count')}`" not in page
     ]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol, assert_never, cast
 
@@ -20,8 +20,11 @@ from protocol.epochs.digests import (
     pack_key,
     snapshot_key,
 )
+from protocol.epochs.documents import agent_refs
+from protocol.epochs.layers import decode_record
 from protocol.epochs.outlines import member_table
-from protocol.epochs.packs import PackReader, repack, repacked_size
+from protocol.epochs.packs import ChunkReader, PackReader, repack, repacked_size
+from protocol.epochs.sleeper_files import stored_view
 from protocol.epochs.stored import read_outline
 from protocol.epochs.tombstones import TOMBSTONE_BYTES_MAX, TOMBSTONES_KEPT, decode_tombstone
 from protocol.epochs.walk import Seen, walk_epoch, walk_snapshot
@@ -32,9 +35,11 @@ from protocol.storage.probe import PROBES_PREFIX
 from protocol.system.failpoints import fp_store
 
 if TYPE_CHECKING:
-    from collections.abc import Generator, Iterable, Iterator
+    from collections.abc import Generator, Iterable, Iterator, KeysView
 
     from coordinator.leader.collector_jobs import Job, Outcome
+    from protocol.epochs.manifest import ChunkRef, SleeperFileRef
+    from protocol.epochs.packs import PackEntry
     from protocol.epochs.walk import Named
     from protocol.ports import ObjectStore
 
@@ -60,8 +65,8 @@ class StoreWork:
     def __init__(self, store: ObjectStore, *, repack_bytes_min: int = REPACK_BYTES_MIN) -> None:
         self._store = store
         self._repack_bytes_min = repack_bytes_min
-        self._dense: dict[str, int] = {}
-        """Pack -> its live chunks when it was last found not worth repacking. This saves reading its index again."""
+        self._dense: dict[str, tuple[int, int]] = {}
+        """Pack -> its live chunks and `_Marks.filed` when it was last found not worth repacking. This saves reading its index again."""
 
     def steps(self, job: Job) -> Generator[None, None, Outcome]:
         """Do a job."""
@@ -104,7 +109,7 @@ class StoreWork:
             )
         if job.thorough and not getattr(self._store, "atomic_replace", True):
             return Failed(f"{self._store.url} cannot replace an object in one step, so no pack is repacked there")
-        marks = _Marks(self._store)
+        marks = _Marks(self._store, exact=job.thorough)
         damaged: dict[int, SnapshotError] = {}
         for epoch, manifest in job.kept.items():
             try:
@@ -164,22 +169,34 @@ class StoreWork:
     def _mostly_dead(self, job: Mark, marks: _Marks) -> Generator[None, None, tuple[Repack, ...]]:
         if not getattr(self._store, "atomic_replace", True):
             return ()
-        found, dense = [], {}
+        found, dense, sparse = [], {}, {}
         for pack, live in marks.chunks.items():
             size = job.listed.get(pack_key(pack), -1)
             if size < (0 if job.thorough else self._repack_bytes_min):
                 continue
-            if job.thorough or self._dense.get(pack) != len(live):
+            use = len(live), marks.filed[pack]
+            if job.thorough or self._dense.get(pack) != use:
                 yield
                 try:
                     entries = PackReader.open(self._store, pack).entries
                 except (ObjectMissing, ObjectCorrupt):
                     continue  # it stays as it is, for `store check` to name
-                after = repacked_size(entry for entry in entries if entry.digest in live)
-                if 2 * after < size or (job.thorough and len(live) < len(entries)):
-                    found.append(Repack(pack, frozenset(live), size - after))
+                if pack in marks.filed:
+                    named = marks.filed[pack] + sum(entry.bytes for entry in entries if entry.digest in live)
+                    if 2 * named < sum(entry.bytes for entry in entries):
+                        sparse[pack] = use
+                        continue
+                elif repacking := _repacking(job, pack, entries, live):
+                    found.append(repacking)
                     continue
-            dense[pack] = len(live)
+            dense[pack] = use
+        yield from marks.add_filed(sparse.keys())
+        for pack, use in sparse.items():
+            yield
+            if repacking := _repacking(job, pack, PackReader.open(self._store, pack).entries, marks.chunks[pack]):
+                found.append(repacking)
+            else:
+                dense[pack] = use
         self._dense = dense
         return tuple(found)
 
@@ -202,6 +219,12 @@ class StoreWork:
         self._store.replace(key, data)
 
 
+def _repacking(job: Mark, pack: str, entries: tuple[PackEntry, ...], live: set[str]) -> Repack | None:
+    size, after = job.listed[pack_key(pack)], repacked_size(entry for entry in entries if entry.digest in live)
+    worth = 2 * after < size or (job.thorough and len(live) < len(entries))
+    return Repack(pack, frozenset(live), size - after) if worth else None
+
+
 def _refusal(damaged: dict[int, SnapshotError]) -> Failed:
     """One object may damage many epochs, and they can only be given up together."""
     first, *others = epochs = sorted(damaged)
@@ -221,6 +244,9 @@ class _CachedReads:
         self._objects: dict[str, bytes] = {}
         self._bytes = 0
 
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._store, name)
+
     def get(self, key: str, *, size_max: int) -> bytes:
         if key not in self._objects:
             if self._bytes > _CACHED_BYTES_MAX:
@@ -231,14 +257,40 @@ class _CachedReads:
 
 
 class _Marks:
-    """All that is named."""
+    """All that is named.
 
-    def __init__(self, store: ObjectStore) -> None:
+    Unless the marks are to be `exact`, the records in sleeper files are not read. Each file lists their packs, and these all stay.
+    """
+
+    def __init__(self, store: ObjectStore, *, exact: bool) -> None:
+        self._uncached = store
         self.store = cast("ObjectStore", _CachedReads(store))
         self.keys: set[str] = set()
         self.chunks: defaultdict[str, set[str]] = defaultdict(set)
-        """By pack."""
-        self.seen = Seen()
+        """By pack. For a pack in `filed` they are complete only after `add_filed`."""
+        self.filed: Counter[str] = Counter()
+        """Pack -> the bytes of it that sleeper files name, some of them more than once."""
+        self._files: dict[tuple[ChunkRef, ...], SleeperFileRef] = {}
+        self.seen = Seen(None if exact else self._add_file)
+
+    def _add_file(self, ref: SleeperFileRef) -> None:
+        if ref.chunks not in self._files:
+            for pack, size in stored_view(ChunkReader(self._uncached), ref).file.packs().items():
+                self.keys.add(pack_key(pack))
+                self.chunks.setdefault(pack, set())
+                self.filed[pack] += size
+            self._files[ref.chunks] = ref
+
+    def add_filed(self, packs: KeysView[str]) -> Iterator[None]:
+        """Mark each chunk of these packs that a record in a sleeper file names, whether that record counts or not."""
+        for ref in self._files.values() if packs else ():
+            file = stored_view(ChunkReader(self._uncached), ref).file
+            for page in () if packs.isdisjoint(file.packs()) else range(len(file.firsts)):
+                yield
+                for agent, record in file.records(page).items():
+                    for chunk in agent_refs(decode_record(agent, record, file.name)):
+                        if chunk.pack in packs:
+                            self.chunks[chunk.pack].add(chunk.digest)
 
     def add_table(self, epoch: int) -> None:
         """A manifest may have its members in itself. An idle epoch after it names their table, so that must not be deleted late."""

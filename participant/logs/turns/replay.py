@@ -453,8 +453,8 @@ class Replay:
         agent, shards = self._hosts.get(name), self._shards
         if shards is None or (agent is not None and not agent.host.forgotten):
             return agent
-        if name in shards.asleep:
-            host = waking(shards.make(name), shards.asleep.pop(name))
+        if (stored := shards.lift(name)) is not None:
+            host = waking(shards.make(name), stored)
         elif begin and name in shards.held:
             host = shards.begin(name)
             if agent is not None:
@@ -467,7 +467,7 @@ class Replay:
     def _forgotten(self, record: ForgottenRecord, shards: ReplayedShards) -> None:
         name = record.agent
         shards.notes.add(RENEWED, Shards.around((name,)))
-        if shards.asleep.pop(name, None) is not None:
+        if shards.lift(name) is not None:
             return
         old = self._agent(name, loaded=False)
         for identity in old.timers:
@@ -492,6 +492,7 @@ class Replay:
         waited, self._unrouted = self._still_waiting(), []
         if gone:
             shards.notes.drop(gone)
+            shards.filed.drop(gone)
             shards.asleep = {name: each for name, each in shards.asleep.items() if name not in gone}
             self._hosts = {name: agent for name, agent in self._hosts.items() if name not in gone}
             self._timers = {key: timer for key, timer in self._timers.items() if timer[0] not in gone}

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from participant.agents.shard_notes import ShardNotes
+from participant.snapshots.filed import Filed
 from protocol.shards import NO_SHARDS, Shards
 
 if TYPE_CHECKING:
@@ -28,12 +29,18 @@ class ReplayedShards:
     cluster: ClusterIdentity
     asleep: dict[str, AgentSnapshot] = field(default_factory=dict)
     """Agents that no record has needed so far."""
+    filed: Filed = field(default_factory=Filed)
+    """More of them."""
     held: Shards = NO_SHARDS
     closed: Shards = NO_SHARDS
     """Those that are about to leave. Messages to them wait for a route."""
     notes: ShardNotes = field(default_factory=ShardNotes)
     tokens: list[TokenPair] = field(default_factory=list)
     """Outside input with tokens that the base, and agents that came later, had received."""
+
+    def lift(self, agent: str) -> AgentSnapshot | None:
+        """The record of a sleeping agent, which sleeps no more. None: it does not sleep."""
+        return self.asleep.pop(agent, None) or self.filed.lift(agent)
 
     def begin(self, agent: str) -> AgentHost:
         """The host of an agent that a logged message begins."""

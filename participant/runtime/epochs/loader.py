@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from functools import cache, partial
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar, cast
 
 import msgspec
@@ -22,8 +23,11 @@ from participant.effects.reach import NONE, unnamed
 from participant.logs.inputs import NO_DIGEST, HadInputs, came_with_token, digests_as_sent, message_digest
 from participant.runtime.base.backoff import Backoff
 from participant.runtime.base.python_gc import collector_off
+from participant.runtime.base.scratch import ScratchFile
 from participant.runtime.base.threads import in_thread
 from participant.snapshots.capture import Capturer
+from participant.snapshots.file_writer import NewScratch
+from participant.snapshots.filed import Filed
 from participant.snapshots.loading import load_agent, read_agent, split_envelopes
 from participant.snapshots.sleepers import is_forgotten, load_stored, samples, waking, was_quiet, with_ledgers
 from participant.snapshots.takeover import (
@@ -44,6 +48,7 @@ from protocol.epochs.contents import decode_envelope, decode_tokens
 from protocol.epochs.digests import manifest_key
 from protocol.epochs.documents import agent_refs, decode_manifest
 from protocol.epochs.packs import ChunkReader
+from protocol.epochs.sleeper_files import is_tombstone
 from protocol.epochs.stored import StoredEpoch, read_snapshot, with_members
 from protocol.epochs.suspension import kept_with
 from protocol.errors import ObjectCorrupt, ObjectMissing, RecoveryError, StoreError
@@ -104,6 +109,8 @@ class Loaded(NamedTuple):
     notes: ShardNotes
     asleep: dict[str, AgentSnapshot]
     """Agents on demand that stay in the store. Their timers count in this driver's time."""
+    filed: Filed
+    """More of them."""
 
 
 class Own(NamedTuple):
@@ -115,6 +122,7 @@ class Own(NamedTuple):
     hosts: list[AgentHost]
     notes: ShardNotes
     asleep: dict[str, AgentSnapshot]
+    filed: Filed
 
 
 class _Sources(NamedTuple):
@@ -123,6 +131,8 @@ class _Sources(NamedTuple):
     plan: Plan
     manifest: Manifest | None
     snapshots: dict[str, LocalSnapshot]
+    filed: dict[str, Filed]
+    """The agents of the plan's shards that are not among the `agents` of these."""
     flying: dict[str, list[Delivery]]
     unrouted: list[Delivery]
     allowed: PickleAllowed | None
@@ -191,6 +201,7 @@ class EpochLoader:
         fresh: Callable[[AgentHost, int], None],
         make: Callable[..., AgentHost] | None = None,
         sleeps: bool = False,
+        new_scratch: NewScratch = ScratchFile,
         covers: Callable[[str], bool] = lambda _: True,
         digests: InputDigests = digests_as_sent,
         run: Callable[[Callable[[], Any]], Awaitable[Any]] = in_thread,
@@ -211,6 +222,7 @@ class EpochLoader:
             fresh: Lets an agent begin from its start. Called with its host, and the time now.
             make: See `Program.make`; None: no shards are placed here.
             sleeps: Agents on demand that have nothing to do are not loaded.
+            new_scratch: Where copies of sleeper files go.
             covers: Whether the effect ledger at hand knows all steps of the one with this name.
             digests: Computes the digests by which repeated outside input is recognised.
             run: Runs blocking work on the store, in a thread.
@@ -227,6 +239,7 @@ class EpochLoader:
         self._fresh = fresh
         self._make = make
         self._sleeps = sleeps
+        self._new_scratch = new_scratch
         self._covers = covers
         self._digests = digests
         self._run = run
@@ -261,8 +274,9 @@ class EpochLoader:
             return self._undeclared(order)
         sources, reader, restore = self._read_suspended(order), ChunkReader(self._store), _as_restore(order)
         hosts = {agent: self._host_of(agent) for agent in order.agents}
-        asleep = self._sleepers(sources, restore)
+        asleep, filed = self._sleepers(sources, restore)
         if ledger and not self._covers(ledger):
+            filed.add_ledger(ledger, order.shards)
             asleep = {agent: with_ledgers(each, (ledger,)) for agent, each in asleep.items()}
         batches = list(_batches(sources, asleep))
         for number, batch in enumerate(batches):
@@ -273,7 +287,7 @@ class EpochLoader:
                     hosts[snapshot.id].has_done((ledger,))
         notes = self._notes(sources)
         self._note(notes, ledger or NONE, order.shards)
-        return Loaded(list(hosts.values()), "", tuple(sources.unrouted), None, sources.tokens, notes, asleep)
+        return Loaded(list(hosts.values()), "", tuple(sources.unrouted), None, sources.tokens, notes, asleep, filed)
 
     async def _load(self, order: Restore, sources: _Sources) -> Loaded:
         state = StateHash()
@@ -287,11 +301,11 @@ class EpochLoader:
         # A fresh agent may have a name that another agent had in the epoch, before that one was renamed.
         fresh = [self._host_of(agent) for agent in sources.plan.fresh]
         reader = ChunkReader(self._store)
-        asleep = self._sleepers(sources, order)
+        asleep, filed = self._sleepers(sources, order)
         if sources.manifest is not None:
             named = [row.snapshot for row in sources.manifest.members if row.participant in sources.plan.shards]
-            await self._check_sleepers(asleep, named, order)
-        await self._try_samples(asleep, reader, sources.allowed)
+            await self._check_sleepers(asleep, filed, named, order)
+        await self._try_samples(asleep, filed, reader, sources.allowed)
         batches = list(_batches(sources, asleep))
         ahead: asyncio.Future[list[SavedAgent]] | None = None
         try:
@@ -321,28 +335,44 @@ class EpochLoader:
         mine = sources.snapshots.get(self._participant)
         position = None if mine is None else mine.input_position or 0
         return Loaded(
-            ordered, state.digest(), tuple(sources.unrouted), position, sources.tokens, self._notes(sources), asleep
+            ordered,
+            state.digest(),
+            tuple(sources.unrouted),
+            position,
+            sources.tokens,
+            self._notes(sources),
+            asleep,
+            filed,
         )
 
-    def _sleepers(self, sources: _Sources, order: Restore) -> dict[str, AgentSnapshot]:
-        """See `Loaded.asleep`. They get the effect ledgers that `_load_one` would give them."""
+    def _sleepers(self, sources: _Sources, order: Restore) -> tuple[dict[str, AgentSnapshot], Filed]:
+        """See `Loaded.asleep` and `Loaded.filed`. They get the effect ledgers that `_load_one` would give them."""
         found: dict[str, AgentSnapshot] = {}
+        filed = Filed()
         for source, shards in sources.plan.shards.items():
             cut = self._clock.now() - order.elapsed_ns - sources.older.get(source, 0)
-            found |= self._quiet(sources.snapshots[source], shards, cut, sources.need_ledger)
+            found |= self._quiet(sources.snapshots[source], sources.filed[source], shards, cut, sources.need_ledger)
+            filed.extend(sources.filed[source])
         for agent in sources.flying:
             found.pop(agent, None)
         for stay in sources.stays:
             if stay.shards and not self._covers(name := unnamed(stay.host, 0)):
                 found |= {agent: with_ledgers(each, (name,)) for agent, each in found.items() if agent in stay.shards}
-        return found
+                filed.add_ledger(name, stay.shards)
+        return found, filed
 
     def _quiet(
-        self, part: LocalSnapshot, shards: Shards, cut: int, need_ledger: Iterable[str] | None = None
+        self, part: LocalSnapshot, filed: Filed, shards: Shards, cut: int, need_ledger: Iterable[str] | None = None
     ) -> dict[str, AgentSnapshot]:
-        """The agents of these shards that stay asleep. `cut` is the instant of the cut in this driver's time."""
+        """The agents of these shards that stay asleep. `cut` is the instant of the cut in this driver's time.
+
+        The records in `filed` change as theirs do.
+        """
         at_hand = part.ledger or unnamed(part.participant, part.session)
         covered, needing = self._covers(at_hand), None if need_ledger is None else frozenset(need_ledger)
+        filed.restored(cut - (part.clock or 0), self._covers)
+        if not covered and needing is None:
+            filed.add_ledger(at_hand, shards)
         found: dict[str, AgentSnapshot] = {}
         for each in part.agents if self._sleeps else ():
             if each.id in shards and was_quiet(each):
@@ -356,15 +386,22 @@ class EpochLoader:
         return found
 
     async def _check_sleepers(
-        self, asleep: Mapping[str, AgentSnapshot], named: list[str], order: Restore | None
+        self, asleep: Mapping[str, AgentSnapshot], filed: Filed, named: list[str], order: Restore | None
     ) -> None:
         """Refuse an epoch with damage in sleeping agents, if a recent one is free of it."""
         self.damaged = []
-        if not asleep:
+        if not asleep and not filed:
             return
         end = cache(lambda: self._clock.now() + SLEEPERS_CHECK_NS)  # it counts from when the first packs are read
         damage = await self._retried(
-            lambda: find_damage(self._store, asleep.values(), named, lambda: self._clock.now() < end())
+            lambda: find_damage(
+                self._store,
+                asleep.values(),
+                named,
+                lambda: self._clock.now() < end(),
+                filed=filed.records(),
+                filed_packs=filed.packs(),
+            )
         )
         if damage.agents:
             epoch, ancestry = (None, None) if order is None else (order.epoch, order.ancestry)
@@ -376,10 +413,10 @@ class EpochLoader:
             self.damaged = sorted(damage.agents)
 
     async def _try_samples(
-        self, asleep: Mapping[str, AgentSnapshot], reader: ChunkReader, allowed: PickleAllowed | None
+        self, asleep: Mapping[str, AgentSnapshot], filed: Filed, reader: ChunkReader, allowed: PickleAllowed | None
     ) -> None:
         """Refuse code that does not fit now, and not when the agents wake."""
-        for record in samples(asleep.values()):
+        for record in samples(chain(filed.samples(), asleep.values())):
             try:
                 (saved,) = await self._retried(partial(_read_batch, [[("", record)]], 0, reader))
             except (ObjectCorrupt, ObjectMissing):
@@ -401,7 +438,7 @@ class EpochLoader:
             host.unheard = {}
             host.mailbox.clear()
             host.start_fresh(identity_of(order.ancestry, self._cluster))
-        return Loaded(hosts, "", (), None, (), ShardNotes(), {})
+        return Loaded(hosts, "", (), None, (), ShardNotes(), {}, Filed())
 
     def _on_demand(self, snapshot: AgentSnapshot) -> AgentHost:
         assert self._make is not None, "shards are placed on those who host their kind"
@@ -460,7 +497,7 @@ class EpochLoader:
         """As `load_own`, for a snapshot that names these packs beside those of the stored snapshot `base`."""
         cut = self._clock.now() - elapsed_ns
         with collector_off():
-            own = await self._retried(lambda: self._read_own(read(), ChunkReader(self._store, packs)))
+            own = await self._retried(lambda: self._read_own(read(), packs))
         if clock is not None:
             own = own._replace(snapshot=msgspec.structs.replace(own.snapshot, clock=clock))
         allowed = allow_own_pickle() if self._allow_cloudpickle else None
@@ -468,9 +505,9 @@ class EpochLoader:
         shards = own.snapshot.shards or NO_SHARDS
         self._carry_notes(own.notes, own.snapshot, shards)
         with collector_off():
-            own.asleep.update(_in_store(self._quiet(own.snapshot, shards, cut), packs))
-        await self._check_sleepers(own.asleep, [base] if base else [], None)
-        await self._try_samples(own.asleep, reader, allowed)
+            own.asleep.update(_in_store(self._quiet(own.snapshot, own.filed, shards, cut), packs))
+        await self._check_sleepers(own.asleep, own.filed, [base] if base else [], None)
+        await self._try_samples(own.asleep, own.filed, reader, allowed)
         agents = [(str(self._participant), agent) for agent in own.snapshot.agents if agent.id not in own.asleep]
         batches = [agents[start : start + BATCH_AGENTS] for start in range(0, len(agents), BATCH_AGENTS)]
         for number, batch in enumerate(batches):
@@ -500,12 +537,16 @@ class EpochLoader:
             await self._sleep(0)
         return own
 
-    def _read_own(self, snapshot: LocalSnapshot, reader: ChunkReader) -> Own:
+    def _read_own(self, snapshot: LocalSnapshot, packs: dict[str, bytes]) -> Own:
+        snapshot, filed = self._open(snapshot, snapshot.shards or NO_SHARDS, packs=packs)
+        reader = ChunkReader(self._store, packs)
         name = f"unrouted messages of {self._participant}"
         reader.expect((*snapshot.unrouted, *(snapshot.input_tokens or ())))
         held = split_envelopes(_join(reader, snapshot.unrouted), name)
         tokens = _read_tokens(snapshot, reader)
-        return Own(snapshot, tuple((decode_envelope(data, name), data) for data in held), tokens, [], ShardNotes(), {})
+        return Own(
+            snapshot, tuple((decode_envelope(data, name), data) for data in held), tokens, [], ShardNotes(), {}, filed
+        )
 
     def _load_one(
         self,
@@ -582,13 +623,26 @@ class EpochLoader:
 
     # --- in threads ---------------------------------------------------------------------------------------------------
 
+    def _open(
+        self, part: LocalSnapshot, shards: Shards, needed: Iterable[str] = (), packs: dict[str, bytes] | None = None
+    ) -> tuple[LocalSnapshot, Filed]:
+        """Copy the sleeper files for these shards. The agents that are `needed` move from there into the snapshot's `agents`."""
+        if not part.sleepers:
+            return part, Filed()
+        filed = Filed.copy_of(part.sleepers, shards, self._store, packs or {}, self._new_scratch)
+        for agent in part.agents:
+            filed.lift(agent.id)
+        more = [*filter(None, map(filed.lift, needed))] if self._sleeps else [*filed.records()]
+        agents = (*(agent for agent in part.agents if not is_tombstone(agent)), *more)
+        return msgspec.structs.replace(part, agents=agents), filed if self._sleeps else Filed()
+
     def _read_sources(self, order: Restore) -> _Sources:
         stored, manifest, allowed = None, None, None
         if order.epoch:
             key = manifest_key(Epoch(order.epoch))
             fp_store("restore.before_read", key)
             data = self._store.get(key, size_max=MANIFEST_BYTES_MAX)
-            stored = StoredEpoch(self._store, decode_manifest(data, expected=order.manifest, name=key))
+            stored = StoredEpoch(self._store, decode_manifest(data, expected=order.manifest, name=key), sleepers=False)
             manifest = _placement_for(self._participant, stored, order)
             if self._allow_cloudpickle:
                 allowed = allow_pickle(data, self._keys, allow_cloudpickle=True)
@@ -609,12 +663,15 @@ class EpochLoader:
         unrouted: list[Delivery] = []
         tokens: list[TokenPair] = []
         reader = ChunkReader(self._store).expect(_shared_refs(snapshots.values()))
-        for source, snapshot in snapshots.items():
+        filed: dict[str, Filed] = {}
+        for source, found in snapshots.items():
+            here = Placed(frozenset(wanted.agents.get(source, ())), wanted.shards.get(source, NO_SHARDS))
+            snapshot, filed[source] = self._open(found, here.shards, chain(own.named, _targets(found, reader)))
+            snapshots[source] = snapshot
             read = _read_tokens(snapshot, reader)
             tokens += read
             had = HadInputs(read, self._digests)
             heir = source in wanted.inherits
-            here = Placed(frozenset(wanted.agents.get(source, ())), wanted.shards.get(source, NO_SHARDS))
             theirs = Placed(frozenset(agent.id for agent in snapshot.agents), snapshot.shards or NO_SHARDS)
             forgotten = {agent.id for agent in snapshot.agents if is_forgotten(agent)}
             for agent in own.named:
@@ -656,7 +713,9 @@ class EpochLoader:
             msgspec.structs.replace(each, shards=(each.shards & own) - wanted.shards.get(each.host, NO_SHARDS))
             for each in order.stays
         )
-        return _Sources(wanted, manifest, snapshots, flying, unrouted, allowed, tokens, renames, older, stays=stays)
+        return _Sources(
+            wanted, manifest, snapshots, filed, flying, unrouted, allowed, tokens, renames, older, stays=stays
+        )
 
     def _read_suspended(self, order: Resume) -> _Sources:
         part, allowed = order.part, None
@@ -667,7 +726,8 @@ class EpochLoader:
             members = with_members(self._store, decode_manifest(data, name=key)).members
             if all(member.snapshot != part.snapshot for member in members):
                 raise ObjectCorrupt("get", key, f"it does not name the last local snapshot of {part.participant}")
-        snapshot, reader = self._read_snapshot(part.snapshot), ChunkReader(self._store)
+        snapshot, filed = self._open(self._read_snapshot(part.snapshot), order.shards, part.need_ledger or ())
+        reader = ChunkReader(self._store)
         reader.expect((*snapshot.unrouted, *(snapshot.input_tokens or ())))
         rest = part.without(order.agents, order.shards)
         return _Sources(
@@ -676,6 +736,7 @@ class EpochLoader:
             ),
             manifest=None,
             snapshots={part.participant: snapshot},
+            filed={part.participant: filed},
             flying={},
             unrouted=_released(snapshot, reader, part.row(), rest),
             allowed=allowed,
@@ -687,7 +748,7 @@ class EpochLoader:
         )
 
     def _read_snapshot(self, named: str) -> LocalSnapshot:
-        return read_snapshot(self._store, named)
+        return read_snapshot(self._store, named, sleepers=False)
 
     async def _retried(self, work: Callable[[], T]) -> T:
         """Run work in a thread. While the store does not answer, try again."""
@@ -709,6 +770,15 @@ def _in_store(records: dict[str, AgentSnapshot], packs: dict[str, bytes]) -> dic
     if not packs:
         return records
     return {agent: each for agent, each in records.items() if all(ref.pack not in packs for ref in agent_refs(each))}
+
+
+def _targets(part: LocalSnapshot, reader: ChunkReader) -> Iterator[str]:
+    """The agents on demand to which messages were in flight."""
+    everybody = Placed(frozenset(), part.shards or NO_SHARDS)
+    for channel in part.incoming:
+        name = f"channel {channel.source}->{part.participant}"
+        deliveries, _ = in_flight(channel, _join(reader, channel.chunks), name, here=everybody, theirs=everybody)
+        yield from (message.target for message, _ in deliveries)
 
 
 def _placement_for(me: str, stored: StoredEpoch, order: Restore) -> Manifest:

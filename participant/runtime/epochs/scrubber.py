@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from bisect import bisect_right
+from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 from participant.machine.events import EpochWanted
@@ -58,6 +59,8 @@ class Scrubber(Part):
         """None: a round is under way."""
         self._last_pack = ""
         """Packs are read in the order of their digests."""
+        self._unused: set[str] = set()
+        """Missing or damaged packs that only old records in sleeper files name."""
         self.rounds = 0
 
     def committed(self, epoch: Epoch) -> None:
@@ -104,21 +107,28 @@ class Scrubber(Part):
         """Returns the bytes that were read."""
         users = await self._epoch_writer.in_slices(capturer.pack_users())
         capturer.damaged_packs.intersection_update(users)
-        packs = sorted(users)
+        self._unused.intersection_update(users)
+        packs = sorted(pack for pack, agents in users.items() if agents or pack not in self._unused)
         first, spent = bisect_right(packs, self._last_pack), 0
-        for pack in packs[first:] + packs[:first]:
+        # An epoch cannot be restored without its sleeper files. So each round begins with one of their packs.
+        files = sorted(users.keys() & capturer.file_packs())
+        urgent = [files[self.rounds % len(files)]] if files else []
+        for pack in dict.fromkeys(urgent + packs[first:] + packs[:first]):
             if spent >= budget:
                 break
-            self._last_pack, size = pack, 0
+            size = 0
+            if pack not in urgent:
+                self._last_pack = pack
             try:
                 size = await in_thread(self._read_pack, pack)
             except _DAMAGE as error:
-                if capturer.avoid(pack, users[pack]):
+                if needed := capturer.avoid(pack, users[pack]):
                     self._ask_for_epoch(capturer, error)
-                await self._check_sleepers(capturer, pack, users[pack], error)
+                if not (await self._check_sleepers(capturer, pack, users[pack], error) or needed or users[pack]):
+                    self._unused.add(pack)
             else:
                 capturer.damaged_packs.discard(pack)
-            spent += max(size, SCRUB_REQUEST_BYTES)
+            spent += SCRUB_REQUEST_BYTES if pack in urgent else max(size, SCRUB_REQUEST_BYTES)
         return spent
 
     def _ask_for_epoch(self, capturer: Capturer, error: SnapshotError) -> None:
@@ -129,8 +139,8 @@ class Scrubber(Part):
             )
             self._core.feed(EpochWanted(reason="an object of the last epoch is damaged"))
 
-    async def _check_sleepers(self, capturer: Capturer, pack: str, agents: list[str], error: SnapshotError) -> None:
-        """The store has the only copy of their state, so only an operator can help."""
+    async def _check_sleepers(self, capturer: Capturer, pack: str, agents: list[str], error: SnapshotError) -> bool:
+        """The store has the only copy of their state, so only an operator can help. Returns whether any needs the pack."""
         refs = await self._epoch_writer.in_slices(self._refs_of_sleepers(pack, agents))
         hit = await in_thread(self._unreadable, pack, refs) if refs else []
         if hit and self._is_current(capturer):
@@ -141,14 +151,18 @@ class Scrubber(Part):
                 hit[0],
             )
             self._sleepers.show_damaged(hit)
+        return bool(refs)
 
     def _refs_of_sleepers(self, pack: str, agents: list[str]) -> Generator[None, None, dict[str, list[ChunkRef]]]:
         sleepers, found = self._sleepers, {}
-        for agent in agents:
-            if agent in sleepers.asleep:
-                if refs := [ref for ref in agent_refs(sleepers.record(agent)) if ref.pack == pack]:
-                    found[agent] = refs
-                yield
+        filed = sleepers.asleep.filed
+        for record in chain(
+            (sleepers.record(agent) for agent in agents if agent in sleepers.asleep),
+            *(filed.records_in(view) for view in filed.views if pack in view.file.packs()),
+        ):
+            if record is not None and (refs := [ref for ref in agent_refs(record) if ref.pack == pack]):
+                found[record.id] = refs
+            yield
         return found
 
     def _is_current(self, capturer: Capturer) -> bool:

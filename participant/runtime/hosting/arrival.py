@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from participant.machine.events import SuspendedLoaded
 from participant.runtime.base.part import Part
+from participant.snapshots.filed import Filed
 from protocol.errors import SnapshotError
 
 if TYPE_CHECKING:
@@ -50,6 +51,7 @@ class Arrival(Part):
         self._failure = ""
         self._notes: dict[str, Shards] = {}
         self.asleep: dict[str, AgentSnapshot] = {}
+        self.filed = Filed()
         self.loaded: list[AgentHost] = []
         """Agents that wait for the topology that places them here."""
 
@@ -62,7 +64,7 @@ class Arrival(Part):
 
     def halt(self) -> None:
         """Give up the last order."""
-        self.loaded = []
+        self.loaded, self.asleep, self.filed = [], {}, Filed()
         if self._loading is not None:
             self._loading.cancel()
 
@@ -84,6 +86,7 @@ class Arrival(Part):
             self._core.feed(SuspendedLoaded(ticket=order.ticket, failure=failure))
         else:
             self.loaded, self._notes, self.asleep = loaded.hosts, loaded.notes.all, loaded.asleep
+            self.filed = loaded.filed
             self._core.feed(SuspendedLoaded(ticket=order.ticket, unrouted=loaded.unrouted, inputs=loaded.input_tokens))
 
     def resume(self, effect: ResumeAgents) -> None:
@@ -98,15 +101,14 @@ class Arrival(Part):
         core.roster.notes.extend(self._notes)
         core.roster.add(hosts)
         self._output_delivery.release(hosts, epoch=order.part.epoch)
-        asleep, self.asleep = self.asleep, {}
-        self._sleepers.adopt(asleep.values())
+        count = len(hosts) + len(self.asleep) + len(self.filed)
+        self._sleepers.adopt(self.asleep.values(), self.filed)
+        self.asleep, self.filed = {}, Filed()
         if not order.part.snapshot:
             why = "it takes the kind, and nobody declares it. With hosts= agents begin at once"
             log.warning("%s begins %s: %s", core.id, ", ".join(order.agents), why)
             return
-        log.info(
-            "%s goes on with %d agents that %s has left", core.id, len(hosts) + len(asleep), order.part.participant
-        )
+        log.info("%s goes on with %d agents that %s has left", core.id, count, order.part.participant)
 
     def early(self, effect: AnnounceEarly) -> None:
         """A message has come before its agent."""

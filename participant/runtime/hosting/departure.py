@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
     from participant.machine.events import EndSuspended
     from participant.runtime.core import Core
+    from participant.runtime.hosting.sleepers import Sleepers
     from participant.runtime.outside.input_gate import InputGate
     from participant.runtime.outside.output_delivery import OutputDelivery
     from participant.runtime.program import Program
@@ -49,6 +50,7 @@ class Departure:
         *,
         program: Program,
         scheduler: TurnScheduler,
+        sleepers: Sleepers,
         gate: InputGate,
         output_delivery: OutputDelivery,
         steps: StepRunner | None,
@@ -58,6 +60,7 @@ class Departure:
         self._core = core
         self._program = program
         self._scheduler = scheduler
+        self._sleepers = sleepers
         self._gate = gate
         self._output_delivery = output_delivery
         self._steps = steps
@@ -120,6 +123,7 @@ class Departure:
                     await self._drain(after(_MESSAGES_UNTIL))
                 self._scheduler.paused = True
                 await self._until(lambda: not self._scheduler.active, after(_TURNS_UNTIL))
+                await self._file_agents(after(_TURNS_UNTIL))
                 await self._release_outputs(after(_OUTPUTS_UNTIL))
                 need_ledger = await self._need_ledger(after(_OUTPUTS_UNTIL))
                 if machine.incarnation == incarnation and not self._core.lifetime.ended.is_set():
@@ -146,6 +150,15 @@ class Departure:
         soon = asyncio.get_running_loop().time() + _FOLLOW_UP_SECONDS
         await self._until(lambda: not scheduler.active or scheduler.turns >= goal, end)
         await self._until(lambda: not scheduler.active, min(soon, end))
+
+    async def _file_agents(self, end: float) -> None:
+        if self._sleepers.crowded:
+            filing = self._core.tasks.spawn(self._sleepers.file_all(), name="put idle agents to sleep")
+            filing.add_done_callback(lambda _: self.look())
+            try:
+                await self._until(filing.done, end)
+            finally:
+                filing.cancel()
 
     async def _release_outputs(self, end: float) -> None:
         """Outputs would otherwise wait until their agents have a host again."""

@@ -64,8 +64,9 @@ class OnDemand:
             self._turn_log.shards_changed(effect)
         if effect.gone:
             hosts = [host for host in core.roster.hosts if host.id in effect.gone]
-            for agent in (*filter(effect.gone.__contains__, self._sleepers.asleep), *(host.id for host in hosts)):
-                self._sleepers.remove(agent)
+            self._sleepers.drop(effect.gone)
+            for host in hosts:
+                self._sleepers.remove(host.id)
             core.roster.remove(hosts)
             core.roster.notes.drop(effect.gone)
             self._released()

@@ -19,6 +19,7 @@ from participant.runtime.base.part import Part
 from participant.runtime.disk.folder import Life
 from participant.runtime.epochs.loader import Beginning, EpochLoader, failure_kind
 from participant.runtime.program import make_agent
+from participant.snapshots.filed import Filed
 from participant.snapshots.takeover import Numbers
 from participant.state.encoding.serializers import allow_own_pickle
 from protocol.errors import FencedError, RecoveryError, SnapshotError
@@ -116,6 +117,7 @@ class Restorer(Part):
             host_of=self._host_of,
             make=program.make,
             sleeps=config.idle_after is not None,
+            new_scratch=sleepers.new_scratch,
             fresh=self._begin_again,
             covers=covers,
             digests=digests_with(program.registry),
@@ -172,7 +174,9 @@ class Restorer(Part):
             if self._turns.disturbed:
                 self.forget()
         else:
-            self._be_here(recovered.hosts, recovered.shards.notes, recovered.shards.asleep.values())
+            self._be_here(
+                recovered.hosts, recovered.shards.notes, recovered.shards.asleep.values(), recovered.shards.filed
+            )
             self._output_delivery.check(self._core.roster.hosts)
             self.input_position, self.input_tokens = recovered.input_position, recovered.input_tokens
             if self._input_log is not None:
@@ -278,7 +282,7 @@ class Restorer(Part):
             log.exception("incarnation %d: the part cannot be taken", order.incarnation)
             self._failed(order, failure_kind(error), f"{type(error).__name__}: {error}")
         else:
-            self._be_here(loaded.hosts, loaded.notes, loaded.asleep.values())
+            self._be_here(loaded.hosts, loaded.notes, loaded.asleep.values(), loaded.filed)
             self.input_position = loaded.input_position
             self.input_tokens = loaded.input_tokens
             self.input_from = None
@@ -301,11 +305,17 @@ class Restorer(Part):
         log.error("incarnation %d: epoch %d cannot be restored here: %s", order.incarnation, order.epoch, cause)
         self._core.feed(LocalNotRestored(incarnation=order.incarnation, kind=kind, cause=cause))
 
-    def _be_here(self, hosts: Sequence[AgentHost], notes: ShardNotes, asleep: Iterable[AgentSnapshot] = ()) -> None:
+    def _be_here(
+        self,
+        hosts: Sequence[AgentHost],
+        notes: ShardNotes,
+        asleep: Iterable[AgentSnapshot] = (),
+        filed: Filed | None = None,
+    ) -> None:
         self._core.roster.replace(hosts, notes)
         self._epoch_writer.renew()
         self._sleepers.halt()
-        self._sleepers.adopt(asleep)
+        self._sleepers.adopt(asleep, Filed() if filed is None else filed)
 
     def _host_of(self, agent: str) -> AgentHost:
         """The host of an agent that is placed here. It is made if there is none."""

@@ -5,6 +5,7 @@ An agent falls asleep only when a committed epoch has it as it is. So that write
 
 from __future__ import annotations
 
+import asyncio
 from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Final
 
@@ -13,7 +14,7 @@ from msgspec.structs import replace
 from participant.machine.events import EpochWanted
 from participant.runtime.base.part import Part
 from participant.runtime.base.python_gc import collector_off
-from participant.runtime.hosting.sleep_order import SleeperOrder
+from participant.runtime.hosting.filing import Asleep, Filing
 from participant.snapshots.sleepers import first_timer, is_quiet, waking
 
 if TYPE_CHECKING:
@@ -28,20 +29,27 @@ if TYPE_CHECKING:
     from participant.runtime.observer import Observer
     from participant.runtime.program import Program
     from participant.runtime.turns.scheduler import TurnScheduler
+    from participant.snapshots.file_writer import NewScratch
+    from participant.snapshots.filed import Filed
     from protocol.epochs.manifest import AgentSnapshot
+    from protocol.shards import Shards
 
 _LOOKS: Final = 4
 """Agents are looked at so often within `idle_after`. A turn notes no time, so that it costs nothing."""
 _LOOK_NS_MIN: Final = 5_000_000
 _ASK_NS: Final = 1_000_000_000
 """Between two wishes for an epoch, at least."""
+_FILES_WAIT_NS: Final = 15_000_000_000
+"""New sleeper files wait so long for an epoch that comes anyway. Until one has them, their records stay in memory."""
 _LOOKED_AT_ONCE: Final = 2_000
 _WOKEN_AT_ONCE: Final = 128
 _DAMAGED_SHOWN: Final = 10
+_LAST_EPOCHS: Final = 2
+"""`file_all` waits for so many epochs. The first one may have had its cut before."""
 
 
 class Sleepers(Part):
-    """The sleeping agents of one participant. Their records are with its `Capturer`."""
+    """The sleeping agents of one participant. Their records are with its `Capturer`, in memory or in files."""
 
     def __init__(
         self,
@@ -55,6 +63,7 @@ class Sleepers(Part):
         busy: Callable[[], bool],
         guarded: Callable[[Callable[[], None]], Callable[[], None]],
         idle_after: float | None,
+        new_scratch: NewScratch,
     ) -> None:
         self._core = core
         self._program = program
@@ -67,53 +76,85 @@ class Sleepers(Part):
         self._guarded = guarded
         """See `Driver.guarded`."""
         self._idle_ns = round((idle_after or 0) * 1e9)
-        self.asleep: dict[str, int | None] = {}
-        """Agent -> when its first timer is due."""
-        self.order = SleeperOrder()
+        self.new_scratch = new_scratch
+        """Where the copies of the sleeper files go."""
+        self.asleep = Asleep()
         self.unread_replies: dict[str, None] = {}
-        """Agents that have fallen asleep with replies. `StoredReplies` takes them out when it reads those."""
+        """Agents that have fallen asleep with replies. `StoredReplies` takes them out when it reads those. Files have a flag for that."""
+        self._filing = self._new_filing()
+        self._epoch_over = asyncio.Event()
         self._due: list[tuple[int, str]] = []
-        """A heap of these. An entry counts only while `asleep` says the same."""
+        """A heap of `Asleep.recent`. An entry counts only while that says the same."""
         self._alarm: Cancellable | None = None
         self._look: Cancellable | None = None
+        self._wish: Cancellable | None = None
         self._seen: dict[AgentHost, tuple[int, int]] = {}
         """Agent -> its number of turns, and since when it has been quiet with that number."""
         self._ask_at = 0
         self._turns = 0
         """Of all agents, at the last look."""
 
-    def adopt(self, records: Iterable[AgentSnapshot]) -> None:
-        """These agents of an epoch sleep here from now on."""
+    def _new_filing(self) -> Filing:
+        return Filing(
+            self._core,
+            self.asleep,
+            epoch_writer=self._epoch_writer,
+            unread_replies=self.unread_replies,
+            new_scratch=self.new_scratch,
+            running=lambda: self._scheduler.running,
+            changed=self._files_changed,
+        )
+
+    def adopt(self, records: Iterable[AgentSnapshot], filed: Filed) -> None:
+        """These agents of an epoch sleep here from now on. Call this after the others have got into the roster."""
         capturer = self._epoch_writer.capturer
+        capturer.filed = self.asleep.filed
+        capturer.filed.extend(filed)
         with collector_off():
             for record in records:
                 # The id stays and the decoded record goes. Without a copy, ids would pin all memory between them.
                 agent = record.id.encode().decode()
                 capturer.adopt(replace(record, id=agent))
                 self._add(agent, first_timer(record), replies=bool(record.replies))
+        for agent in filed.lifted:
+            if agent not in self._core.roster.by_id and agent not in self.asleep.recent:
+                capturer.remove(agent)
 
     def record(self, agent: str) -> AgentSnapshot:
         """The record of a sleeping agent."""
-        record = self._epoch_writer.capturer.record(agent)
+        record = (
+            self._epoch_writer.capturer.record(agent) if agent in self.asleep.recent else self.asleep.filed.get(agent)
+        )
         assert record is not None, f"{agent} sleeps without a record"
         return record
 
     def wake(self, agent: str) -> AgentHost | None:
         """Begin to wake an agent, and return its host. None: it does not sleep."""
-        if agent not in self.asleep:
+        record = self.record(agent) if agent in self.asleep.recent else self.asleep.filed.lift(agent)
+        if record is None:
             return None
-        host = waking(self._program.make(agent, new=True), self.record(agent))
-        del self.asleep[agent]
+        host = waking(self._program.make(agent, new=True), record)
+        self.asleep.recent.pop(agent, None)
         self._core.roster.add((host,))
         self._waker.add(host)
         return host
 
     def remove(self, agent: str) -> None:
         """Leave an agent out of all later epochs, whether it sleeps or not."""
-        self.asleep.pop(agent, None)
-        self.order.changed(agent)
+        self.asleep.recent.pop(agent, None)
         self.unread_replies.pop(agent, None)
         self._epoch_writer.capturer.remove(agent)
+
+    def drop(self, gone: Shards) -> None:
+        """Leave the sleeping agents of these shards out of all later epochs."""
+        for agent in (*self.asleep.filed.drop(gone), *filter(gone.__contains__, self.asleep.recent)):
+            self.remove(agent)
+
+    def removed(self, hosts: Sequence[AgentHost]) -> None:
+        """See `Part`. A host with the outputs of a forgotten agent has hidden its old record, and now a tombstone must."""
+        for host in hosts:
+            if host.forgotten and host.id in self.asleep.filed.lifted:
+                self.remove(host.id)
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
         """See `Part`. After a restore, the looks begin with `entered`."""
@@ -125,10 +166,11 @@ class Sleepers(Part):
         del effect
         self._set_alarm()
         self.watch()
+        self._filing.look()
 
     def statistics(self) -> dict[str, int]:
         """See `Part`."""
-        return {"agents_asleep": len(self.asleep)}
+        return {"agents_asleep": len(self.asleep), "agents_filed": len(self.asleep.filed)}
 
     def show_damaged(self, agents: list[str]) -> None:
         """Try to wake some agents whose state is damaged. An agent that cannot wake is shown to operators."""
@@ -141,24 +183,67 @@ class Sleepers(Part):
             at = self._core.clock.now() + max(_LOOK_NS_MIN, self._idle_ns // _LOOKS)
             self._look = self._core.clock.call_at(at, self._guarded(self._look_at_all))
 
-    def committed(self, epoch: int) -> None:
+    def cut(self, epoch: int) -> None:
         """See `Part`."""
         del epoch
+        if self._wish is not None:
+            self._wish.cancel()
+            self._wish = None
+
+    def committed(self, epoch: int) -> None:
+        """See `Part`."""
         self.watch()
+        self._filing.look()
+        self.dropped(epoch)
+
+    def dropped(self, epoch: int) -> None:
+        """See `Part`."""
+        del epoch
+        self._epoch_over.set()
 
     def halt(self) -> None:
         """See `Part`."""
         self.stop()
-        self.asleep, self._due, self._seen, self.order = {}, [], {}, SleeperOrder()
+        self.asleep, self._due, self._seen = Asleep(), [], {}
+        self._filing = self._new_filing()
 
     def stop(self) -> None:
         """See `Part`."""
-        for timer in (self._alarm, self._look):
+        for timer in (self._alarm, self._look, self._wish):
             if timer is not None:
                 timer.cancel()
-        self._alarm = self._look = None
+        self._alarm = self._look = self._wish = None
+        self._filing.stop()
+        self._epoch_over.set()
 
     # --- falling asleep -----------------------------------------------------------------------------------------------
+
+    @property
+    def crowded(self) -> bool:
+        """Whether `file_all` is worth its time."""
+        return len(self._quiet()) + len(self.asleep.recent) >= self._epoch_writer.capturer.limits.filed_at
+
+    async def file_all(self) -> None:
+        """Get the records of all quiet agents into files, before a handover. The next host then reads none of them."""
+        for waited in range(_LAST_EPOCHS + 1):
+            hosts = self._quiet()
+            for start in range(0, len(hosts), _LOOKED_AT_ONCE):
+                self._rest(self._quiet(hosts[start : start + _LOOKED_AT_ONCE]))
+                await asyncio.sleep(0)
+            if waited == _LAST_EPOCHS or len(self._quiet()) < self._epoch_writer.capturer.limits.filed_at:
+                break
+            self._epoch_over.clear()
+            self._core.feed(EpochWanted(reason=f"{self._core.id} leaves, and its idle agents are to sleep"))
+            await self._epoch_over.wait()
+        await self._filing.done()
+
+    def _quiet(self, hosts: list[AgentHost] | None = None) -> list[AgentHost]:
+        """Those that may fall asleep now."""
+        roster, held = self._core.roster, self._scheduler.held
+        if not (self._idle_ns and self._scheduler.running):
+            return []
+        here = roster.hosts if hosts is None else [host for host in hosts if roster.get(host.id) is host]
+        return [host for host in here if host.on_demand and is_quiet(host) and host.id not in held]
 
     def _look_at_all(self) -> None:
         before, self._seen, self._look = self._seen, {}, None
@@ -186,36 +271,54 @@ class Sleepers(Part):
             self._put_to_sleep(idle, now)
 
     def _put_to_sleep(self, idle: list[AgentHost], now: int) -> None:
+        if self._rest(idle) < len(idle) and now >= self._ask_at and not self._core.machine.open_epochs:
+            self._ask_at = now + max(_ASK_NS, self._idle_ns)
+            self._core.feed(EpochWanted(reason="idle agents are to leave memory"))
+
+    def _rest(self, idle: list[AgentHost]) -> int:
+        """Returns how many have fallen asleep. The others need an epoch first."""
         saved = [host for host in idle if self._epoch_writer.capturer.rest(host)]
         self._core.roster.remove(saved)
         for host in saved:
             if self._observer is not None:
                 self._observer.fell_asleep(host)
-            del self._seen[host]
+            self._seen.pop(host, None)
             self._add(host.id, host.timers[0][0] if host.timers else None, replies=host.replies is not None)
             # Its fields point back to it, and an idle process would not collect such a circle for a long time.
             host.state.cells = {}
         self._set_alarm()
-        if len(saved) < len(idle) and now >= self._ask_at and not self._core.machine.open_epochs:
-            self._ask_at = now + max(_ASK_NS, self._idle_ns)
-            self._core.feed(EpochWanted(reason="idle agents are to leave memory"))
+        self._filing.look()
+        return len(saved)
+
+    def _files_changed(self) -> None:
+        self._set_alarm()
+        if self._wish is None:
+            self._wish = self._core.clock.call_at(self._core.clock.now() + _FILES_WAIT_NS, self._guarded(self._ask))
+
+    def _ask(self) -> None:
+        self._wish = None
+        if self._scheduler.running:
+            self._core.feed(EpochWanted(reason="records of sleeping agents are to leave memory"))
 
     # --- timers -------------------------------------------------------------------------------------------------------
 
     def _add(self, agent: str, due: int | None, *, replies: bool) -> None:
-        self.asleep[agent] = due
-        self.order.changed(agent)
+        self.asleep.recent[agent] = due
         if replies:
             self.unread_replies[agent] = None
         if due is not None:
             heappush(self._due, (due, agent))
-            if len(self._due) > 2 * len(self.asleep):
-                self._due = sorted((at, each) for each, at in self.asleep.items() if at is not None)
 
     def _set_alarm(self) -> None:
         if self._alarm is not None:
             self._alarm.cancel()
-        self._alarm = self._core.clock.call_at(self._due[0][0], self._guarded(self._ring)) if self._due else None
+        recent = self.asleep.recent
+        if len(self._due) > 2 * len(recent):
+            self._due = sorted((at, each) for each, at in recent.items() if at is not None)
+        dues = [
+            due for due in (self._due[0][0] if self._due else None, self.asleep.filed.next_due()) if due is not None
+        ]
+        self._alarm = self._core.clock.call_at(min(dues), self._guarded(self._ring)) if dues else None
 
     def _ring(self) -> None:
         if not self._scheduler.running:
@@ -225,6 +328,8 @@ class Sleepers(Part):
             if not self._due or self._due[0][0] > now:
                 break
             due, agent = heappop(self._due)
-            if self.asleep.get(agent) == due:
+            if self.asleep.recent.get(agent) == due:
                 self.wake(agent)
+        for agent in self.asleep.filed.take_due(now):
+            self.wake(agent)
         self._set_alarm()

@@ -37,7 +37,7 @@ def list_agents(core: Core, scheduler: TurnScheduler, sleepers: Sleepers, what: 
     else:
         hosts = (host for host in core.roster.hosts if host.on_demand and not host.forgotten)
     start = max(what.after, f"{what.kind}/" if what.kind else "")
-    asleep = () if what.asleep is False else sleepers.order.after(start, sleepers.asleep)
+    asleep = () if what.asleep is False else sleepers.asleep.after(start)
     wanted = chain(
         (host.id for host in hosts if what.wants(host.id, asleep=host.stored is not None)),
         (agent for agent in islice(asleep, what.limit + 1) if what.wants(agent, asleep=True)),

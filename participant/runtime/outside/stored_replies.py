@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from participant.runtime.base.threads import in_thread
+from participant.snapshots.filed import local
 from protocol.epochs.contents import decode_replies
 from protocol.epochs.packs import ChunkReader
 from protocol.errors import SnapshotError
@@ -18,6 +20,7 @@ if TYPE_CHECKING:
     from participant.runtime.core import Core
     from participant.runtime.hosting.sleepers import Sleepers
     from protocol.epochs.manifest import AgentSnapshot
+    from protocol.epochs.sleeper_files import View
     from protocol.ports import ObjectStore
 
 log = logging.getLogger("cleancut.participant")
@@ -39,7 +42,7 @@ class StoredReplies:
 
     def agent_of(self, request: bytes) -> str | None:
         """The agent that had this reply. "": no sleeping one has it. None: not all are read."""
-        return self._agents.get(request) or (None if self._unread or self._task else "")
+        return self._agents.get(request) or (None if self._unread or self._task or self._unread_files() else "")
 
     async def read(self, seconds: float) -> None:
         """Read what is not known yet. That goes on when the time is over."""
@@ -59,7 +62,22 @@ class StoredReplies:
                 log.warning("the replies of sleeping agents cannot be read: %s", error)
                 failed += agents
         self._unread.update(dict.fromkeys(failed))
+        for view in self._unread_files():
+            try:
+                await self._read_file(view, reader)
+            except SnapshotError as error:
+                log.warning("the replies of sleeping agents cannot be read: %s", error)
         self._agents, self._task = self._remembered(self._agents), None
+
+    def _unread_files(self) -> list[View]:
+        return [view for view in self._sleepers.asleep.filed.views if local(view).unread_replies]
+
+    async def _read_file(self, view: View, reader: ChunkReader) -> None:
+        found = self._sleepers.asleep.filed.records_in(view)
+        while batch := list(islice(found, _BATCH)):
+            records = [record for record in batch if record is not None and record.replies]
+            self._agents |= self._remembered(await in_thread(_requests, records, reader))
+        local(view).unread_replies = False
 
     def _remembered(self, agents: dict[bytes, str]) -> dict[bytes, str]:
         inputs = self._core.machine.inputs

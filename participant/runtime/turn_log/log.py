@@ -251,6 +251,7 @@ class TurnLog(Part):
             for name in base.ledgers:
                 if not covers(name):
                     shards.notes.add(name, shards.held)
+                    shards.filed.add_ledger(name, shards.held)
                     shards.asleep = {agent: with_ledgers(each, (name,)) for agent, each in shards.asleep.items()}
             if self._observer is not None:
                 # Tell the observer before the claim. If the process dies during the claim, the next one already reads
@@ -339,12 +340,13 @@ class TurnLog(Part):
             input_position = snapshot.input_position or 0
             hosts.update((host.id, host) for host in own.hosts)
             shards.held, shards.notes, shards.asleep = snapshot.shards or NO_SHARDS, own.notes, own.asleep
+            shards.filed = own.filed
         elif base.order is not None:
             order = msgspec.structs.replace(base.order, elapsed_ns=base.order.elapsed_ns + elapsed_ns)
             loaded = await load(order)
             unrouted, tokens = loaded.unrouted, list(loaded.input_tokens)
             hosts.update((host.id, host) for host in loaded.hosts)
-            shards.notes, shards.asleep = loaded.notes, loaded.asleep
+            shards.notes, shards.asleep, shards.filed = loaded.notes, loaded.asleep, loaded.filed
         else:
             for host in hosts.values():
                 host.descend(base.was.get(host.id, host.id))
@@ -358,6 +360,7 @@ class TurnLog(Part):
             found = loader.load_suspended_now(aged, record.ledger)
             shards.notes.extend(found.notes.all)
             shards.asleep |= found.asleep
+            shards.filed.extend(found.filed)
             tokens.extend(found.input_tokens)
             self._resumed = order.ticket
             return found.hosts, [data for _, data in found.unrouted], tokens

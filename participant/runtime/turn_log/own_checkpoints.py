@@ -53,6 +53,7 @@ _NS_PER_LOG_BYTE: Final = 5
 _NS_PER_STATE_BYTE: Final = 5
 _NS_PER_AGENT: Final = 130_000
 _NS_PER_SLEEPER: Final = 20_000
+_NS_PER_FILED_SLEEPER: Final = 300
 _NS_PER_INPUT_BYTE: Final = 20
 
 
@@ -95,7 +96,7 @@ class OwnCheckpoints(Part):
         """Begin a checkpoint if one is due. Call this directly after `TurnLog.tick`, when the log has all that has happened."""
         turn_log = self._log
         waiting = turn_log.replay_bytes
-        cost = turn_log.start.cost or (len(self._core.roster.hosts) + len(self._sleepers.asleep)) * _RECORD_BYTES
+        cost = turn_log.start.cost or (len(self._core.roster.hosts) + len(self._sleepers.asleep.recent)) * _RECORD_BYTES
         if not self._limit or waiting <= max(self._limit // _IDLE_SHARE, cost // IDLE_FACTOR):
             return
         if self._timer is None:
@@ -143,7 +144,8 @@ class OwnCheckpoints(Part):
             + turn_log.replay_bytes * _NS_PER_LOG_BYTE
             + state_bytes * _NS_PER_STATE_BYTE * awake // max(1, awake + asleep)
             + awake * _NS_PER_AGENT
-            + asleep * _NS_PER_SLEEPER
+            + len(self._sleepers.asleep.recent) * _NS_PER_SLEEPER
+            + len(self._sleepers.asleep.filed) * _NS_PER_FILED_SLEEPER
             + (0 if self._gate.log is None else self._gate.log.size) * _NS_PER_INPUT_BYTE
         )
         return Restart(
@@ -251,6 +253,7 @@ class OwnCheckpoints(Part):
             head.snapshot,
             unrouted=tuple(chunk.ref() for chunk in frozen.result.unrouted),
             input_tokens=frozen.token_refs(),
+            sleepers=frozen.files.named() or msgspec.UNSET,
             state_bytes=frozen.state_bytes,
         )
         head = replace(head, snapshot=snapshot)

@@ -1,7 +1,8 @@
 """I51: sleep changes nothing of an agent, and a forgotten one is gone.
 
 The ghost log keeps each agent as it fell asleep, and shows it to the other judges as if it were in memory. So these compare
-it with each cut, log, restore and handover. When it wakes, it must be that agent again.
+it with each cut, log, restore and handover. When it wakes, it must be that agent again. At each cut the process
+must know exactly these agents as asleep, and when they have to wake, whether their records are in its memory or in its files.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from typing import TYPE_CHECKING
 from participant.agents.host import AgentHost
 from participant.agents.messages import MessageRegistry
 from participant.snapshots.loading import load_agent
+from participant.snapshots.sleepers import first_timer
 from participant.state.fields import CutClock
 from protocol.epochs.packs import ChunkReader
 from protocol.limits import CONTENT_BYTES_MAX
@@ -22,6 +24,7 @@ from simulations.world.violations import Violation
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from participant.runtime.driver import Driver
     from protocol.epochs.manifest import AgentSnapshot
     from protocol.shards import Shards
     from simulations.cluster.participant import ParticipantLife
@@ -60,6 +63,27 @@ class GhostSleep:
         if before is None or (form(host), timers_of(host)) != (form(before), timers_of(before)):
             raise Violation("I51", f"{self._life.name}: {host.id} wakes with another state or other timers")
         self._life.cluster.probes.hit("sleep.woken_by_message" if host.mailbox else "sleep.woken_by_timer")
+
+    def cut(self, driver: Driver) -> None:
+        """The process has taken a cut."""
+        name, asleep, hit = self._life.name, driver.sleepers.asleep, self._life.cluster.probes.hit
+        meant = sorted(agent for agent in self.asleep if driver.core.roster.get(agent) is None)
+        listed = list(asleep.after(""))
+        if listed != meant or len(asleep) != len(meant):
+            raise Violation("I51", f"{name} counts {len(asleep)} sleepers and lists {listed}; there are {meant}")
+        filed = [agent for agent in meant if agent in asleep.filed]
+        dues = [due for agent in filed if (due := first_timer(driver.sleepers.record(agent))) is not None]
+        alarm = asleep.filed.next_due()
+        if dues and (alarm is None or alarm > min(dues)):
+            raise Violation("I51", f"{name} looks at its sleeper files at {alarm}; a timer there is due at {min(dues)}")
+        for probe, seen in (
+            ("sleep.filed", filed),
+            ("sleep.filed_with_timer", dues),
+            ("sleep.file_hidden", asleep.filed.tombstones),
+            ("sleep.files_merging", asleep.filed.merging),
+        ):
+            if seen:
+                hit(probe)
 
     def forgotten(self, agent: str) -> None:
         """An agent has ended."""

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from protocol.epochs.digests import manifest_key
+from protocol.epochs.digests import manifest_key, pack_key
 from protocol.epochs.documents import decode_manifest
 from protocol.epochs.manifest import LAYERED
-from protocol.epochs.stored import read_manifest
+from protocol.epochs.stored import StoredEpoch, read_manifest, read_outline
 from protocol.epochs.walk import walk_epoch
 from protocol.errors import SnapshotError, StoreError
 from protocol.offline.reader import EpochReader
@@ -123,7 +123,15 @@ def _not_hidden(cluster: SimulatedCluster, epoch: int, spoiled: list[str]) -> li
     """The damaged objects that a whole one names. Nobody can know of the others."""
     found: list[str] = []
     hidden: set[str] = set()
+    files: dict[str, set[str]] = {}
+    stored = StoredEpoch(cluster.store.meant, read_outline(cluster.store.meant, epoch))
+    for name in stored.rows:
+        sleepers = stored.without_sleepers(name).sleepers
+        files[name] = {pack_key(chunk.pack) for file in (sleepers.files if sleepers else ()) for chunk in file.chunks}
     for each in walk_epoch(cluster.store.meant, epoch):
+        # A damaged sleeper file hides the other packs of its participant, as a layer does. Of several, any may be found first.
+        if each.chunk is not None and (lost := files[each.participant].intersection(spoiled)) and lost != {each.key}:
+            continue
         if each.key in spoiled and hidden.isdisjoint(("", each.participant)):
             found.append(each.key)
             if each.chunk is None:

@@ -1,0 +1,178 @@
+"""Makes a participant's copies of sleeper files (`protocol.epochs.sleeper_files`): from records, or from the store."""
+
+from __future__ import annotations
+
+from collections import Counter
+from itertools import chain, groupby
+from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
+
+import msgspec
+
+from participant.snapshots.sleepers import first_timer, form_of
+from protocol.epochs.digests import pack_key
+from protocol.epochs.documents import agent_refs
+from protocol.epochs.packs import ChunkReader
+from protocol.epochs.sleeper_files import NEVER, Directory, SleeperFile, Summary, encode_frame, is_tombstone
+from protocol.limits import PACK_OBJECT_BYTES_MAX
+from protocol.ports import distant, side_by_side
+from protocol.shards import shard_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Generator, Iterable
+
+    from protocol.epochs.manifest import AgentSnapshot, ChunkRef, SleeperFileRef
+    from protocol.epochs.sleeper_files import Keys
+    from protocol.ports import ObjectStore
+
+Growth: TypeAlias = dict[tuple[str, int], tuple[int, int]]
+"""Kind and shard -> agents, and bytes of state."""
+
+_SAMPLES_MIN: Final = 8
+"""The first so many agents of a form are samples, and ever fewer after them. A restore needs one that still counts."""
+_RECORDS_PER_STEP: Final = 16
+_PACKS_AT_ONCE: Final = 4
+
+
+class Scratch(Protocol):
+    """Room on this machine's disk, for as long as the object lives."""
+
+    size: int
+
+    def append(self, data: bytes) -> None:
+        """Add bytes at the end."""
+        ...
+
+    def read(self, start: int, end: int) -> bytes:
+        """The bytes from one offset up to another."""
+        ...
+
+
+NewScratch: TypeAlias = "Callable[[], Scratch]"
+
+
+class LocalFile(SleeperFile):
+    """A sleeper file on this machine's disk."""
+
+    def __init__(self, scratch: Scratch, directory: int) -> None:
+        super().__init__(scratch.read, directory, scratch.size, "the local copy of sleeping agents' records")
+        self.directory = directory
+        self.chunks: tuple[ChunkRef, ...] = ()
+        """Where a committed epoch has it; none: no epoch has."""
+        self.next_due = min(self.dues, default=NEVER)
+        """The earliest of `dues`. Those move on as timers come due."""
+        self.timed = self.next_due < NEVER
+        self.unread_replies = False
+        """See `Sleepers.unread_replies`."""
+
+
+def copy_file(store: ObjectStore, at_hand: dict[str, bytes], ref: SleeperFileRef, new_scratch: NewScratch) -> LocalFile:
+    """Copy a stored file, a few packs at a time. Each chunk is checked, and no record is decoded. Blocks.
+
+    Args:
+        store: Where it is.
+        at_hand: Packs that are not in the store, by digest.
+        ref: The file.
+        new_scratch: Where the copy goes.
+    """
+    scratch = new_scratch()
+    rows = [(pack, list(chunks)) for pack, chunks in groupby(ref.chunks, lambda chunk: chunk.pack)]
+
+    def read(row: tuple[str, list[ChunkRef]]) -> list[bytes]:
+        pack, chunks = row
+        data = at_hand.get(pack) or store.get(pack_key(pack), size_max=PACK_OBJECT_BYTES_MAX)
+        return [*map(ChunkReader(store, {pack: data}).read, chunks)]
+
+    together = _PACKS_AT_ONCE if distant(store) else 1
+    for start in range(0, len(rows), together):
+        for chunk in chain.from_iterable(side_by_side(store, read, rows[start : start + together])):
+            scratch.append(chunk)
+    file = LocalFile(scratch, ref.directory)
+    file.chunks = () if any(chunk.pack in at_hand for chunk in ref.chunks) else ref.chunks
+    file.unread_replies = file.summary().replies
+    return file
+
+
+def write_file(
+    records: Iterable[AgentSnapshot | None], growth: Growth, new_scratch: NewScratch, page_bytes: int
+) -> Generator[None, None, LocalFile]:
+    """Write a file. Yields after each small step.
+
+    Args:
+        records: Sorted by id. None stands for one that is left out, so that a step stays small.
+        growth: See `Summary.shards`.
+        new_scratch: Where the file goes.
+        page_bytes: A page ends at about so many bytes of records.
+    """
+    writer = _Writer(new_scratch(), page_bytes)
+    for number, record in enumerate(records, 1):
+        if record is not None:
+            writer.add(record)
+        if number % _RECORDS_PER_STEP == 0:
+            yield
+    return writer.finish(growth)
+
+
+class _Writer:
+    def __init__(self, scratch: Scratch, page_bytes: int) -> None:
+        self._scratch = scratch
+        self._page_bytes = page_bytes
+        self._directory = Directory([], [], [])
+        self._keys: Keys = {}
+        self._records: list[bytes] = []
+        self._size = 0
+        self._packs: Counter[str] = Counter()
+        self._counts: Counter[tuple[str, int]] = Counter()
+        self._forms: Counter[tuple[object, ...]] = Counter()
+        self._samples: list[str] = []
+        self._ledgers: set[str] = set()
+        self._replies = False
+
+    def add(self, record: AgentSnapshot) -> None:
+        self._counts[place_of(record.id)] += 1
+        if is_tombstone(record):
+            self._keys[record.id] = False
+        else:
+            self._keys[record.id] = first_timer(record)
+            self._summarize(record)
+        self._records.append(msgspec.msgpack.encode(record))
+        self._size += len(self._records[-1])
+        if self._size >= self._page_bytes:
+            self._end_page()
+
+    def _summarize(self, record: AgentSnapshot) -> None:
+        for ref in agent_refs(record):
+            self._packs[ref.pack] += ref.bytes
+        form = form_of(record)
+        count = self._forms[form] = self._forms[form] + 1
+        if count <= _SAMPLES_MIN or count.bit_count() == 1:
+            self._samples.append(record.id)
+        self._ledgers.update(record.ledgers)
+        self._replies |= bool(record.replies)
+
+    def finish(self, growth: Growth) -> LocalFile:
+        self._end_page()
+        shards: dict[str, dict[int, tuple[int, int, int]]] = {}
+        for place in sorted(self._counts.keys() | growth.keys()):
+            shards.setdefault(place[0], {})[place[1]] = self._counts[place], *growth.get(place, (0, 0))
+        self._frame(dict(self._packs))
+        self._frame(Summary(shards, self._samples, sorted(self._ledgers), self._replies))
+        self._frame(self._directory)
+        return LocalFile(self._scratch, self._directory.offsets[-1])
+
+    def _end_page(self) -> None:
+        if self._keys:
+            dues = (due for due in self._keys.values() if due is not None and due is not False)
+            self._directory.firsts.append(next(iter(self._keys)))
+            self._directory.dues.append(min(dues, default=NEVER))
+            self._frame(self._keys)
+            self._frame(self._records)
+            self._keys, self._records, self._size = {}, [], 0
+
+    def _frame(self, value: object) -> None:
+        self._directory.offsets.append(self._scratch.size)
+        self._scratch.append(encode_frame(value))
+
+
+def place_of(agent: str) -> tuple[str, int]:
+    """An agent's kind and shard."""
+    return agent.partition("/")[0], shard_of(agent)

@@ -1,0 +1,270 @@
+"""Sleeper files: the records of sleeping agents, sorted by id, so that one is found without reading the others.
+
+A file never changes, and is stored as chunks. A local snapshot has a stack of them beneath its layers. The newest record of an agent
+counts: that in the layers, or else that in the newest file that has one. A `tombstone` says that the agent is forgotten.
+
+A file is a row of zstd frames with msgpack in them::
+
+    pages       two frames each: `Keys`, and an array with the records in the same order
+    packs       a map from each pack that a record names to the bytes of those chunks
+    summary     `Summary`
+    directory   `Directory`; `SleeperFileRef.directory` says where it begins
+
+A restart, a rollback and a move of shards change no file. They change its `SleeperFileRef`, which says how to read the records.
+
+Reading raises `ObjectCorrupt`, and whatever the source of the bytes raises.
+"""
+
+from __future__ import annotations
+
+import sys
+from array import array
+from bisect import bisect_right
+from functools import lru_cache
+from heapq import merge
+from itertools import accumulate, groupby, pairwise
+from operator import attrgetter, itemgetter
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from protocol.epochs.digests import pack_key
+from protocol.epochs.layers import decode_record
+from protocol.epochs.manifest import AgentSnapshot, Count, DigestText
+from protocol.errors import ObjectCorrupt, printable
+from protocol.limits import CONTENT_BYTES_MAX
+
+if sys.version_info < (3, 14):
+    from backports import zstd
+else:
+    from compression import zstd
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+    from protocol.epochs.manifest import LocalSnapshot, SleeperFileRef
+    from protocol.epochs.packs import ChunkReader
+
+_T = TypeVar("_T")
+
+Due: TypeAlias = int | bool | None
+"""When an agent's first timer is due. None: it has none. False: its record is a tombstone."""
+Keys: TypeAlias = dict[str, Due]
+
+NEVER: Final = 2**63 - 1
+_COMPRESSION: Final[dict[int, int]] = {
+    zstd.CompressionParameter.compression_level: 1,
+    zstd.CompressionParameter.min_match: 7,  # as for layers
+    zstd.CompressionParameter.checksum_flag: 1,  # a host reads from a copy, for which no digest vouches
+}
+
+
+class Directory(msgspec.Struct, frozen=True):
+    """All that a reader keeps in memory."""
+
+    firsts: list[str]
+    """The first id of each page."""
+    dues: list[int]
+    """The earliest timer of each page, or `NEVER`."""
+    offsets: list[Count]
+    """Where each frame begins, this one included."""
+
+
+class Summary(msgspec.Struct, frozen=True):
+    """What a restore has to know of the records."""
+
+    shards: dict[str, dict[int, tuple[int, int, int]]]
+    """Kind -> shard -> its records, and by how many agents and bytes of state it grows over the older files."""
+    samples: list[str]
+    """Some agents of each kind, state version and set of fields."""
+    ledgers: list[str]
+    """All `AgentSnapshot.ledgers`."""
+    replies: bool
+    """Whether any agent has replies."""
+
+
+_directory: Final = msgspec.msgpack.Decoder(Directory).decode
+_summary: Final = msgspec.msgpack.Decoder(Summary).decode
+_packs: Final = msgspec.msgpack.Decoder(dict[DigestText, Count]).decode
+_keys: Final = msgspec.msgpack.Decoder(Keys).decode
+_records: Final = msgspec.msgpack.Decoder(list[bytes]).decode
+
+
+def tombstone(agent: str) -> AgentSnapshot:
+    """The record that hides the older ones of a forgotten agent."""
+    return AgentSnapshot(id=agent, state_version=0)
+
+
+def is_tombstone(record: AgentSnapshot) -> bool:
+    """See `tombstone`."""
+    return not record.state_version and record == tombstone(record.id)
+
+
+def encode_frame(value: object) -> bytes:
+    """One frame of a file."""
+    return zstd.compress(msgspec.msgpack.encode(value), options=_COMPRESSION)
+
+
+class SleeperFile:
+    """Reads the frames of one file.
+
+    Args:
+        read: Returns its bytes from one offset up to another.
+        directory: Where its directory begins.
+        size: Its bytes.
+        name: What errors call it.
+    """
+
+    def __init__(self, read: Callable[[int, int], bytes], directory: int, size: int, name: str) -> None:
+        self.read = read
+        self.size = size
+        self.name = name
+        found = self._decoded(_directory, directory, size)
+        if not len(found.offsets) - 3 == 2 * len(found.firsts) == 2 * len(found.dues) or not all(
+            start < end <= directory for start, end in pairwise(found.offsets)
+        ):
+            raise ObjectCorrupt("get", name, "the directory of a sleeper file does not fit its pages")
+        self.firsts = found.firsts
+        self.dues = array("q", (max(-NEVER, min(NEVER, due)) for due in found.dues))
+        self._offsets = array("q", found.offsets)
+        self._last: tuple[int, Keys] = -1, {}
+
+    def page_of(self, agent: str) -> int:
+        """The only page that may have an agent."""
+        return max(0, bisect_right(self.firsts, agent) - 1)
+
+    def has(self, agent: str) -> bool:
+        """Whether there is an entry. Most agents that are not here cost no decoding."""
+        page = self.page_of(agent)
+        if not self.firsts or (
+            page != self._last[0] and agent.encode("utf-8", "replace") not in self._frame(bytes, 2 * page)
+        ):
+            return False
+        return agent in self.keys(page)
+
+    def keys(self, page: int) -> Keys:
+        """The agents of a page, in order."""
+        last = self._last
+        if last[0] != page:
+            last = self._last = page, self._frame(_keys, 2 * page)
+        return last[1]
+
+    def records(self, page: int) -> dict[str, bytes]:
+        """The encoded records of a page."""
+        keys, records = self.keys(page), self._frame(_records, 2 * page + 1)
+        if len(keys) != len(records):
+            raise ObjectCorrupt("get", self.name, f"a page has {len(keys)} agents and {len(records)} records")
+        return dict(zip(keys, records, strict=True))
+
+    def packs(self) -> dict[str, int]:
+        """See the module. Records that do not count any more are included."""
+        return self._frame(_packs, -3)
+
+    def summary(self) -> Summary:
+        """See `Summary`."""
+        return self._frame(_summary, -2)
+
+    def _frame(self, decode: Callable[[bytes], _T], number: int) -> _T:
+        return self._decoded(decode, self._offsets[number], self._offsets[number + 1])
+
+    def _decoded(self, decode: Callable[[bytes], _T], start: int, end: int) -> _T:
+        data, decompressor = self.read(start, end), zstd.ZstdDecompressor()
+        try:
+            data = decompressor.decompress(data, CONTENT_BYTES_MAX)
+            if decompressor.eof:
+                return decode(data)
+            reason = "it is cut short, or too large"
+        except (zstd.ZstdError, msgspec.MsgspecError, ValueError, OverflowError, RecursionError) as error:
+            reason = printable(error)
+        raise ObjectCorrupt("get", self.name, f"a frame of a sleeper file cannot be read: {reason}")
+
+
+class View(NamedTuple):
+    """A file as one local snapshot reads it."""
+
+    file: SleeperFile
+    ref: SleeperFileRef
+
+    def decode(self, agent: str, data: bytes) -> AgentSnapshot:
+        """A record, with all that `ref` says about it."""
+        record, ref = decode_record(agent, data, self.file.name), self.ref
+        if ref.shift and record.timers_at is not None:
+            record = replace(record, timers_at=record.timers_at + ref.shift)
+        if ref.known or ref.ledgers:
+            more = {name for name, shards in ref.ledgers.items() if agent in shards}
+            record = replace(record, ledgers=tuple(sorted(more.union(set(record.ledgers).difference(ref.known)))))
+        return record
+
+
+class Entry(NamedTuple):
+    """An agent in one file."""
+
+    agent: str
+    due: Due
+    """Without `SleeperFileRef.shift`."""
+    view: View
+    data: bytes
+    """Its encoded record, if that was asked for."""
+
+    def record(self) -> AgentSnapshot:
+        """See `View.decode`."""
+        file = self.view.file
+        return self.view.decode(self.agent, self.data or file.records(file.page_of(self.agent))[self.agent])
+
+
+def find(views: tuple[View, ...], agent: str) -> Entry | None:
+    """An agent's newest entry in a stack of files, unless that is a tombstone."""
+    for view in reversed(views):
+        if agent in view.ref.shards and view.file.has(agent):
+            due = view.file.keys(view.file.page_of(agent))[agent]
+            return None if due is False else Entry(agent, due, view, b"")
+    return None
+
+
+def entries(views: Iterable[View], *, after: str = "", records: bool = True) -> Iterator[Entry]:
+    """The newest entry of each agent behind `after`, in order, tombstones included. One page of each file is in memory."""
+    newest_first = [_entries(view, after, records=records) for view in views][::-1]
+    return (next(same) for _, same in groupby(merge(*newest_first, key=itemgetter(0)), itemgetter(0)))
+
+
+def _entries(view: View, after: str, *, records: bool) -> Iterator[Entry]:
+    file, shards = view.file, view.ref.shards
+    for page in range(file.page_of(after), len(file.firsts)):
+        data = file.records(page) if records else {}
+        for agent, due in file.keys(page).items():
+            if agent > after and agent in shards:
+                yield Entry(agent, due, view, data.get(agent, b""))
+
+
+def stored_view(reader: ChunkReader, ref: SleeperFileRef) -> View:
+    """A file in a store. Its chunks are read when they are needed."""
+    starts = [0, *accumulate(chunk.bytes for chunk in ref.chunks)]
+    chunk = lru_cache(2)(reader.read)
+
+    def read(start: int, end: int) -> bytes:
+        numbers = range(bisect_right(starts, start) - 1, min(len(ref.chunks), bisect_right(starts, end - 1)))
+        return b"".join(chunk(ref.chunks[at])[max(0, start - starts[at]) : end - starts[at]] for at in numbers)
+
+    name = pack_key(ref.chunks[-1].pack) if ref.chunks else "sleeper file"
+    return View(SleeperFile(read, ref.directory, starts[-1], name), ref)
+
+
+def record_in(snapshot: LocalSnapshot, agent: str, reader: ChunkReader) -> AgentSnapshot | None:
+    """One agent of `with_sleepers`, without reading the others; None: there is no such agent."""
+    found = next((each for each in snapshot.agents if each.id == agent), None)
+    if found is None and snapshot.sleepers:
+        entry = find(tuple(stored_view(reader, ref) for ref in snapshot.sleepers.files), agent)
+        found = None if entry is None else entry.record()
+    return None if found is None or is_tombstone(found) else found
+
+
+def with_sleepers(snapshot: LocalSnapshot, reader: ChunkReader) -> LocalSnapshot:
+    """A local snapshot whose `agents` include those in its sleeper files."""
+    if not snapshot.sleepers:
+        return snapshot
+    in_layers = {agent.id for agent in snapshot.agents}
+    filed = entries(stored_view(reader, ref) for ref in snapshot.sleepers.files)
+    agents = [each.record() for each in filed if each.due is not False and each.agent not in in_layers]
+    agents += [agent for agent in snapshot.agents if not is_tombstone(agent)]
+    return replace(snapshot, agents=tuple(sorted(agents, key=attrgetter("id"))))
