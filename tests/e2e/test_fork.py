@@ -71,7 +71,8 @@ async def test_a_fork_goes_on_by_itself_while_the_original_goes_on(tmp_path: Pat
         taken: dict[str, Any] = await original.commit_one()
         number = taken["epoch"]
         folder = Path(original.store) / original.name
-        before = bytes_of(folder, [key for key in files(folder) if key != "ledger.json"])  # its leader replaces that
+        replaced = ("ledger.json", "audit/")  # by its leader
+        before = bytes_of(folder, [key for key in files(folder) if not key.startswith(replaced)])
         fork = await start_fork(original, tmp_path / "fork", number, hosts=2)
         try:
             status = await fork.call("GET", "/v1/status?fresh=1")

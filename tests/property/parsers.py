@@ -22,6 +22,9 @@ from coordinator.runtime.http.access import _is_ours
 from coordinator.runtime.http.errors import ApiError
 from coordinator.runtime.http.signed_requests import proved_token
 from coordinator.runtime.raft import messages as raft
+from coordinator.runtime.raft.seats import decode_members
+from participant.agents import schedules
+from participant.logs import segment
 from participant.runtime.transports.websocket import framing, opening
 from protocol import settings, tokens
 from protocol.errors import ConfigError, IllegalName, RecoveryError, StoreError, WireError
@@ -140,6 +143,26 @@ def array_sample():
     return arrays.MARK + len(head).to_bytes(8, "little") + head + bytes(4)
 
 
+def log(data):
+    _, start = segment.decode_segment_header(data, "x")
+    segment.read_batches(data, start, "x")
+
+
+def log_sample():
+    numbers = dict.fromkeys(("incarnation", "session", "ordinal", "first"), 1)
+    data, end = segment.encode_segment_header(
+        segment.SegmentHeader(kind="log", cluster="a", participant="b", **numbers)
+    )
+    for records in ([b"\x01", b"\x02"], [b"\x03"]):
+        batch, end = segment.encode_batch(end, records, 1)
+        data += batch
+    return data
+
+
+def schedule(text):
+    schedules.next_time(schedules.read_schedule(text, "UTC"), 10**18, 10**18)
+
+
 _OURS = (WireError, StoreError)
 PARSERS = {
     **{name: Parser(parse, _OURS, SAMPLES) for name, parse in DECODERS.items()},
@@ -167,10 +190,14 @@ FURTHER = {
     "tokens.token": of_text(named_token, (), TOKEN),
     "tokens.grant": Parser(lambda data: tokens.decode_grant(tokens._text(data)), (), [msgspec.json.encode(GRANT)]),
     "raft.hello": Parser(raft.decode_hello, (WireError,), [msgspec.msgpack.encode(raft.Hello(1, "demo", "c1", "c2"))]),
+    "raft.message": Parser(raft.decode_message, (WireError,), list(map(msgspec.msgpack.encode, RAFT))),
+    "raft.members": Parser(decode_members, (WireError,), [b'\x04{"version":1,"seats":{"c1":{"raft":"a:1"}}}']),
     "ledger.command": of_text(ledger_after, (), *COMMANDS),
     "ledger.dump": of_text(lambda text: Ledger("demo").load(text), (RecoveryError,), ledger_after(*COMMANDS).dump()),
     "values.json": Parser(json_again, (ValueError, RecursionError), [b'{"a":[1.50,1e400,null,"\\u00e4"]}']),
     "values.array": Parser(arrays.split, (ValueError,), [array_sample()]),
+    "log.segment": Parser(log, (StoreError,), [log_sample()]),
+    "agents.schedule": of_text(schedule, (ValueError,), "*/5 9 * * 1-5", "@daily", "1h30m"),
     "ids.agent": of_text(agent_id, (IllegalName,), "chat/Änne 1"),
     "settings.duration": setting(settings.read_duration_ms, "1m30.5s", "2 hours"),
     "settings.size": setting(settings.read_size, "1.5 GiB", "4_096"),

@@ -72,9 +72,9 @@ FREE_BYTES_MIN: Final = 100 << 20
 class Api:
     """Handlers that read."""
 
-    def __init__(self, service: RunningCoordinator, reader: LedgerReader, audit: Audit) -> None:
+    def __init__(self, service: RunningCoordinator, reader: LedgerReader, keys: KeyRequests) -> None:
         self._service = service
-        self._audit = audit
+        self._keys = keys
         self._reader = reader
         self._certificates = of_coordinator(service.config)
         """As at the start: renewed files count only after a restart."""
@@ -249,6 +249,7 @@ class Api:
             ``ok``, and ``checks``: a list of ``name``, ``ok``, ``detail`` and ``hint``.
         """
         checks = [*await self._cluster_checks(request), *await self._disk_checks(), *self._certificate_checks()]
+        checks += self._keys.checks()
         return json_answer({"checks": checks, "ok": all(each["ok"] for each in checks)})
 
     async def metrics(self, request: web.Request) -> web.Response:
@@ -286,12 +287,6 @@ class Api:
         except Exception as error:  # noqa: BLE001 - whatever the store says is the finding
             hint = "epochs abort until it can be written again; nothing needs a restart"
             found.append(check("store", ok=False, detail=str(error) or type(error).__name__, hint=hint))
-        if self._audit.trouble:
-            detail, hint = (
-                f"entries wait in memory: {self._audit.trouble}",
-                "they are written when the store works again",
-            )
-            found.append(check("audit", ok=False, detail=detail, hint=hint))
         usage = shutil.disk_usage(service.config.data_dir)
         found.append(
             check(
@@ -388,7 +383,7 @@ def build_app(service: RunningCoordinator) -> web.Application:
     )
     app.on_response_prepare.append(say_who_leads)
     app.on_cleanup.append(lambda _: keys.close())
-    api = Api(service, reader, audit)
+    api = Api(service, reader, keys)
     app.router.add_get("/healthz", api.health)
     app.router.add_get("/metrics", api.metrics)
     app.router.add_get("/v1/status", api.status)

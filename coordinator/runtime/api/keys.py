@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from coordinator.leader.events import KeyChangeRequested
 from coordinator.ledger.commands import GrantCommand, RevokeCommand
+from coordinator.runtime.api.health import check
 from coordinator.runtime.api.streams import document_of
 from coordinator.runtime.driver import REQUEST_SECONDS_MAX
 from coordinator.runtime.http.access import caller_of
@@ -20,7 +21,7 @@ from coordinator.runtime.http.leader_client import was_passed_on
 from coordinator.runtime.http.named_tokens import NamedTokens
 from protocol.audit import KINDS
 from protocol.control.messages import AskRevoked, Revoked
-from protocol.tokens import KEYS_MAX, LIFE_MS, Grant, KeyName, new_grant, token_of
+from protocol.tokens import DAY_MS, KEYS_MAX, LIFE_MS, Grant, KeyName, new_grant, token_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from coordinator.runtime.api.running import RunningCoordinator
     from coordinator.runtime.http.audit import Audit
 
+WARN_MS: Final = 30 * DAY_MS
 AUDIT_ROWS_MAX: Final = 1_000
 _STATUS_OF: Final = {"no-key": 404, "busy": 429, "not-leader": 503, "stale-term": 503, "unknown-outcome": 503}
 _HINT_OF: Final = {
@@ -88,6 +90,29 @@ class KeyRequests:
             if error.status == 409:
                 return  # it stays among those that were tried, since the ledger would refuse it at each use
         del self._listing[grant]
+
+    def checks(self) -> list[dict[str, Any]]:
+        """For `doctor`: a participant ends with its key. Other tokens are often meant to be short-lived."""
+        now = now_ms()
+        ending = [
+            name
+            for name, each in sorted(self._service.ledger.state.keys.items())
+            if each.grant is not None and each.grant.role == "participant" and each.is_good(now)
+            if each.ends - now < min(WARN_MS, (each.ends - each.grant.issued) // 4)
+        ]
+        found = []
+        if ending:
+            hint = "make new ones and hand them out, or revoke those that nobody uses: `cleancut keys list`"
+            found.append(
+                check("keys", ok=False, detail=f"participants' keys end soon: {', '.join(ending[:10])}", hint=hint)
+            )
+        if self._audit.trouble:
+            detail, hint = (
+                f"entries wait in memory: {self._audit.trouble}",
+                "they are written when the store works again",
+            )
+            found.append(check("audit", ok=False, detail=detail, hint=hint))
+        return found
 
     async def listed(self, request: web.Request) -> web.Response:
         """The names that have tokens, or have had some.

@@ -169,6 +169,16 @@ async def test_each_role_has_its_routes_and_no_token_is_good_beyond_its_cluster_
 
         await until(is_listed)
 
+        for name, days in (("fresh", 1), ("worker-*", 80)):
+            key = token_of(made.keys, new_grant(CLUSTER, name, "participant", now_ms() - days * DAY_MS, 90 * DAY_MS))
+            assert (await send(made, key, f"{url}/v1/hosts"))[0] == 200
+
+        async def doctor_warns():
+            checks = (await made.get("/v1/doctor"))["checks"]
+            return [each["detail"] for each in checks if each["name"] == "keys" and not each["ok"]]
+
+        assert await until(doctor_warns) == ["participants' keys end soon: worker-*"]
+
         first = await issue(made, "web", "client", kinds=["talker"], life_ms=DAY_MS)
         assert (await world.refused("POST", "/v1/keys", {"name": "web", "role": "operator"}))[:2] == (409, "key-taken")
         _, second = await world.call("POST", "/v1/keys/web/renew")

@@ -135,7 +135,8 @@ async def test_the_plan_is_the_same_by_api_and_command_for_latest_and_by_number_
         async with running(made, sink, local, *after()) as participants:
             await connected(made, participants)
             agents = [participant.agents[0] for participant in participants]
-            files = {path: path.read_bytes() for path in (tmp_path / "store").rglob("*") if path.is_file()}
+            stored = (path for path in (tmp_path / "store").rglob("*") if "audit" not in path.parts)
+            files = {path: path.read_bytes() for path in stored if path.is_file()}
             files.pop(tmp_path / "store/shop/ledger.json")  # it follows the registrations, a moment later
             assert files
             counts = [participant.statistics()["turns"] for participant in participants]
