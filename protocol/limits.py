@@ -252,6 +252,8 @@ BUCKET_SILENCE_SECONDS_MAX: Final = 10.0
 """A request to a bucket fails if the server is silent for this long. Several tries fit into an epoch's deadline."""
 BUCKET_BYTES_PER_SECOND_MIN: Final = 128 * KIB
 """A large upload gets at least the time that it needs at this speed."""
+REPORTED_HEAD_BYTES_MAX: Final = 256 * KIB
+"""The object with the head of a local snapshot travels in the report up to this size. Heartbeats wait behind it."""
 BUCKET_READS_MAX: Final = 64
 """Requests that one reader has under way at a bucket. Each needs a connection."""
 READ_THREADS_MAX: Final = 128

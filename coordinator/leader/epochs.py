@@ -52,13 +52,13 @@ from coordinator.ledger import (
 from coordinator.ledger.commands import sentence, word
 from coordinator.ledger.records import COMMITTED, SEALED, STARTED
 from protocol.control.messages import (
-    REPORTED_HEAD_BYTES_MAX,
     AbortEpoch,
     EpochCommitted,
     EpochSealed,
     ReportRefused,
     StartEpoch,
 )
+from protocol.limits import REPORTED_HEAD_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -148,10 +148,6 @@ class EpochProgress(Control, frozen=True, kw_only=True, tag="epoch-progress"):
     """In the first one of an epoch: targets of the channels that got a marker at the cut. The others were idle. None: all get one."""
 
 
-REPORTED_HEAD_BYTES_MAX: Final = 256 * 1024
-"""The object with the head of a local snapshot travels in the report up to this size. Heartbeats wait behind it."""
-
-
 class LocalReport(Control, frozen=True, kw_only=True, tag="local-report"):
     """The local snapshot of one participant is durable in the store."""
 

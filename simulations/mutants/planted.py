@@ -757,6 +757,12 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "timers-do-not-age": Mutant(what="timers of an earlier cut count from this one", patch=at_layers.timers_do_not_age),
     "patch-empty": Mutant(what="a patch copies the old record", patch=at_layers.patch_empty, workload="growth"),
     "table-not-stored": Mutant(what="a manifest is stored without its member table", patch=at_layers.table_not_stored),
+    "head-believed": Mutant(
+        what="the first report of a session is believed", patch=at_layers.head_believed, world={"bucket": True}
+    ),
+    "head-forgotten": Mutant(
+        what="an idle epoch reads the heads from a bucket", patch=at_layers.head_forgotten, world={"bucket": True}
+    ),
     "busy-overlooked": Mutant(
         what="a cut looks only at agents that have begun a turn", patch=at_layers.busy_overlooked
     ),

@@ -112,6 +112,8 @@ MEANT_FOR: Final = {
     "timers-do-not-age": "I39",
     "patch-empty": "I26",
     "table-not-stored": "I12",
+    "head-believed": "I12",
+    "head-forgotten": "L6",
     "busy-overlooked": "I26",
     "any-report": "I1 I26 I7",
     "epoch-reused": "I10 I11",

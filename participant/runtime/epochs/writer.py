@@ -25,11 +25,10 @@ from participant.runtime.base.part import Part
 from participant.runtime.base.threads import in_thread
 from participant.snapshots.capture import Capturer
 from participant.snapshots.packing import EncodingLimits, join
-from protocol.control.messages import REPORTED_HEAD_BYTES_MAX
 from protocol.epochs.digests import DIGEST_PREFIX, snapshot_key
 from protocol.epochs.packs import remember_index
 from protocol.errors import ObjectConflict, SnapshotError, StoreError
-from protocol.limits import CAPTURE_SLICE_NS, UPLOAD_RETRY_NS, UPLOADS_MAX
+from protocol.limits import CAPTURE_SLICE_NS, REPORTED_HEAD_BYTES_MAX, UPLOAD_RETRY_NS, UPLOADS_MAX
 from protocol.ports import distant
 from protocol.shards import NO_SHARDS, Shards
 from protocol.storage.repair import put_content
