@@ -387,8 +387,9 @@ LOG_BATCH_TARGET_BYTES: Final = 4 * MIB
 LOG_UNSYNCED_SECONDS: Final = 0.02
 """So long the end of a step waits for the next record that must be durable, to share its sync. Only a power cut within this time
 leaves the step in doubt."""
-LOG_SEGMENT_BYTES: Final = 16 * MIB
-"""From this size on a log continues in a new segment. Records are dropped segment by segment."""
+LOG_SEGMENT_BYTES: Final = 4 * MIB
+"""From this size on a log continues in a new segment. Records are dropped segment by segment, and a start has the
+newest one in memory."""
 OWN_CHECKPOINT_BYTES: Final = 8 * MIB
 """Default of ``own_checkpoints``. So much of a log of turns is replayed in well under a second."""
 CHECKPOINT_IDLE_NS: Final = 2_000_000_000
@@ -396,7 +397,7 @@ CHECKPOINT_IDLE_NS: Final = 2_000_000_000
 CHECKPOINT_RETRY_NS: Final = 10_000_000_000
 """Pause after an own checkpoint has failed. Each attempt encodes the state."""
 LOG_SEGMENTS_MAX: Final = 100_000
-"""Segments that a log is read back from: 1.5 TB. More is an error, not a loop."""
+"""Segments that a log is read back from: 400 GB. More is an error, not a loop."""
 BOOT_ID_CHARS_MAX: Final = 64
 ADDRESS_CHARS_MAX: Final = 512
 """A participant's transport address."""

@@ -30,6 +30,8 @@ LOG_NAME: Final = "log"
 """In a participant's folder: its log of input, turns and steps."""
 OLD_LOG_NAMES: Final = ("input", "turns", "effects")
 """Earlier versions had a folder for each of these."""
+COPIED_NAME: Final = "old-logs-are-copied"
+"""In the log's folder, until those folders are deleted."""
 ORIGINAL_NAME: Final = "original"
 """In a participant's folder: tells it from a copy. A folder without this file is taken for the original."""
 DEFAULT_ID: Final = "main"

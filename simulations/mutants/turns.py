@@ -52,6 +52,7 @@ def released_unlogged(patcher: Patcher) -> None:
 
 def reported_unlogged(patcher: Patcher) -> None:
     """A part is reported, and its base is written, before the turns that it covers are durable in the log."""
+    from participant.runtime.outside.input_log import InputLog
     from participant.runtime.turn_log.log import TurnLog
 
     def make(covered: Any) -> Any:  # noqa: ANN401 - the patched method
@@ -62,7 +63,11 @@ def reported_unlogged(patcher: Patcher) -> None:
 
         return at_once
 
+    async def unnoted(*_: object) -> None:
+        pass
+
     patcher.method(TurnLog, "covered", make)
+    patcher.method(InputLog, "noted", lambda _: unnoted)  # its record comes after the turns, in the same log
 
 
 def beginning_unlogged(patcher: Patcher) -> None:

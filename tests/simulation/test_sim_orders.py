@@ -51,6 +51,8 @@ def test_everything_of_the_outside_is_reached_and_comes_back():
 @pytest.mark.parametrize("point", OUTSIDE_POINTS)
 def test_who_dies_at_this_point_of_a_step_an_output_or_an_input_does_nothing_twice(point):
     deaths = [Fault(kind="crash-at", at_ns=SECOND, for_ns=400 * MS, point=point, nth=nth) for nth in (2, 7)]
+    if "rotate" in point:
+        deaths += [crash(1.5), crash(2.5, "p2")]  # each new process begins a segment
     for seed in (3, 5):
         outcome = run(world(seed, *deaths))
         assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"

@@ -62,6 +62,8 @@ class Log:
         self.inputs, self.turns, self.effects = self._parts = tuple(LogPart(self, name) for name in PartName)
         self.failure: StoreError | FencedError | None = None
         """Why nothing can be appended any more."""
+        self.has_turns = False
+        """Turns are logged, so all that they let out of the process waits for the log."""
         self.syncs = 0
         self._thread = SerialThread("cleancut log")
         self._waiting: deque[_Batch] = deque()

@@ -13,6 +13,7 @@ import fcntl
 import logging
 import os
 import shutil
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from participant.logs.parts import Life, PartName, Run
@@ -22,7 +23,7 @@ from participant.runtime.disk.folder import OWNER_NAME, store_error
 from participant.runtime.disk.log_files import LogFiles, input_segment_bytes
 from protocol.errors import StoreError
 from protocol.system.files import FolderFiles
-from protocol.system.folder import LOG_NAME, OLD_LOG_NAMES
+from protocol.system.folder import COPIED_NAME, LOG_NAME, OLD_LOG_NAMES
 from protocol.system.fsync import sync
 
 if TYPE_CHECKING:
@@ -37,7 +38,6 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant.log")
 
 _DRAFT: Final = f"{LOG_NAME}.new"
-_COPIED: Final = "old-logs-are-copied"
 _NO_WAY_BACK: Final = (
     b"Input, turns and steps are in log/ now. This file keeps earlier versions from starting without them.\n"
 )
@@ -80,17 +80,18 @@ def take_over_old_logs(folder: LocalFolder, identity: LogIdentity, *, input_byte
     try:
         handle = os.open(folder.path, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            fcntl.flock(handle, fcntl.LOCK_EX)  # a supervisor may have started two processes
+            with suppress(OSError):  # NFS cannot lock a folder
+                fcntl.flock(handle, fcntl.LOCK_EX)  # a supervisor may have started two processes
             old = [path for name in OLD_LOG_NAMES if (path := folder.path / name).is_dir()]
             if old and not new.exists():
                 _copy(folder, identity, input_bytes_max, turn_base)
                 log.info("%s: input, turns and steps are in one log from now on", folder.path)
-            if (new / _COPIED).exists():
+            if (new / COPIED_NAME).exists():
                 sync(folder.path)
                 for path in old:
                     shutil.rmtree(path)
                 folder.replace(OLD_LOG_NAMES[PartName.INPUTS], _NO_WAY_BACK)
-                FolderFiles(new).remove([_COPIED])
+                FolderFiles(new).remove([COPIED_NAME])
             elif old:
                 why = f"it is the log of an earlier version, and {new} has a later one. Move away the one that does not count"
                 raise StoreError("open", str(old[0]), why)
@@ -120,7 +121,7 @@ def _copy(folder: LocalFolder, identity: LogIdentity, input_bytes_max: int, turn
         for path in paths[PartName.EFFECTS].glob("[!.]*"):
             if ordinal_of(path.name) is None and path.is_file() and not path.name.endswith("-shm"):
                 _link(path, draft / path.name)
-        FolderFiles(draft).create(_COPIED, b"")
+        FolderFiles(draft).create(COPIED_NAME, b"")
         os.rename(draft, folder.path / LOG_NAME)
     except (OSError, StoreError):
         shutil.rmtree(draft, ignore_errors=True)  # on a full disk, others need the room

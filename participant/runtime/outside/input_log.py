@@ -44,7 +44,6 @@ from participant.logs.inputs import (
     token_message_id,
 )
 from participant.runtime.base.part import Part
-from participant.runtime.disk.log_files import input_segment_bytes
 from protocol.calls import CANCEL_TYPE, SIGNAL
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.errors import (
@@ -79,6 +78,8 @@ WAITING_BYTES_MAX: Final = MESSAGE_BYTES_MAX + 16 * MIB
 """Limit for the bytes of inputs that wait for the disk."""
 LONG_BYTES: Final = 1 << 20
 """A start takes shortcuts through a longer log."""
+_TIDY_BYTES: Final = 16 * MIB
+"""After so much new input at the latest, old input is dropped and the summary is written."""
 REPLAYED_AT_ONCE: Final = 256
 """So many inputs enter again at once. Then the event loop serves others."""
 
@@ -197,7 +198,7 @@ class InputLog(Part):
         self._epochs_fail = False
         """Cuts are then written only after the upload. Else a long outage of the store would push older ones out of the index."""
         self._truncate_at = 0
-        """When this process has appended so many bytes, there may be a further segment to drop."""
+        """When this process has appended so many bytes, it looks for input to drop."""
         self._truncating: asyncio.Task[None] | None = None
         self._closed = False
         self._counts = dict.fromkeys(("taken", "duplicates", "replayed", "refused"), 0)
@@ -718,7 +719,7 @@ class InputLog(Part):
             await asyncio.to_thread(lambda: self._folder.replace(SUMMARY_NAME, encode_summary(through, index)))
 
     async def _delete(self, *, full: bool) -> None:
-        self._truncate_at = self._log.appended_bytes + input_segment_bytes(self._bytes_max) // 2
+        self._truncate_at = self._log.appended_bytes + min(_TIDY_BYTES, self._bytes_max // 32)
         tight = self.size > self._bytes_max // 2
         keep = 1 if full else MARKS_KEPT_TIGHT if tight else MARKS_KEPT
         first = self._log.extent.first

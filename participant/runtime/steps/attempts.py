@@ -489,7 +489,10 @@ class StepCaller:
         self, token: str, claim_id: bytes, state: State, *, result: bytes = b"", reason: str = ""
     ) -> Entry:
         found = await self._ledger.ask(
-            lambda: self._ledger.backend.end(token, self._ledger.fence(), claim_id, state, result=result, reason=reason)
+            lambda: self._ledger.backend.end(
+                token, self._ledger.fence(), claim_id, state, result=result, reason=reason
+            ),
+            at_once=True,
         )
         if isinstance(found, Claimed) or found.entry.ended:
             return found.entry

@@ -75,8 +75,8 @@ class LedgerClient:
         self._opened: FencingToken | None = None
         self._opening = asyncio.Lock()
 
-    async def ask(self, operation: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Call the ledger, again until it answers.
+    async def ask(self, operation: Callable[[], Coroutine[Any, Any, T]], *, at_once: bool = False) -> T:
+        """Call the ledger, again until it answers. With `at_once`, what it is told holds whatever becomes of newer input.
 
         Raises:
             StoreError: The ledger is broken for good, and the participant ends.
@@ -89,7 +89,7 @@ class LedgerClient:
             try:
                 if self._opened is not self.fence():
                     await self._ready()
-                if self.input_durable is not None:
+                if self.input_durable is not None and not at_once:
                     await self.input_durable()
                 return await operation()
             except Unreachable as error:

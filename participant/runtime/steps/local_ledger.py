@@ -82,7 +82,6 @@ class LocalEffects:
         identity: Returns the cluster's identity, once the participant is a member; None: the cluster has only a name.
         rewrite_bytes_min: A smaller log is not rewritten.
         log: The participant's log; None: nothing else writes to the folder, and the ledger opens and closes the log itself.
-        turns_logged: What a turn lets out of the process waits for the log.
     """
 
     shared = False
@@ -96,7 +95,6 @@ class LocalEffects:
         identity: Callable[[], str] | None = None,
         rewrite_bytes_min: int = EFFECTS_LOG_REWRITE_BYTES_MIN,
         log: Log | None = None,
-        turns_logged: bool = False,
     ) -> None:
         self._folder = folder
         self._identity = LogIdentity(cluster, participant)
@@ -104,7 +102,6 @@ class LocalEffects:
         self._rewrite_bytes_min = rewrite_bytes_min
         self._ledger = EffectLedger()
         self._shared_log = log
-        self._turns_logged = turns_logged
         self._log: LogPart | None = None
         self._life: Life | None = None
         self._opening = asyncio.Lock()
@@ -274,8 +271,8 @@ class LocalEffects:
         changes, answer = self._with(token).end(
             token, fence, claim_id, state, result=result, reason=reason, at=time_ns()
         )
-        if self._turns_logged:
-            part = self._open_log()
+        part = self._open_log()
+        if part.log.has_turns:
             await part.wait_written(part.append(*map(encode_change, changes), start=False))
         else:
             await self._keep(changes)

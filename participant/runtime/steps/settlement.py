@@ -106,12 +106,13 @@ def make_backend(
         participant: The participant's id.
         identity: Returns the cluster's identity, once the participant is a member; None: the cluster has only a name.
         log: The log in the folder; None: the ledger opens it.
-        turns_logged: See `LocalEffects`.
+        turns_logged: Not used: the log knows it.
         settled: The setting `settled_ledgers`.
 
     Raises:
         ConfigError: The client library of Redis is not installed, or the URL is wrong.
     """
+    del turns_logged
     if not isinstance(effects, str):
         return effects
     if effects:
@@ -123,9 +124,7 @@ def make_backend(
         return None
     from participant.runtime.steps.local_ledger import LocalEffects
 
-    return LocalEffects(
-        folder, cluster=cluster, participant=participant, identity=identity, log=log, turns_logged=turns_logged
-    )
+    return LocalEffects(folder, cluster=cluster, participant=participant, identity=identity, log=log)
 
 
 def dry_run_backend(

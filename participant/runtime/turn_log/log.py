@@ -161,7 +161,7 @@ class TurnLog(Part):
         self._participant = participant
         self._listener = listener
         self._tasks = tasks
-        self._log = log.turns
+        self._log, log.has_turns = log.turns, True
         self._log.on_durable, self._log.on_failure = self._durable, listener.turns_failed
         self._logger = TurnLogFile(self._log)
         self._base: TurnBase | None = None

@@ -86,6 +86,7 @@ async def syncs_for(work, tmp_path, monkeypatch, **options):
             for driver in drivers:
                 patch.setattr(driver.log, "_thread", disks)
                 patch.setattr(driver, "_gil", None)
+                patch.setattr(driver._loop_watch, "resting", bool)  # both would pause on a busy machine
             return await disks.run(first.call("worker/a", work, token="t"))
 
 
