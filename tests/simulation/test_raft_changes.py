@@ -243,3 +243,30 @@ def test_settings_cannot_change_a_group_and_do_not_matter_once_the_log_has():
         world.founders = ["c1"]
         world.restart("c1")
         assert members(world, "c1").having("voter") == ["c1", "c2", "c3", "c4"]
+
+
+def test_the_pieces_of_a_snapshot_commit_none_of_a_deposed_leaders_own_entries(monkeypatch):
+    monkeypatch.setattr("coordinator.runtime.raft.snapshot_file.PIECE_BYTES", 100)
+    with group(3) as world:
+        a, b, c = leader_and_others(world)
+        only(world, (b, c))
+        for number in range(100, 110):
+            world.members[a].submit(number)
+        run(world, lambda: leader(world) in {b, c})
+        new = world.members[leader(world)]
+        for number in range(200, 205):
+            new.submit(number)
+        wait(world, 5)
+        new.raft.forceLogCompaction()
+        wait(world, 3)
+        only(world, world.names)
+        for _ in range(20):  # It ticks after each message.
+            world.now += 0.02
+            for name in (b, c):
+                world._run(name, None)
+            for (source, target), queue in world._queues.items():
+                while queue:
+                    world._run(target, (source, queue.popleft()))
+                    world._run(target, None)
+                    world.check()
+        assert world.members[a].applied == new.applied == list(range(200, 205))

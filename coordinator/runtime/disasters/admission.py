@@ -66,16 +66,16 @@ class Admission:
         if not raft_folder.is_empty(config) or not self._traces.unknown_to(nothing):
             return config
         if len(config.members) == 1:
-            self.check(nothing)
+            self.check(nothing, ". If coordinators were added and still run, remove this one and add it again instead")
         return dataclasses.replace(config, rejoin=True)
 
-    def check(self, state: LedgerState) -> None:
+    def check(self, state: LedgerState, advice: str = "") -> None:
         """This is the group's ledger, with all that was committed."""
         if unknown := self._traces.unknown_to(state):
             raise ConfigError(
                 "data_dir",
                 f"{self._config.data_dir} was lost, or is an older copy: {unknown}. Name the right folder, or "
-                f"{_WAY_OUT}. A new cluster needs another name or store",
+                f"{_WAY_OUT}. A new cluster needs another name or store{advice}",
             )
 
     def watch(self, status: Mapping[str, Any], *, led: bool) -> None:

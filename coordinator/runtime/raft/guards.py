@@ -12,7 +12,8 @@ library and the network, and each says what it mends. The library still does ele
    agrees.
 3. *Rewinding.* In the library an old acknowledgement moves the leader's next entry for a follower back, so that entries are sent
    again. Here it does not.
-4. *Snapshots* keep the log behind them; see `snapshot_file.py`.
+4. *Snapshots* keep the log behind them; see `snapshot_file.py`. They commit nothing. With each piece the library's follower would commit
+   its own log up to the leader's commit index, although nobody has compared the two logs.
 5. *Terms.* The library's acknowledgements have no term. A late one could count in a later leadership of the same coordinator, after the
    follower's log has changed. Here they have a term, and count only in it.
 6. *Signs of life.* The library's followers do not answer pieces of a snapshot. So a leader that sends a large one to its only live
@@ -130,7 +131,11 @@ class Guards:
         self._answered = False
         self._committed = max(self._committed, (message["term"], message["commit_index"]))
         try:
-            deliver(self._trim(message) if "prevLogIdx" in message else message)
+            if "prevLogIdx" in message:
+                deliver(self._trim(message))
+            else:  # Rule 4.
+                deliver({**message, "commit_index": self._raft.raftCommitIndex})
+                pinned.set_leaders_commit(self._raft, message["commit_index"])
         finally:
             self._verified = None
         if self._store is not None:

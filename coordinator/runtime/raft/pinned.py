@@ -125,6 +125,11 @@ def set_members(raft: Any, voters: Iterable[str], listeners: Iterable[str]) -> N
         raft._SyncObj__lastResponseTime[node] = now()  # noqa: SLF001 - pinned
 
 
+def set_leaders_commit(raft: Any, index: int) -> None:  # noqa: ANN401 - the library is untyped
+    """Say how far a follower has to apply before it is ready. This commits nothing."""
+    raft._SyncObj__leaderCommitIndex = index  # noqa: SLF001 - pinned
+
+
 def now() -> float:
     """The library's clock, in seconds."""
     return float(pysyncobj.syncobj.monotonicTime())
