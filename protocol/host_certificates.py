@@ -3,6 +3,8 @@
 Their authority's key is derived from the cluster's secret, which each participant has. A process makes a key that it keeps
 in memory, and signs that itself. Clients have no secret: a coordinator gives them the authority's certificate, over the
 connection that they trust already. All these certificates are worth as much as the secret, so they do not expire before it.
+
+With separate keys there is no such authority. A process registers the digest of its certificate, and the coordinators pass that on.
 """
 
 from __future__ import annotations
@@ -53,6 +55,17 @@ def server_context(keys: ClusterKeys, host: str) -> ssl.SSLContext:
         .add_extension(x509.SubjectAlternativeName([name]), critical=False)
         .sign(signer, hashes.SHA256())
     )
+    return _context(certificate, key)
+
+
+def own_context() -> tuple[ssl.SSLContext, bytes]:
+    """TLS settings for a participant with a key of its own, and the SHA-256 of the certificate, by which clients know it."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    certificate = _builder(_AUTHORITY, key, key).sign(key, hashes.SHA256())
+    return _context(certificate, key), certificate.fingerprint(hashes.SHA256())
+
+
+def _context(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> ssl.SSLContext:
     pem = serialization.Encoding.PEM
     private = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

@@ -11,6 +11,8 @@ Rules:
       connection.
 
 Secrets are not rotated. With a new one all participants and coordinators have to start again.
+
+That secret is shared by all processes, unless the cluster has separate keys (`protocol.separate_keys`).
 """
 
 from __future__ import annotations
@@ -21,7 +23,8 @@ import hmac
 import os
 import re
 import stat
-from typing import TYPE_CHECKING, Final, Literal, NoReturn, TypeAlias, get_args
+from fnmatch import fnmatchcase
+from typing import TYPE_CHECKING, Final, Literal, NoReturn, Self, TypeAlias, get_args
 
 from blake3 import blake3
 
@@ -43,6 +46,8 @@ TOKEN_PREFIX: Final = "cc1"  # noqa: S105 - names the format of a token, is none
 SIGNATURE_PREFIX: Final = "b3k:"
 """Names the algorithm (keyed BLAKE3-256), so that it can change."""
 SECRET_FILE_BYTES_MAX: Final = 4096
+_SEPARATE_MARK: Final = b'"cleancut_keys"'
+"""Stands near the beginning of each file of `protocol.separate_keys`."""
 SAME_FILE: Final = "all need the same secret file, byte for byte"
 
 _FRAME_ROOT: Final = "cleancut v1 frame root"
@@ -61,6 +66,9 @@ class ClusterKeys:
     """Keys of one cluster. Immutable; make it with `from_secret`."""
 
     __slots__ = ("_frame_root", "_manifest_key", "_signing_key", "_token_key", "_tokens", "advice")
+
+    separate = False
+    """Each participant has a key of its own."""
 
     def __init__(self, *, frame_root: bytes, manifest_key: bytes, token_key: bytes, advice: str = SAME_FILE) -> None:
         self.advice = advice
@@ -83,12 +91,20 @@ class ClusterKeys:
         Raises:
             ConfigError: Too short, or one byte repeated.
         """
+        if is_separate(secret):
+            from protocol.separate_keys import keys_in
+
+            return keys_in(secret)
+        return cls._derived(secret)
+
+    @classmethod
+    def _derived(cls, secret: bytes) -> Self:
         check_secret(secret, "the cluster secret")
         return cls(
             frame_root=blake3(secret, derive_key_context=_FRAME_ROOT).digest(),
             manifest_key=blake3(secret, derive_key_context=_MANIFEST).digest(),
             token_key=blake3(secret, derive_key_context=_TOKEN).digest(),
-            advice=_advice(secret),
+            advice=SAME_FILE if cls.separate else _advice(secret),
         )
 
     def frame_key(self, channel: ChannelId) -> bytes:
@@ -104,6 +120,14 @@ class ClusterKeys:
     def verify_manifest(self, data: bytes, signature: str) -> bool:
         """Whether `signature` is `sign_manifest(data)`; constant time."""
         return _same(self.sign_manifest(data), signature)
+
+    def vouches_for(self, data: bytes) -> bool:
+        """Whether a former secret has signed these bytes, and they were in the store when it was given up."""
+        return False
+
+    def covers(self, participant: str) -> bool:
+        """Whether the holder of these keys can be this participant."""
+        return True
 
     def _private_key(self) -> Ed25519PrivateKey:
         if self._signing_key is None:
@@ -128,6 +152,10 @@ class ClusterKeys:
     def token(self, role: Role) -> str:
         """The bearer token of a role."""
         return self._tokens[role]
+
+    def strongest_token(self) -> str:
+        """The token that allows the holder of these keys the most."""
+        return self._tokens["operator"]
 
     def participant_token(self, participant: ParticipantId) -> str:
         """The bearer token with which only this participant can register."""
@@ -162,6 +190,16 @@ class ClusterKeys:
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("ClusterKeys holds secrets and is not pickled; derive it again from the secret file")
+
+
+def is_separate(secret: bytes) -> bool:
+    """Whether this is the content of a file of `protocol.separate_keys`."""
+    return _SEPARATE_MARK in secret[:64]
+
+
+def is_named(participant: str, name: str) -> bool:
+    """Whether a key or token of this name is good for a participant. ``worker-*`` is good for all ids that begin so."""
+    return fnmatchcase(participant, name)
 
 
 def _advice(secret: bytes) -> str:
@@ -248,6 +286,8 @@ def read_secret(path: str | os.PathLike[str]) -> bytes:
             raise ConfigError("secret_file", f"{shown} is not a regular file; name the file that holds the secret")
         demand_private("secret_file", path, status.st_mode)
         text = os.read(descriptor, SECRET_FILE_BYTES_MAX + 1)
+        if is_separate(text):
+            return text + os.read(descriptor, status.st_size)  # it has a digest for each epoch of the former secret
     except OSError as error:
         raise ConfigError("secret_file", f"{shown} cannot be read: {_why(error)}") from None
     finally:

@@ -49,6 +49,8 @@ class Grant(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbi
     kinds: Annotated[tuple[str, ...], msgspec.Meta(max_length=KINDS_MAX)] = ()
     agent: str = ""
     """With neither of these, it is good for all agents."""
+    host: str = ""
+    """Makes it a ticket: only this process takes it (`protocol.channels.addresses.process_of`), and no coordinator."""
 
     @property
     def is_bound(self) -> bool:

@@ -53,6 +53,7 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
     ),
     "events": ("coordinator.cli.commands.events:events", "What happens in the cluster, as it happens."),
     "keys": ("coordinator.cli.commands.keys:keys", "Make a cluster's secret, certificates and tokens; revoke tokens."),
+    "mqtt": ("coordinator.cli.commands.mqtt:mqtt", "Print the access rules for an MQTT broker."),
     "new": ("coordinator.cli.commands.new:new", "Write a project with a team of agents and its tests."),
     "participants": ("coordinator.cli.commands.cluster:participants", "The participants and what they are doing."),
     "policy": ("coordinator.cli.commands.policy:policy", "When epochs are started: show it, change it."),

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from participant.effects.backend import EffectBackend
     from participant.runtime.base.clock import Clock
     from participant.runtime.control.connection import Control
+    from participant.runtime.transports.handshake import ChannelKeys
     from participant.sinks.base import Sink
     from protocol.ports import ObjectStore, Transport
     from protocol.restore.forks import Fork
@@ -103,7 +104,7 @@ async def open_resources(
         token=keys.participant_token(config.participant_id),
         tls=None if config.ca_file is None else trust("ca_file", config.ca_file),
     )
-    wire = wire or make_wire(config, keys)
+    wire = _sealed_wire(config, keys, wire) if keys.separate else wire or make_wire(config, keys)
     folder, log, entered = await asyncio.to_thread(_look_into, folder, config, fork)
     if fork is not None and fork.dry_run:
         from participant.sinks.dry_run import dry_run_sinks
@@ -237,7 +238,15 @@ def effect_backend(
     )
 
 
-def make_wire(config: ParticipantConfig, keys: ClusterKeys) -> Transport:
+def _sealed_wire(config: ParticipantConfig, keys: ClusterKeys, given: Transport | None) -> Transport:
+    from participant.runtime.transports.sealed import PairKeys, SealedTransport, warn_of_secret
+
+    warn_of_secret(config.id, keys)
+    pairs = PairKeys(config.id)
+    return SealedTransport(given or make_wire(config, pairs), pairs)
+
+
+def make_wire(config: ParticipantConfig, keys: ChannelKeys) -> Transport:
     """The transport that the settings name.
 
     Raises:

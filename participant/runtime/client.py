@@ -107,7 +107,7 @@ class Client:
         if "grown_into" in described:
             raise ConfigError("folder", f"{folder.path} has grown into a cluster: name {described['grown_into']}")
         secret_file = described.get("secret_file", folder.path / SECRET_NAME)
-        token = self._token or ClusterKeys.from_secret(read_secret(secret_file)).token("operator")
+        token = self._token or ClusterKeys.from_secret(read_secret(secret_file)).strongest_token()
         if described.get("embedded") and not self._urls:
             connect = partial(import_quickly(_SOCKET).connect, folder.path)
             return Entrance(("http://localhost",), token, connect=connect, name=f"the program of {folder.path}")

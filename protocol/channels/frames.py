@@ -19,6 +19,8 @@ A frame carries items of one stream (channel, incarnation, source session, targe
 
 Big endian, no padding: 72 bytes, two names, body, 16 bytes.
 
+With separate keys the MAC is zeros. Every transport is then wrapped in one that encrypts frames, and lets only genuine ones through.
+
 Rules:
     * Cheap structural checks come first, then the MAC, and only then may anybody decode the body. A decoder raises
       `WireError` (its three subclasses) and nothing else, whatever the bytes.
@@ -53,6 +55,7 @@ KIND_ACK: Final = 2
 KIND_STREAMED: Final = 3
 """No part of a channel, so it has no items. Its `first` only tells it from other frames."""
 MAC_BYTES: Final = 16
+_NO_MAC: Final = bytes(MAC_BYTES)
 CLUSTER_TAG_BYTES: Final = 8
 
 _HEADER: Final = struct.Struct(">4sBB8sQQQQQQIIBB")
@@ -173,6 +176,8 @@ class FrameCodec:
         ), "a data frame holds items, an acknowledgement none"
         # BLAKE3 is fastest on one piece: that saves more than the copy costs.
         signed = head + body
+        if self._keys.separate:
+            return signed + _NO_MAC
         hasher.reset()
         return signed + hasher.update(signed).digest(MAC_BYTES)
 
@@ -246,10 +251,12 @@ class FrameCodec:
         names = frame[_LENGTHS_OFFSET:body_offset]
         known = self._arriving.get(names)
         hasher = known[2] if known is not None else blake3(key=self._keys.frame_key(header.channel))
-        hasher.reset()
-        mac = hasher.update(memoryview(frame)[:-MAC_BYTES]).digest(MAC_BYTES)
-        if not hmac.compare_digest(mac, frame[-MAC_BYTES:]):
-            raise ForgedFrame(f"frame that says it is from {header.source} to {header.target}: the MAC does not verify")
+        if not self._keys.separate:
+            hasher.reset()
+            mac = hasher.update(memoryview(frame)[:-MAC_BYTES]).digest(MAC_BYTES)
+            if not hmac.compare_digest(mac, frame[-MAC_BYTES:]):
+                who = f"from {header.source} to {header.target}"
+                raise ForgedFrame(f"frame that says it is {who}: the MAC does not verify")
         if known is None:
             if len(self._arriving) >= CHANNELS_REMEMBERED_MAX:
                 self._arriving.clear()

@@ -11,12 +11,13 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from protocol.channels.addresses import certificate_of, process_of, without_key
 from protocol.shards import NO_SHARDS, Shards
 from protocol.system.failpoints import is_loopback
 
 if TYPE_CHECKING:
     import socket  # noqa: TID251 - only its name
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from protocol.audit import Entry
     from protocol.control.messages import Ingest, Ingested
@@ -38,19 +39,32 @@ HTTP_HANDSHAKE_SECONDS: Final = 5.0
 """From a connection to the end of its TLS handshake."""
 
 
+class Ticket(msgspec.Struct, frozen=True, kw_only=True):
+    """The way to a host that has a key of its own. It must never see the caller's token, since it could use that."""
+
+    url: str
+    """Where it answers requests for its agents."""
+    token: str
+    """Has the caller's rights, at this process alone."""
+    certificate: str
+    """The SHA-256 of its TLS certificate, in hex."""
+
+
 class Host(msgspec.Struct, frozen=True, kw_only=True):
     """A participant with agents."""
 
     participant: str
     """Its id."""
     url: str | None
-    """Where it answers requests for its agents. None: it has no port, so only the coordinators pass requests on to it."""
+    """Where it answers requests for its agents. None: it has no port, or needs a ``ticket``."""
     address: str
     """Where other participants reach it."""
     agents: tuple[str, ...] = ()
     """Those that it hosts by name. With ``agent`` in the query: only that one."""
     shards: Shards = NO_SHARDS
     """Those of its agents on demand. With ``agent`` in the query: none."""
+    ticket: Ticket | msgspec.UnsetType = msgspec.UNSET
+    """Only in a cluster with separate keys, and only from a coordinator."""
 
 
 class Hosts(msgspec.Struct, frozen=True, kw_only=True):
@@ -78,7 +92,9 @@ def keeps(member: Member, agent: str) -> bool:
     return not member.leaving and not (member.releasing and agent in member.releasing)
 
 
-def hosts_of(members: Iterable[Member], *, plain: bool, agent: str = "") -> tuple[Host, ...]:
+def hosts_of(
+    members: Iterable[Member], *, plain: bool, agent: str = "", ticket: Callable[[str], str] | None = None
+) -> tuple[Host, ...]:
     """The members that take input now.
 
     Args:
@@ -86,6 +102,7 @@ def hosts_of(members: Iterable[Member], *, plain: bool, agent: str = "") -> tupl
         plain: Whoever asks has come over loopback without TLS. For all others ``127.0.0.1`` may be another machine, and
             their token must not go to whatever listens there.
         agent: Only its host.
+        ticket: With separate keys: gives the caller's token for a `process_of`, or "".
     """
     found = []
     for member in members:
@@ -94,9 +111,15 @@ def hosts_of(members: Iterable[Member], *, plain: bool, agent: str = "") -> tupl
         if agent and not (member.holds(agent) and keeps(member, agent)):
             continue
         scheme = "http" if plain and is_plain_loopback(member.address) else "https"
-        url = scheme + member.address[2:] if member.address.startswith("ws://") else None
+        address = without_key(member.address)
+        url = scheme + address[2:] if address.startswith("ws://") else None
         agents, shards = ((agent,), NO_SHARDS) if agent else (member.agents, member.shards - member.releasing)
-        found.append(Host(participant=member.id, url=url, address=member.address, agents=agents, shards=shards))
+        host = Host(participant=member.id, url=None if ticket else url, address=address, agents=agents, shards=shards)
+        if ticket and url and (certificate := certificate_of(member.address)):
+            token = ticket(process_of(member.id, member.address))
+            way = Ticket(url=url, token=token, certificate=certificate.hex()) if token else msgspec.UNSET
+            host = msgspec.structs.replace(host, ticket=way)
+        found.append(host)
     return tuple(found)
 
 

@@ -44,7 +44,7 @@ class LedgerCopy(msgspec.Struct, frozen=True, kw_only=True):
 
 def write_copy(store: ObjectStore, keys: ClusterKeys, copy: LedgerCopy) -> None:
     """Sign a copy, and put it in place of the last one. Raises `StoreError`."""
-    signed = msgspec.structs.replace(copy, signature=keys.sign_manifest(_signed_bytes(copy)))
+    signed = msgspec.structs.replace(copy, signature=keys.sign_manifest(signed_bytes(copy)))
     store.replace(LEDGER_KEY, msgspec.json.encode(signed))
 
 
@@ -59,12 +59,13 @@ def read_copy(store: ObjectStore, keys: ClusterKeys | None) -> LedgerCopy | None
         copy = msgspec.json.decode(store.get(LEDGER_KEY, size_max=RAFT_SNAPSHOT_BYTES_MAX), type=LedgerCopy)
     except (ObjectMissing, ObjectCorrupt, msgspec.MsgspecError, ValueError, RecursionError):
         return None
-    if keys is not None and not keys.verify_manifest(_signed_bytes(copy), copy.signature):
+    if keys is not None and not keys.verify_manifest(signed_bytes(copy), copy.signature):
         return None
     if copy.format != COPY_FORMAT:
         raise UnsupportedVersion(f"{LEDGER_KEY} has format {copy.format}; this build reads {COPY_FORMAT}")
     return copy
 
 
-def _signed_bytes(copy: LedgerCopy) -> bytes:
+def signed_bytes(copy: LedgerCopy) -> bytes:
+    """What its signature covers."""
     return b"cleancut ledger\0" + msgspec.json.encode(msgspec.structs.replace(copy, signature=""))

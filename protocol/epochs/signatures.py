@@ -47,6 +47,13 @@ def is_genuine(unsigned: bytes, signature: str, key: Ed25519PublicKey) -> bool:
     return base64.b64encode(raw).decode() == signature  # the last character has bits to spare
 
 
+def is_countersigned(unsigned: bytes, signature: str, keys: ClusterKeys) -> bool:
+    """`is_genuine` for this cluster. A participant's own key is enough."""
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
+
+    return is_genuine(unsigned, signature, Ed25519PublicKey.from_public_bytes(keys.public_key()))
+
+
 def public_pem(keys: ClusterKeys) -> str:
     """The cluster's public key, as OpenSSL writes one."""
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from protocol.ports import ObjectStore
 
 SIGNATURE_KEY: Final = "signature"
-"""The Ed25519 signature of a manifest that an older build wrote without one."""
+"""The Ed25519 signature of a manifest that an older build wrote without one, or that a former secret has signed."""
 _BLOCK: Final = 512
 _END: Final = bytes(2 * _BLOCK)
 _OBJECT_BYTES_MAX: Final = max(MANIFEST_BYTES_MAX, PACK_OBJECT_BYTES_MAX, SNAPSHOT_OBJECT_BYTES_MAX)
@@ -42,7 +42,7 @@ def write_archive(store: ObjectStore, epoch: int, keys: ClusterKeys | None, file
     Args:
         store: Where it is.
         epoch: Its number.
-        keys: Sign a manifest that has only its MAC, if that is right.
+        keys: Sign a manifest that has only its MAC or is from before the move to separate keys, if it is genuine.
         file: Takes the archive.
 
     Raises:
@@ -50,9 +50,11 @@ def write_archive(store: ObjectStore, epoch: int, keys: ClusterKeys | None, file
     """
     more = {}
     data = store.get(manifest_key(epoch), size_max=MANIFEST_BYTES_MAX)
-    unsigned, signature = split_signature(data)
-    if not signature and keys is not None and verify_signature(data, read_outline(store, epoch), keys):
-        more[SIGNATURE_KEY] = countersigned(unsigned, keys).encode()
+    if keys is not None and (
+        keys.vouches_for(data)
+        or (not split_signature(data)[1] and verify_signature(data, read_outline(store, epoch), keys))
+    ):
+        more[SIGNATURE_KEY] = countersigned(data, keys).encode()
     for key, data in _contents(store, epoch, more):
         file.writelines((_header(key, len(data)), data, bytes(-len(data) % _BLOCK)))
     file.write(_END)
@@ -125,11 +127,12 @@ class Archive:
         Raises:
             ObjectCorrupt: With the first thing that is wrong.
         """
-        unsigned, signature = split_signature(self.get(manifest_key(self.epoch), size_max=MANIFEST_BYTES_MAX))
+        data = self.get(manifest_key(self.epoch), size_max=MANIFEST_BYTES_MAX)
+        unsigned, signature = split_signature(data)
         more = {}
-        if not signature and SIGNATURE_KEY in self._places:
+        if SIGNATURE_KEY in self._places:
             more[SIGNATURE_KEY] = self.get(SIGNATURE_KEY, size_max=KIB)
-            signature = more[SIGNATURE_KEY].decode(errors="replace")
+            unsigned, signature = data, more[SIGNATURE_KEY].decode(errors="replace")
         if key is not None and not signature:
             self._refuse("it is not signed; export it again with the cluster's secret")
         if key is not None and not is_genuine(unsigned, signature, key):

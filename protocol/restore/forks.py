@@ -107,7 +107,7 @@ def read_fork(store: ObjectStore, keys: ClusterKeys) -> Fork | None:
         raise ObjectCorrupt("get", FORK_KEY, f"not what it must be: {printable(error)}") from None
     if fork.format != FORK_FORMAT:
         raise ObjectCorrupt("get", FORK_KEY, f"has format {fork.format}; this build reads {FORK_FORMAT}")
-    if not keys.verify_manifest(_signed_bytes(fork), fork.signature):
+    if not keys.verify_manifest(signed_bytes(fork), fork.signature):
         raise ObjectCorrupt("get", FORK_KEY, "its signature is wrong: it was changed, or is of another secret")
     return fork
 
@@ -201,7 +201,7 @@ def make_fork(
         origin_identity=manifest.identity,
         do_repeatable=do_repeatable or msgspec.UNSET,
     )
-    fork = msgspec.structs.replace(fork, signature=keys.sign_manifest(_signed_bytes(fork)))
+    fork = msgspec.structs.replace(fork, signature=keys.sign_manifest(signed_bytes(fork)))
     tally.put(FORK_KEY, canonical_json(fork))
     return ForkReport(fork, tally.copied, tally.present, tally.bytes)
 
@@ -271,5 +271,6 @@ def _verified(store: ObjectStore, key: str, named: str, size_max: int) -> bytes:
     return data
 
 
-def _signed_bytes(fork: Fork) -> bytes:
+def signed_bytes(fork: Fork) -> bytes:
+    """What its signature covers."""
     return b"cleancut fork\0" + canonical_json(msgspec.structs.replace(fork, signature=""))

@@ -125,6 +125,13 @@ def _settings(session: Session) -> Iterator[Check]:
 
         odd = "" if keys.advice == SAME_FILE else f"; {keys.advice}"
         yield Check(name="secret", ok=True, detail=f"{named} can be used{odd}")
+        if keys.separate:
+            yield Check(name="keys", ok=True, detail="separate: each participant has a key of its own")
+        elif not session.description.get("embedded"):
+            detail = (
+                "shared: each participant has the secret, and can speak for all; `cleancut keys separate` ends that"
+            )
+            yield Check(name="keys", ok=True, detail=detail)
 
 
 def _store_here(session: Session) -> Iterator[Check]:

@@ -42,7 +42,7 @@ def encrypt(session: Session, *, store: str | None, cluster: str | None) -> None
     opened, keyring = session.open_store(store, cluster), _keyring(session)
     first = not getattr(opened, "encrypted", False)
     if first:
-        _demand_stopped(session)
+        demand_stopped(session, "turn encryption on")
     _encrypt(session, opened, keyring)
     if first:
         note(f"copy {keyring} to each machine, and keep a backup: without it no epoch can be read")
@@ -82,8 +82,8 @@ def _keyring(session: Session) -> Path:
     return path
 
 
-def _demand_stopped(session: Session) -> None:
-    """A process that has opened the plain store would go on writing plain objects."""
+def demand_stopped(session: Session, purpose: str) -> None:
+    """Refuse while the cluster runs: its processes would go on with the keys that they have read."""
     if session.one_folder is not None:
         lock = FolderLock(session.one_folder.path)
         if lock.acquire():
@@ -99,9 +99,7 @@ def _demand_stopped(session: Session) -> None:
             if failure.exit is not Exit.UNREACHABLE:
                 raise
             return
-    raise Failure(
-        Exit.REFUSED, "the cluster runs", "end all its processes before you turn encryption on", code="in-use"
-    )
+    raise Failure(Exit.REFUSED, "the cluster runs", f"end all its processes before you {purpose}", code="in-use")
 
 
 def _encrypt(session: Session, opened: ObjectStore, keyring: Path) -> None:

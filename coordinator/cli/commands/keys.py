@@ -19,6 +19,7 @@ import click
 from coordinator.cli.commands.certificates import add_coordinator
 from coordinator.cli.commands.encryption import encrypt, rotate
 from coordinator.cli.commands.named_tokens import list_keys, renew, revoke, token
+from coordinator.cli.commands.participant_keys import participant, separate
 from coordinator.cli.commands.verify import public
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.output import note, print_json, say
@@ -40,6 +41,8 @@ def keys() -> None:
 
 
 keys.add_command(encrypt)
+keys.add_command(participant)
+keys.add_command(separate)
 keys.add_command(public)
 keys.add_command(rotate)
 

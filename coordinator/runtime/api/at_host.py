@@ -20,6 +20,7 @@ from coordinator.runtime.http.errors import BODY_BYTES_MAX, ApiError, errors_mid
 from coordinator.runtime.http.leader_client import LeaderClient
 from coordinator.runtime.http.named_tokens import NamedTokens
 from coordinator.runtime.http.order_log import OrderLog
+from coordinator.runtime.http.signed_requests import bearer_token
 from coordinator.runtime.participants.inputs import ANSWER_SECONDS_MAX
 from coordinator.runtime.participants.requests import Unanswered
 from protocol.calls import NO_REPLY, PENDING
@@ -36,6 +37,7 @@ from protocol.lazy import import_quickly
 from protocol.system.failpoints import is_loopback
 from protocol.system.open_files import Shortage, files_max
 from protocol.system.slow_links import seconds_for
+from protocol.tokens import PREFIX
 
 if TYPE_CHECKING:
     import socket
@@ -74,11 +76,13 @@ class AtHost:
     Args:
         hosting: The participant.
         name: The name or address under which it is reached.
+        process: With separate keys: what its tickets name.
+        tls: With separate keys: has the certificate that it has registered.
     """
 
     relays = False
 
-    def __init__(self, hosting: Hosting, name: str) -> None:
+    def __init__(self, hosting: Hosting, name: str, process: str = "", tls: ssl.SSLContext | None = None) -> None:
         self._hosting = hosting
         self._name = name
         # Most files are for peers, logs, the store and the user's code.
@@ -86,10 +90,10 @@ class AtHost:
         self.waiting_max = self._connections_max * 3 // 4  # the others may bring what these wait for
         self.forward = _NoWayOn(hosting.id, lambda: None, seconds_max=0)
         self.closed = False
-        self._tls: ssl.SSLContext | None = None
+        self._tls = tls
         self._opening = 0
         self._preparing = asyncio.Lock()
-        self._tokens = NamedTokens(hosting.keys, hosting.cluster, self._revoked)
+        self._tokens = NamedTokens(hosting.keys, hosting.cluster, self._revoked, host=process)
         orders = OrderLog(hosting.id, hosting.refused)
         guard = access_middleware(hosting.keys, [name], AccessCounts(), named=self._tokens, at_host=self.check)
         app = web.Application(
@@ -144,6 +148,10 @@ class AtHost:
         if not request.secure and not _is_loopback(request.get_extra_info("sockname", ("",))[0]):
             raise ApiError(
                 403, "needs-tls", "a host speaks plain HTTP only on loopback", "use the url that GET /v1/hosts gives"
+            )
+        if self._hosting.keys.separate and not bearer_token(request).startswith(PREFIX):
+            raise ApiError(
+                401, "needs-ticket", "this host takes only tickets", "GET /v1/hosts at a coordinator gives one"
             )
         if (meant := request.headers.get(CLUSTER_HEADER)) not in {None, self._hosting.cluster}:
             raise not_here(self._hosting.id, f"the cluster {meant!a:.80}")

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from coordinator.leader.blame import phase_steps
 from coordinator.leader.progress import FIRST_PHASE
 from coordinator.ledger.records import LEFT, LOST, SEALED
+from protocol.channels.addresses import without_key
 from protocol.shards import NO_SHARDS
 
 if TYPE_CHECKING:
@@ -228,7 +229,7 @@ def participant(record: ParticipantRecord, live: LiveView | None) -> dict[str, A
         "state": record.state,  # joining, member, leaving, lost or left
         # whether it is connected; null if that is not known here
         "up": live.connected(record.session) if live is not None and known else None,
-        "address": record.address,  # where other participants reach it
+        "address": without_key(record.address),  # where other participants reach it
         "agents": list(record.agents),  # that it hosts
         "declared": list(record.declared),  # that its program brought
         "shards": (record.shards if record.state != LEFT else NO_SHARDS).counts(),  # by kind: how many of 1024 it has
@@ -266,7 +267,7 @@ def topology(ledger: Ledger) -> dict[str, Any]:
             {
                 "id": member.id,  # of the participant
                 "session": member.session,  # its newest
-                "address": member.address,  # where other participants reach it
+                "address": without_key(member.address),  # where other participants reach it
                 "agents": list(member.agents),  # that it hosts
                 "shards": member.shards.counts(),  # by kind: how many of 1024 it has
                 "targets": None if member.targets is None else list(member.targets),  # null: all others
@@ -421,7 +422,7 @@ def replaced(record: ParticipantRecord) -> dict[str, Any]:
     """A participant that is lost and no longer waited for."""
     return {
         "id": record.id,  # of the participant
-        "address": record.address,  # where it was reached
+        "address": without_key(record.address),  # where it was reached
         "lost_at_ms": milliseconds(record.ended_at),  # by the wall clock
         "cause": record.cause,  # why it is lost
         # whether it fell silent while its connection was open, as a host does that is cut off

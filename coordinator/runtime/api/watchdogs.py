@@ -12,6 +12,7 @@ from coordinator.runtime.http.access import PARTICIPANT_KEY
 from coordinator.runtime.http.errors import ApiError, json_answer, read_body
 from protocol.control.busy import Busy
 from protocol.errors import printable
+from protocol.keys import is_named
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -30,7 +31,7 @@ def add_watchdog_route(app: web.Application, service: RunningCoordinator) -> Non
             message = msgspec.json.decode(await read_body(request), type=Busy)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             raise ApiError(400, "bad-body", printable(error)) from None
-        if request.get(PARTICIPANT_KEY, "") not in {"", message.participant}:
+        if not is_named(message.participant, request.get(PARTICIPANT_KEY) or "*"):
             raise ApiError(403, "wrong-token", f"this token is {request[PARTICIPANT_KEY]}'s")
         record = service.ledger.state.participants.get(message.participant)
         if service.leads and record is not None and record.live and record.boot_id == message.boot_id:

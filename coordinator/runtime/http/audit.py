@@ -243,6 +243,15 @@ class AuditReader:
         return None
 
 
+def genuine_documents(store: ObjectStore, keys: ClusterKeys) -> Iterator[bytes]:
+    """What these keys have signed of the audit, for the move to separate keys. Blocks."""
+    for key in filter(_KEY.fullmatch, (*store.list(_ORDERS), *store.list(_REFUSALS))):
+        with suppress(ObjectMissing, ObjectCorrupt, ValueError):
+            signature, _, data = store.get(key, size_max=_OBJECT_BYTES_MAX).partition(b"\n")
+            if keys.verify_manifest(signed := _signed(key, data), signature.decode()):
+                yield signed
+
+
 def _new_key(prefix: str, at_ms: int) -> str:
     return f"{prefix}{_LAST_MS - at_ms:013d}-{secrets.token_hex(8)}"
 

@@ -38,6 +38,7 @@ class NamedTokens:
         cluster: Its name.
         revoked: Gives name -> the instant up to which its tokens are void. Raises `ApiError` if that is not known.
         used: Learns of each use of a good token.
+        host: Take only tickets for this process; "": take none.
     """
 
     def __init__(
@@ -46,6 +47,7 @@ class NamedTokens:
         cluster: str,
         revoked: Callable[[], Awaitable[Mapping[str, int]]],
         used: Callable[[Grant], None] = lambda _: None,
+        host: str = "",
     ) -> None:
         self._revoked = revoked
         self._used = used
@@ -56,7 +58,7 @@ class NamedTokens:
         @lru_cache(_REMEMBERED_MAX)
         def granted(token: str) -> Grant | None:
             grant = grant_of(keys.public_key(), token)
-            return grant if grant is not None and grant.cluster == cluster else None
+            return grant if grant is not None and (grant.cluster, grant.host) == (cluster, host) else None
 
         self.grant_of = granted
 

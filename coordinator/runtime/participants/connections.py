@@ -42,6 +42,7 @@ from protocol.control.messages import (
     encode_control,
 )
 from protocol.errors import MalformedFrame
+from protocol.keys import is_named
 from protocol.lazy import LazyModule
 from protocol.limits import CONTROL_BYTES_MAX, MIB, PARTICIPANTS_MAX
 from protocol.system.failpoints import armed, fp
@@ -106,7 +107,7 @@ class Connection:
         self.id = number
         """Unique in this process."""
         self.bound_to = bound_to
-        """The only participant that may register here, by its token; "": any."""
+        """The participant, or the pattern of those, that may register here by its token; "": any."""
         self.participant = ""
         """As it registered; "" before."""
         self.session = 0
@@ -566,7 +567,7 @@ class ParticipantHub:
     def _take_register(self, connection: Connection, message: Register) -> bool:
         if connection.participant:
             return self._malformed(connection, "registered twice on one connection")
-        if connection.bound_to and message.participant != connection.bound_to:
+        if connection.bound_to and not is_named(message.participant, connection.bound_to):
             text = f"this token is {connection.bound_to}'s"
             log.warning("connection %d: %s, not %a's", connection.id, text, message.participant[:64])
             self.send(connection.id, RegisterRefused(code="wrong-token", sentence=text))

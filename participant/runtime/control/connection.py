@@ -216,9 +216,9 @@ class WebSocketDialer:
         except NotUpgraded as error:
             code, _, sentence = error.headers.get("cleancut-refusal", "").partition(": ")
             if code in {"wrong-token", "wrong-role"}:
-                raise Refused(
-                    "wrong-token", f"{url} refuses our token: is secret_file the one of this cluster? ({error.status})"
-                ) from None
+                named = sentence.startswith("the token of ")  # it has ended, or was revoked
+                why = printable(sentence) if named else "is secret_file the one of this cluster?"
+                raise Refused("wrong-token", f"{url} refuses our token: {why} ({error.status})") from None
             if code == "runs-alone":
                 raise Refused(code, f"{url}: {printable(sentence)}") from None
             # All else can be mended at the proxy or at the coordinator, while the agents work on.

@@ -40,7 +40,7 @@ from participant.snapshots.takeover import (
     renamed_bytes,
     renamed_delivery,
 )
-from participant.state.encoding.serializers import allow_own_pickle, allow_pickle
+from participant.state.encoding.serializers import allow_own_pickle, allow_pickle, refuse_foreign_pickles
 from participant.state.fields import CutClock
 from protocol.calls import renamed_calls
 from protocol.control.messages import Restore
@@ -673,6 +673,7 @@ class EpochLoader:
             had = HadInputs(read, self._digests)
             heir = source in wanted.inherits
             theirs = Placed(frozenset(agent.id for agent in snapshot.agents), snapshot.shards or NO_SHARDS)
+            self._refuse_foreign_pickles(source, snapshot, filed[source], here)
             forgotten = {agent.id for agent in snapshot.agents if is_forgotten(agent)}
             for agent in own.named:
                 if agent in here.shards and agent in theirs.agents:
@@ -729,7 +730,8 @@ class EpochLoader:
         snapshot, filed = self._open(self._read_snapshot(part.snapshot), order.shards, part.need_ledger or ())
         reader = ChunkReader(self._store)
         reader.expect((*snapshot.unrouted, *(snapshot.input_tokens or ())))
-        rest = part.without(order.agents, order.shards)
+        rest, here = part.without(order.agents, order.shards), Placed(frozenset(order.agents), order.shards)
+        self._refuse_foreign_pickles(part.participant, snapshot, filed, here)
         return _Sources(
             plan=Plan(
                 {part.participant: order.agents}, (), (), {part.participant: order.shards} if order.shards else {}
@@ -746,6 +748,11 @@ class EpochLoader:
             need_ledger=part.need_ledger,
             session=order.session,
         )
+
+    def _refuse_foreign_pickles(self, writer: str, snapshot: LocalSnapshot, filed: Filed, here: Placed) -> None:
+        """Also for those that sleep on: the next snapshot of this participant would pass them off as its own."""
+        taken = (each for each in snapshot.agents if each.id in here)
+        refuse_foreign_pickles(self._keys, writer, chain(taken, filed.records()))
 
     def _read_snapshot(self, named: str) -> LocalSnapshot:
         return read_snapshot(self._store, named, sleepers=False)

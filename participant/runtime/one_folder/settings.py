@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from protocol.errors import ConfigError, IllegalName
 from protocol.ids import cluster_name
+from protocol.keys import is_named
 from protocol.settings import read_path
 from protocol.system.folder import (
     DEFAULT_ID,
@@ -51,17 +52,29 @@ class NamedFolder:
             self._refuse_what_needs_a_cluster(given)
             given = {**given, "transport": "memory"}
         own = {
-            "id": described.get("participant", DEFAULT_ID),
+            "id": given["id"] or self._id(),
             "cluster": described.get("cluster") or self._cluster_name(),
             "coordinators": tuple(described.get("coordinators") or ()),
             "store": described.get("store", str(self.path / STORE_NAME)),
-            "local": str(self.path / LOCAL_NAME),
+            "local": str(self.path / described.get("local", LOCAL_NAME)),
             "durability": described.get("durability", "turn" if self.alone else "epoch"),
             "ca_file": described.get("ca"),
         }
         if given["secret"] is None:
             own["secret_file"] = described.get("secret_file", str(self.path / SECRET_NAME))
         return given | {name: value for name, value in own.items() if not given[name]}
+
+    def _id(self) -> str:
+        """With a key for a pattern it is the machine's name, as a pod has one."""
+        name: str = self._described.get("participant", DEFAULT_ID)
+        if "*" not in name:
+            return name
+        machine = os.uname().nodename.partition(".")[0].lower()
+        if not is_named(machine, name):
+            raise ConfigError(
+                "id", f"missing: the key in {self.path} is for {name}, and this machine is called {machine}"
+            )
+        return machine
 
     def _cluster_name(self) -> str:
         try:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from participant.agents.loading import check_fields
 from participant.snapshots.loading import read_fields
-from participant.state.encoding.serializers import allow_pickle
+from participant.state.encoding.serializers import allow_pickle, refuse_foreign_pickles
 from protocol.epochs.digests import manifest_key
 from protocol.errors import RecoveryError, SnapshotError, StoreError, UndecodableMessage
 from protocol.ids import Epoch
@@ -90,6 +90,7 @@ def check_states(
                     return Unfit(tuple(states), tuple(messages), (note,))
                 wanted.remove(snapshot.id)
                 try:
+                    refuse_foreign_pickles(keys, member.participant, (snapshot,))
                     check_fields(cls, snapshot.id, read_fields(snapshot, reader.read), snapshot.state_version, allowed)
                 except RecoveryError as error:
                     states.append((snapshot.id, str(error).removeprefix(f"agent {snapshot.id}: ")))

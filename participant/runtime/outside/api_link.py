@@ -86,7 +86,7 @@ class ApiLink:
         self._told: tuple[str, ...] = ()
         """The coordinators, as one of them has named them. The group may have changed since the settings were made."""
         self._hosts = hosts
-        advice = "" if hosts else ". With direct=False a client does not try"
+        advice = "" if not patient else ". With direct=False a client does not try"
         self._finder = HostFinder(self._list_hosts, self._probe, advice) if direct else None
         self._patient = patient
         self._entrance: Entrance | None = None
@@ -215,7 +215,8 @@ class ApiLink:
     ) -> aiohttp.ClientResponse:
         import aiohttp
 
-        headers = {"Authorization": f"Bearer {entrance.token}", "Content-Type": "application/json"}
+        token, tls = (entrance.token, entrance.tls) if to_host is None else to_host.credentials(url, entrance.token)
+        headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
         if to_host is not None and to_host.directory.hosts is not None:
             headers[CLUSTER_HEADER] = to_host.directory.hosts.cluster
         response = await (await self._session(entrance)).request(
@@ -224,7 +225,7 @@ class ApiLink:
             params=query,
             data=io.BytesIO(data) if data and len(data) > _SMALL_BYTES else data,
             headers=headers,
-            ssl=(entrance.tls if to_host is None else to_host.tls) or True,
+            ssl=tls or True,
             allow_redirects=False,
             timeout=aiohttp.ClientTimeout(sock_connect=2, sock_read=silence or WAIT_SECONDS + 5),
         )
@@ -356,7 +357,10 @@ class ApiLink:
 def _was_not_sent(error: Exception) -> bool:
     import aiohttp
 
-    return isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError | _NoProgram)
+    return isinstance(
+        error,
+        aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError | aiohttp.ServerFingerprintMismatch | _NoProgram,
+    )
 
 
 def _leave_to_parent() -> None:

@@ -65,7 +65,9 @@ class OutsideCaller(Part):
         self._streams = streams
         self._control = control
         self._token = host_api.keys.participant_token(core.id)
-        self._link = ApiLink(self._entrance, hosts=lambda plain: host_api.hosts(plain=plain))
+        # With separate keys a host takes only tickets, and those come with the coordinators' list.
+        hosts = None if host_api.keys.separate else lambda plain: host_api.hosts(plain=plain)
+        self._link = ApiLink(self._entrance, hosts=hosts)
 
     async def take(self, agent: str, message: object, token: str, when_busy: WhenBusy, *, call: bool = False) -> Taken:
         """See `Participant.ingest`."""

@@ -21,6 +21,7 @@ from participant.runtime.base.threads import in_thread
 from participant.runtime.outside.health import answer_probe
 from participant.runtime.transports.shared_port import Shares
 from protocol.calls import ELSEWHERE
+from protocol.channels.addresses import process_of
 from protocol.control.hosts import NOT_HERE, Hosts, hosts_of, keeps, needs_authority
 from protocol.control.messages import CallsAnswered, Consult, Ingested
 from protocol.lazy import import_quickly
@@ -87,7 +88,9 @@ class HostApi(Part):
         async with self._loading:
             if self._server is None:
                 routes = await in_thread(import_quickly, _ROUTES)
-                self._server = routes.AtHost(self, urlsplit(self._wire.address).hostname)
+                address = self._wire.address
+                own = (process_of(self.id, address), getattr(self._wire, "tls", None)) if self.keys.separate else ()
+                self._server = routes.AtHost(self, urlsplit(address).hostname, *own)
         await self._server.serve(connected, tls=tls)
 
     def _unready(self) -> list[str]:

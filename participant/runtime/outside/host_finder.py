@@ -7,14 +7,22 @@ import contextvars
 import logging
 import os
 import time
+from collections import Counter
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
+
 from participant.machine.directory import Directory
+from protocol.control.hosts import Ticket
 from protocol.errors import Overloaded, Refused
+from protocol.limits import PARTICIPANTS_MAX
 
 if TYPE_CHECKING:
     import ssl
     from collections.abc import Awaitable, Callable, Coroutine
+
+    import aiohttp
 
     from protocol.control.hosts import Host, Hosts
 
@@ -23,6 +31,14 @@ log = logging.getLogger("cleancut.client")
 _FIRST_SECONDS: Final = 0.5
 """Requests wait at most so long after the first list was asked for, and after the first probe of a host has left."""
 _LIST: Final = ""
+
+
+@lru_cache(PARTICIPANTS_MAX)
+def _pinned(certificate: str) -> aiohttp.Fingerprint:
+    """Connections are used again only with the same object."""
+    import aiohttp
+
+    return aiohttp.Fingerprint(bytes.fromhex(certificate))
 
 
 class HostFinder:
@@ -43,6 +59,8 @@ class HostFinder:
         self.directory = Directory()
         self.tls: ssl.SSLContext | None = None
         """Trusts the hosts' authority, and no other."""
+        self._tickets: dict[str, Ticket] | None = None
+        """By URL; None: the cluster has never given one."""
         self._fetch = fetch
         self._probe = probe
         self._advice = advice
@@ -66,9 +84,27 @@ class HostFinder:
             await self._wait(host.url)
         return directory.url(host)
 
+    def credentials(self, url: str, token: str) -> tuple[str, ssl.SSLContext | aiohttp.Fingerprint | None]:
+        """The token for a request to a host, and how its certificate is checked. `token` is the caller's own."""
+        if self._tickets is None:
+            return token, self.tls
+        ticket = self._tickets.get(url.partition("/v1/")[0])
+        return ("", None) if ticket is None else (ticket.token, _pinned(ticket.certificate))
+
+    def _with_tickets(self, hosts: Hosts) -> Hosts:
+        """The list with the tickets' URLs. One that two hosts claim is not used, or one could get the other's calls."""
+        tickets = {each.participant: each.ticket for each in hosts.hosts if isinstance(each.ticket, Ticket)}
+        if not tickets:
+            return hosts
+        claims = Counter(each.url for each in tickets.values())
+        urls = {name: each.url for name, each in tickets.items() if claims[each.url] == 1}
+        self._tickets = {url: tickets[name] for name, url in urls.items()}
+        listed = (msgspec.structs.replace(each, url=urls.get(each.participant)) for each in hosts.hosts)
+        return msgspec.structs.replace(hosts, hosts=tuple(listed))
+
     def _probe_host_of(self, agent: str) -> Host | None:
         host = self.directory.host_of(agent)
-        if host is not None and host.url is None and self._advice and not host.address.startswith("memory"):
+        if host is not None and host.url is None and self._advice and host.address.startswith("mqtt"):
             self._say(f"{host.participant} has no port, since it is reached through a broker")
         if host is not None and host.url and self.directory.wants_probe(host, time.monotonic()):
             url = host.url
@@ -97,7 +133,7 @@ class HostFinder:
             import ssl
 
             self._authority, self.tls = hosts.authority, ssl.create_default_context(cadata=hosts.authority)
-        self.directory.listed(hosts, plain=plain)
+        self.directory.listed(self._with_tickets(hosts), plain=plain)
         self._probe_host_of(agent)
 
     async def _try(self, participant: str, url: str, agent: str) -> None:

@@ -1,4 +1,4 @@
-"""The handshake of a connection: both ends prove that they know the cluster's secret before any frame is sent.
+"""The handshake of a connection: both ends prove that they know their channel's key before any frame is sent.
 
 Four short binary messages; D dials, A accepts, key = the MAC key of the channel D->A::
 
@@ -15,7 +15,7 @@ begins with, so neither can pass for the other.
 from __future__ import annotations
 
 import hmac
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 import msgspec
 from blake3 import blake3
@@ -24,14 +24,21 @@ from protocol.control.same_version import PROTOCOL_VERSION, other_version
 from protocol.errors import ForgedFrame, IllegalName, MalformedFrame, UnsupportedVersion
 from protocol.ids import ChannelId, ParticipantId, participant_id
 
-if TYPE_CHECKING:
-    from protocol.keys import ClusterKeys
-
 NONCE_BYTES: Final = 16
 MAC_BYTES: Final = 16
 HANDSHAKE_BYTES_MAX: Final = 1024
 """Limit of one handshake message. Four names and a nonce are much shorter."""
 WELCOME: Final = b"welcome"
+
+
+class ChannelKeys(Protocol):
+    """`ClusterKeys`, or the `PairKeys` of a participant with a key of its own."""
+
+    separate: bool
+
+    def frame_key(self, channel: ChannelId) -> bytes:
+        """The key that both ends of a channel know. Raises `ForgedFrame` if there is none."""
+        ...
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True):
@@ -86,12 +93,12 @@ def open_hello(data: bytes, *, cluster: str, me: str) -> ParticipantId:
     return source
 
 
-def answer_hello(keys: ClusterKeys, channel: ChannelId, hello: bytes, nonce: bytes) -> bytes:
+def answer_hello(keys: ChannelKeys, channel: ChannelId, hello: bytes, nonce: bytes) -> bytes:
     """The acceptor's challenge. `channel` leads from the dialer to the acceptor."""
     return _encoder.encode(Challenge(nonce, _mac(keys, channel, b"accept", hello, nonce)))
 
 
-def answer_challenge(keys: ClusterKeys, channel: ChannelId, hello: bytes, challenge: bytes) -> bytes:
+def answer_challenge(keys: ChannelKeys, channel: ChannelId, hello: bytes, challenge: bytes) -> bytes:
     """The dialer's proof.
 
     Raises:
@@ -107,18 +114,18 @@ def answer_challenge(keys: ClusterKeys, channel: ChannelId, hello: bytes, challe
     if len(opened.nonce) != NONCE_BYTES:
         raise MalformedFrame("challenge with a nonce of the wrong length")
     if not hmac.compare_digest(_mac(keys, channel, b"accept", hello, opened.nonce), opened.mac):
-        raise ForgedFrame(f"{channel.target} does not know the secret of this cluster")
+        raise ForgedFrame(f"{channel.target} does not know {_key_in_words(keys)}")
     return _mac(keys, channel, b"dial", hello, opened.nonce)
 
 
-def check_proof(keys: ClusterKeys, channel: ChannelId, hello: bytes, nonce: bytes, proof: bytes) -> None:
+def check_proof(keys: ChannelKeys, channel: ChannelId, hello: bytes, nonce: bytes, proof: bytes) -> None:
     """Check the dialer's proof.
 
     Raises:
         ForgedFrame: The dialer does not know the secret.
     """
     if not hmac.compare_digest(_mac(keys, channel, b"dial", hello, nonce), proof):
-        raise ForgedFrame(f"somebody who says to be {channel.source} does not know the secret of this cluster")
+        raise ForgedFrame(f"somebody who says to be {channel.source} does not know {_key_in_words(keys)}")
 
 
 def check_welcome(data: bytes) -> None:
@@ -131,6 +138,10 @@ def check_welcome(data: bytes) -> None:
         raise MalformedFrame("no welcome")
 
 
-def _mac(keys: ClusterKeys, channel: ChannelId, word: bytes, hello: bytes, nonce: bytes) -> bytes:
+def _key_in_words(keys: ChannelKeys) -> str:
+    return "the key with which it has registered" if keys.separate else "the secret of this cluster"
+
+
+def _mac(keys: ChannelKeys, channel: ChannelId, word: bytes, hello: bytes, nonce: bytes) -> bytes:
     text = b"cleancut handshake " + word + b"\0" + nonce + hello
     return blake3(text, key=keys.frame_key(channel)).digest(MAC_BYTES)

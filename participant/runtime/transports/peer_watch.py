@@ -10,6 +10,7 @@ import logging
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from participant.runtime.base.part import Part
+from protocol.channels.addresses import without_key
 from protocol.control.alerts import UNREACHABLE_PEER, Alert
 from protocol.limits import ALERTS_LISTED_MAX, PEER_LOOK_NS, PEER_SILENT_LOOKS
 
@@ -109,4 +110,4 @@ class PeerWatch(Part):
 
 def _named(participant: str, address: str) -> str:
     """Behind a broker, participants have no addresses of their own."""
-    return f"{participant} at {address}" if "://" in address else participant
+    return f"{participant} at {without_key(address)}" if "://" in address else participant

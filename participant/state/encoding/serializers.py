@@ -18,6 +18,9 @@ from protocol.errors import ConfigError, ObjectCorrupt, RecoveryError
 from protocol.values.pickles import THIS_PYTHON, pickle_problem
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from protocol.epochs.manifest import AgentSnapshot
     from protocol.ids import Epoch
     from protocol.keys import ClusterKeys
 
@@ -64,6 +67,20 @@ def allow_pickle(manifest: bytes, keys: ClusterKeys, *, allow_cloudpickle: bool)
     if not verify_signature(manifest, decoded, keys):
         raise ObjectCorrupt("get", "manifest", "its signature does not verify; nothing of it is unpickled")
     return PickleAllowed(cast("Epoch", decoded.epoch), _SEAL)
+
+
+def refuse_foreign_pickles(keys: ClusterKeys, writer: str, agents: Iterable[AgentSnapshot]) -> None:
+    """A signed manifest says who has written a pickle, not that it is harmless. To load another's would lend him this key.
+
+    Raises:
+        RecoveryError: One of these agents has pickled state, and `writer` has another key than this participant.
+    """
+    for agent in () if keys.covers(writer) else agents:
+        if any(field.serializer == "cloudpickle" for field in agent.fields):
+            raise RecoveryError(
+                f"agent {agent.id}: {writer} has saved its state with cloudpickle, and loading it here would run the code of "
+                f"another key; start {writer} again, or give both one key with a pattern"
+            )
 
 
 def allow_own_pickle() -> PickleAllowed:

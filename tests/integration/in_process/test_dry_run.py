@@ -18,7 +18,7 @@ from protocol import DryRun
 from protocol.epochs.documents import canonical_json
 from protocol.errors import ConfigError, ObjectCorrupt
 from protocol.outputs.output import FencingToken
-from protocol.restore.forks import FORK_KEY, Fork, _signed_bytes
+from protocol.restore.forks import FORK_KEY, Fork, signed_bytes
 from protocol.storage.memory import MemoryStore
 from tests.integration.fleet import CLUSTER, KEYS, Fleet
 from tests.waiting import until
@@ -85,7 +85,7 @@ def fork_store(**changes) -> MemoryStore:
             **changes,
         }
     )
-    fork = msgspec.structs.replace(fork, signature=KEYS.sign_manifest(_signed_bytes(fork)))
+    fork = msgspec.structs.replace(fork, signature=KEYS.sign_manifest(signed_bytes(fork)))
     store.put(FORK_KEY, canonical_json(fork))
     return store
 

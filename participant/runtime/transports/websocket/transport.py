@@ -45,7 +45,7 @@ from participant.runtime.transports.shared_port import ServeRequests, SharedPort
 from participant.runtime.transports.websocket.connection import CLOSE_SECONDS, WebSocket
 from participant.runtime.transports.websocket.framing import ABNORMAL, POLICY_VIOLATION, TRY_AGAIN_LATER, Closed
 from participant.runtime.transports.websocket.opening import NotUpgraded, accept, connect
-from protocol.errors import ConfigError, WireError
+from protocol.errors import ConfigError, ForgedFrame, WireError
 from protocol.ids import ChannelId, ClusterName, ParticipantId
 from protocol.limits import HANDSHAKES_MAX, MIB, PARTICIPANTS_MAX, SEND_BUFFER_BYTES
 from protocol.settings import address_text
@@ -56,7 +56,6 @@ from protocol.system.open_files import Shortage, files_max, is_shortage, raise_l
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from protocol.keys import ClusterKeys
     from protocol.ports import FrameSink
 
 log = logging.getLogger("cleancut.participant.websocket")
@@ -128,7 +127,7 @@ class WebSocketTransport:
         *,
         cluster: ClusterName,
         participant: ParticipantId,
-        keys: ClusterKeys,
+        keys: handshake.ChannelKeys,
         listen: str = "",
         advertise: str = "",
         coordinators: Sequence[str] = (),
@@ -138,7 +137,7 @@ class WebSocketTransport:
         Args:
             cluster: Name of the cluster. Both ends of a connection must have the same.
             participant: This participant.
-            keys: The cluster's keys.
+            keys: Prove who is at the other end.
             listen: ``host:port``; port 0 takes a free one. Default: loopback if all coordinators are there, else `own_address`.
             advertise: ``host:port`` under which peers reach this participant; default: where it listens.
             coordinators: Their hosts.
@@ -200,7 +199,7 @@ class WebSocketTransport:
         if is_wildcard(host):
             host = await own_address(self._coordinators, self._server.sockets[0].family)
         self._advertised = host, port or self._port
-        if not is_loopback(self._host):
+        if not is_loopback(self._host) and not self._keys.separate:
             log.warning(
                 "listening on %s, as %s: frames are authenticated, not encrypted; whoever can watch this network reads the messages",
                 address_text(self._host, self._port),
@@ -354,7 +353,11 @@ class WebSocketTransport:
             self._counts["refused"] += 1
             # A dialer gives up while this process is frozen. That is no reason to warn.
             level = logging.INFO if isinstance(error, Closed) and error.code == ABNORMAL else logging.WARNING
-            log.log(level, "refused a connection from %s: %s", _remote(socket), _handshake_problem(error))
+            problem = _handshake_problem(error)
+            if self._keys.separate and isinstance(error, ForgedFrame | Closed):
+                # A peer that has just started often dials before its key has come here. `PeerWatch` warns if that lasts.
+                level, problem = logging.INFO, f"we have no key in common: {error}"
+            log.log(level, "refused a connection from %s: %s", _remote(socket), problem)
         finally:
             self._handshakes -= 1
         await socket.close(POLICY_VIOLATION, "handshake")

@@ -1,0 +1,185 @@
+"""The keys of a cluster in which nobody speaks for another (P13).
+
+`cleancut keys separate` gives the cluster a new secret, which only coordinators and operators get. A participant gets a token with its
+name, and the authority's public key. Both kinds of file are JSON, and stand wherever a secret does: `ClusterKeys.from_secret` reads them.
+
+Whoever had the former secret can still sign with it. So its signatures count no more. Instead both files list the digests of the
+documents that it had signed until the move.
+"""
+
+from __future__ import annotations
+
+import base64
+import hmac
+from typing import TYPE_CHECKING, Final, NoReturn
+
+import msgspec
+from blake3 import blake3
+
+from protocol.authority import is_signed, sign
+from protocol.errors import ConfigError
+from protocol.keys import ClusterKeys, is_named
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from protocol.ids import ChannelId, ParticipantId
+    from protocol.keys import Role
+
+KEY_NAME: Final = "participant.key"
+_DIGEST_BYTES: Final = 32
+_PURPOSE: Final = "stored document"
+_SIGNATURE_PREFIX: Final = "ed25519:"
+
+
+class _File(msgspec.Struct, tag_field="cleancut_keys", kw_only=True):
+    former: bytes = b""
+    """Digests of what the former secret has signed, one after the other."""
+
+
+class _SecretFile(_File, tag="coordinators"):
+    secret: bytes
+
+
+class _KeyFile(_File, tag="participant"):
+    name: str
+    token: str
+    authority: bytes
+
+
+class SeparateKeys(ClusterKeys):
+    """Those of coordinators and operators."""
+
+    separate = True
+    _former: frozenset[bytes] = frozenset()
+
+    def sign_manifest(self, data: bytes) -> str:
+        """Participants must check it without being able to make it, so it is no MAC."""
+        return _SIGNATURE_PREFIX + base64.b64encode(sign(self, _PURPOSE, data)).decode()
+
+    def verify_manifest(self, data: bytes, signature: str) -> bool:
+        """Whether the authority has signed these bytes, or vouches for them."""
+        if not signature.startswith(_SIGNATURE_PREFIX):
+            return self.vouches_for(data)
+        try:
+            raw = base64.b64decode(signature.removeprefix(_SIGNATURE_PREFIX), validate=True)
+        except ValueError:
+            return False
+        return is_signed(self.public_key(), _PURPOSE, data, raw)
+
+    def vouches_for(self, data: bytes) -> bool:
+        """See `ClusterKeys`."""
+        return former_digest(data) in self._former
+
+    def frame_key(self, channel: ChannelId) -> bytes:
+        """Not used: frames have no MAC here, since the cipher around them tells who wrote them (`SealedTransport`)."""
+        return bytes(32)
+
+    def participant_of(self, token: str) -> str:
+        """The role's own token still gives input. It registers nobody, since no id has a blank."""
+        unbound = hmac.compare_digest(token.encode(errors="replace"), self.token("participant").encode())
+        return "a client" if unbound else super().participant_of(token)
+
+    def key_file(self, name: str, token: str) -> bytes:
+        """The content of a participant's key."""
+        former = b"".join(sorted(self._former))
+        return _encode(_KeyFile(name=name, token=token, authority=self.public_key(), former=former))
+
+
+class ParticipantKey(SeparateKeys):
+    """All that a participant has. It checks signatures, and makes none.
+
+    Attributes:
+        name: The participant's id, or a pattern.
+    """
+
+    def __init__(self, name: str, token: str, authority: bytes) -> None:
+        # Nothing is derived from these: all methods that would use them are replaced below.
+        super().__init__(frame_root=b"", manifest_key=b"", token_key=bytes(32))
+        self.name = name
+        self._token = token
+        self._authority = authority
+
+    def covers(self, participant: str) -> bool:
+        """See `ClusterKeys`."""
+        return is_named(participant, self.name)
+
+    def public_key(self) -> bytes:
+        """The authority's."""
+        return self._authority
+
+    def participant_token(self, participant: ParticipantId) -> str:
+        """Its own token. Raises `ConfigError` for another participant."""
+        if not self.covers(participant):
+            way = f"make one with `cleancut keys participant {participant} --into DIR`"
+            raise ConfigError("id", f"the key here is for {self.name}, not for {participant}; {way}")
+        return self._token
+
+    def token(self, role: Role) -> str:
+        """Raises `ConfigError`."""
+        self._refuse()
+
+    def strongest_token(self) -> str:
+        """Its own."""
+        return self._token
+
+    def role_of(self, token: str) -> Role | None:
+        """It cannot tell."""
+        return None
+
+    def participant_of(self, token: str) -> str:
+        """It cannot tell."""
+        return ""
+
+    def sign_ed25519(self, data: bytes) -> bytes:
+        """Raises `ConfigError`."""
+        self._refuse()
+
+    def hosts_seed(self) -> bytes:
+        """Raises `ConfigError`."""
+        self._refuse()
+
+    def key_file(self, name: str, token: str) -> bytes:
+        """Raises `ConfigError`."""
+        self._refuse()
+
+    def _refuse(self) -> NoReturn:
+        raise ConfigError(
+            "secret_file", f"this is the key of participant {self.name}; name the folder of `cleancut keys init`"
+        )
+
+
+def former_digest(data: bytes) -> bytes:
+    """How the files name a document."""
+    return blake3(data).digest(_DIGEST_BYTES)
+
+
+def secret_file(secret: bytes, former: Iterable[bytes]) -> bytes:
+    """The content of the coordinators' secret, with the `former_digest` of each document that stays genuine."""
+    return _encode(_SecretFile(secret=secret, former=b"".join(sorted(former))))
+
+
+def keys_in(content: bytes) -> SeparateKeys:
+    """The keys in either file.
+
+    Raises:
+        ConfigError: It is damaged. Never shows its content.
+    """
+    try:
+        file = msgspec.json.decode(content.removeprefix(b"\xef\xbb\xbf"), type=_SecretFile | _KeyFile)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        file = None
+    keys: SeparateKeys
+    if isinstance(file, _SecretFile):
+        keys = SeparateKeys._derived(file.secret)  # noqa: SLF001 - this module's class
+    elif file is not None and len(file.authority) == 32 and file.token.isascii() and file.token.isprintable():
+        keys = ParticipantKey(file.name, file.token, file.authority)
+    else:
+        raise ConfigError("secret_file", "the file is damaged, or was written by a later version; copy it again")
+    starts = range(0, len(file.former), _DIGEST_BYTES)
+    keys._former = frozenset(file.former[start : start + _DIGEST_BYTES] for start in starts)  # noqa: SLF001 - as above
+    return keys
+
+
+def _encode(file: _File) -> bytes:
+    return msgspec.json.format(msgspec.json.encode(file)) + b"\n"
