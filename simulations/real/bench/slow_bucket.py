@@ -67,7 +67,8 @@ class _Request(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers.get("content-length", 0)))
         time.sleep(bucket.delay)
         status, data, headers = self._answer(bucket.objects, body)
-        bucket.requests.append((began, time.perf_counter()))
+        if "/audit/" not in self.path:  # those belong to the operator's order, and the policy's epochs have none
+            bucket.requests.append((began, time.perf_counter()))
         self.send_response(status)
         headers |= {"ETag": '"1"', "Last-Modified": self.date_time_string(), "Content-Length": str(len(data))}
         for name, text in headers.items():
