@@ -27,6 +27,7 @@ from participant.agents import schedules
 from participant.logs import segment
 from participant.runtime.transports.websocket import framing, opening
 from protocol import settings, tokens
+from protocol.channels.addresses import process_of, with_key
 from protocol.errors import ConfigError, IllegalName, RecoveryError, StoreError, WireError
 from protocol.ids import agent_id
 from protocol.streams import whole_events
@@ -198,6 +199,7 @@ FURTHER = {
     "values.array": Parser(arrays.split, (ValueError,), [array_sample()]),
     "log.segment": Parser(log, (StoreError,), [log_sample()]),
     "agents.schedule": of_text(schedule, (ValueError,), "*/5 9 * * 1-5", "@daily", "1h30m"),
+    "channels.address": of_text(partial(process_of, "p1"), (), with_key("ws://a:1", bytes(32), bytes(32))),
     "ids.agent": of_text(agent_id, (IllegalName,), "chat/Änne 1"),
     "settings.duration": setting(settings.read_duration_ms, "1m30.5s", "2 hours"),
     "settings.size": setting(settings.read_size, "1.5 GiB", "4_096"),

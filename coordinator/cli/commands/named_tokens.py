@@ -176,7 +176,7 @@ def renew(session: Session, what: str, *, life: int | None, revoke_old: bool, ou
         document = session.client.call("POST", "keys", what, "renew", body=body)
         deliver(document["token"], {"role": document["role"], "name": what})
     if document["role"] == "participant":
-        note(f"a participant needs it in its folder: cleancut keys participant {what} --into DIR")
+        note(f"a participant needs it in its folder: cleancut keys participant '{what}' --into DIR")
 
 
 @click.command()
