@@ -6,6 +6,7 @@ import shutil
 import ssl
 import urllib.error
 import urllib.request
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 
@@ -14,7 +15,8 @@ import msgspec
 import pytest
 
 from coordinator.cli.root import run
-from participant import BlockingClient, Participant
+from participant import Agent, BlockingClient, Context, Participant, handler, value
+from participant.runtime.epochs import loader, writer
 from protocol.control.messages import LocalReport, Register, Registered, decode_from_coordinator, encode_control
 from protocol.epochs.documents import decode_manifest
 from protocol.epochs.outlines import sign_outline
@@ -24,7 +26,7 @@ from simulations.real.demo.ports import free_ports
 from tests.e2e.keyed_program import Tell
 from tests.e2e.test_one_folder import cleancut, start
 from tests.e2e.test_secrets import holding
-from tests.waiting import block_until
+from tests.waiting import block_until, until
 
 __all__ = ["cleancut", "start"]
 pytestmark = pytest.mark.timeout(240)
@@ -106,7 +108,7 @@ def test_after_the_move_old_epochs_restore_and_the_shared_secret_opens_and_signs
     b = start("b", "b", "b", program=PROGRAM)
     tell(a, b, "b", "new-process")
     cleancut("epoch restore old --yes")
-    block_until(lambda: b.order().get("b", [""])[0] == "before")
+    block_until(lambda: b.order().get("b", [])[:1] == ["before"])
     newest = epoch(cleancut)
     cleancut("store check")
     audit = cleancut("audit")
@@ -207,6 +209,32 @@ def test_pods_share_a_key_load_no_pickle_of_another_and_end_when_it_is_revoked(u
     block_until(lambda: "the token of worker-* was revoked" in Path("worker-2.log").read_text())
 
 
+class Jar(Agent, kind="jar", serializer="cloudpickle"):
+    held = value(str, default="")
+
+    @handler
+    async def on_tell(self, ctx: Context, message: Tell) -> str:
+        self.held += message.text
+        return self.held
+
+
+async def test_the_pickles_of_sleepers_in_files_go_to_no_other_key_either(url, monkeypatch, caplog):
+    monkeypatch.setattr(writer, "EncodingLimits", partial(writer.EncodingLimits, filed_at=1))
+    monkeypatch.setattr(loader, "samples", lambda records: ())  # a writer chooses its samples, so they guard nothing
+    host = partial(Participant, hosts=[Jar], allow_cloudpickle=True, idle_after=0.01)
+    async with host(folder="workers", id="worker-1") as one:
+        await one.ingest("jar/x", Tell("", "a"))
+        await until(lambda: one.statistics()["agents_asleep"])
+        await one.leave(timeout=200)
+    assert one.statistics()["agents_filed"] == 1
+
+    async with host(folder="a") as other:
+        await until(lambda: "jar/x: worker-1 has saved its state with cloudpickle" in caplog.text)
+        assert not other.statistics()["agents_asleep"]
+    async with host(folder="workers", id="worker-2") as two:
+        await until(lambda: two.statistics()["agents_asleep"])
+
+
 def test_a_host_gets_only_tickets_that_are_good_nowhere_else(start, cleancut):
     url = init(cleancut, "--https --durability turn").replace("http:", "https:")
     cleancut("keys participant worker-* --into workers")
@@ -229,6 +257,7 @@ def test_a_host_gets_only_tickets_that_are_good_nowhere_else(start, cleancut):
         assert sha256(ssl.PEM_cert_to_DER_cert(shown)).hexdigest() == ticket["certificate"]
     host = first["url"].replace("https:", "http:") + "/v1/hosts"
     assert status(host, first["token"]) == 200
+    assert status(host.replace("/v1/hosts", "/healthz"), "") == 200
     for wrong in (second["token"], token, keys_in("workers/participant.key").strongest_token()):
         assert status(host, wrong) == 401
     assert status(f"{url}/v1/hosts", first["token"], context=trust("ca", "workers/ca.pem")) == 401
@@ -236,7 +265,7 @@ def test_a_host_gets_only_tickets_that_are_good_nowhere_else(start, cleancut):
 
 def test_the_folder_has_the_keyring_and_wrong_names_are_refused(start, cleancut):
     init(cleancut)
-    cleancut("keys encrypt")
+    cleancut("keys encrypt --timeout 0.5")
     cleancut("keys participant worker-* --into workers")
     cleancut("keys participant worker-* --into workers")
     for name in ("*", "a*b", "A", "a/b", "a?"):

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import subprocess
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 
 import aiomqtt
 import msgspec
@@ -84,9 +84,10 @@ class Tap(Relay):
     seen = b""
 
     async def _copy(self, reader, writer, gate):
-        while data := await reader.read(1 << 16):
-            self.seen += data
-            writer.write(data)
+        with suppress(OSError):
+            while data := await reader.read(1 << 16):
+                self.seen += data
+                writer.write(data)
         writer.close()
 
 
