@@ -24,6 +24,7 @@ from protocol.epochs import contents, documents, json_form, layers, outlines, si
 from protocol.epochs.digests import check_digest, digest, epoch_of_key, snapshot_key
 from protocol.epochs.manifest import LocalSnapshot, Manifest
 from protocol.epochs.packs import PackBuilder, PackReader
+from protocol.epochs.sleeper_files import SleeperFile, zstd
 from protocol.epochs.tombstones import decode_tombstone, tombstone
 from protocol.errors import ConfigError, StoreError, WireError
 from protocol.keys import ClusterKeys, decode_secret
@@ -73,7 +74,9 @@ DECODERS = {
     "documents.decode_local_snapshot": documents.decode_local_snapshot,
     "layers.decode_head": lambda data: layers.decode_head(data, "x"),
     "layers.decode_record": lambda data: layers.decode_record("a/b", data, "x"),
+    "layers.decode_sleepers": lambda data: layers.decode_sleepers(data, "x"),
     "layers.decode_token_refs": lambda data: layers.decode_token_refs(data, "x"),
+    "sleeper_files.SleeperFile": lambda data: SleeperFile(lambda *_: zstd.compress(data), 0, 0, "x"),
     "stored.decode_object": lambda data: stored.snapshot_of([stored.decode_object(data, digest(data))]),
     "outlines.decode_outline": documents.decode_manifest,
     "outlines.decode_rows": member_table,
