@@ -74,9 +74,12 @@ class ParticipantConfig:
     local: str | None = None
     """Folder on this machine's own disk for what a participant must remember over restarts: its logs of input, steps and turns. Several
     participants may share it. Without one, outside input is lost when the work that it caused is rolled back."""
+    log: str = field(default="", repr=False)
+    """``postgresql://user:password@host:port/database``: keep the log of input, steps and turns there, and not in `local`. A process
+    with the same id then goes on from it on any host. It needs the extra ``cleancut[postgres]``."""
     durability: str = "epoch"
     """What a crash costs. ``epoch``: everybody goes back to the newest epoch. ``turn``: this participant continues from the log of its
-    turns, for which it needs `local`, and the others notice nothing. Without it: the cluster's, which the participant asks
+    turns, for which it needs `local` or `log`, and the others notice nothing. Without it: the cluster's, which the participant asks
     the coordinators for when it starts."""
     effects: str | EffectBackend = field(default="", repr=False)
     """Where steps and questions are recorded: ``redis://[user:password@]host:port`` (``rediss://``), or without it a log in `local`.
@@ -153,7 +156,9 @@ class ParticipantConfig:
             raise ConfigError("settled_ledgers", f"{self.settled_ledgers!a} is no tuple of names")
         if self.durability not in ("epoch", "turn"):
             raise ConfigError("durability", f"{self.durability!a} is none of epoch, turn")
-        if self.durability == "turn" and self.local is None:
+        if self.log and not str(self.log).startswith(("postgresql://", "postgres://")):
+            raise ConfigError("log", "is no postgresql://user:password@host:port/database")  # it may be a password
+        if self.durability == "turn" and self.local is None and not self.log:
             raise ConfigError(
                 "local", "missing: durability 'turn' keeps the log of turns there, on this machine's own disk"
             )
@@ -187,6 +192,8 @@ def _read(name: str, value: object, default: object) -> object:
         return read_idle_after(value)
     if name == "own_checkpoints":
         return _own_checkpoints(value)
+    if name == "log" and value is None:
+        return ""
     if isinstance(default, int):
         return read_setting(name, value, type(default))
     if name == "coordinators" and isinstance(value, list | tuple):
@@ -201,7 +208,7 @@ def _read(name: str, value: object, default: object) -> object:
     if name in {"listen", "advertise"}:
         return address_text(*read_address(name, value))
     text = bare(str(value))
-    if name == "store" or (name in {"transport", "effects"} and "://" in text):
+    if name == "store" or (name in {"transport", "effects", "log"} and "://" in text):
         return read_location(name, value)
     return text.lower() if name in {"transport", "durability"} else text
 

@@ -6,7 +6,7 @@ import signal
 import subprocess
 import tempfile
 import time
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -48,17 +48,40 @@ def _running(command, folder, connect, end_with):
         process.wait()
 
 
+class PostgreSQL:
+    """A server with its data in a folder. It can be crashed and started again."""
+
+    def __init__(self, folder):
+        self.data, self.port = Path(folder, "data"), free_ports(1)[0]
+        self.connect = partial(psycopg.connect, host="127.0.0.1", port=self.port, user="postgres")
+        self._running = ExitStack()
+        setup = [program("initdb"), "--no-sync", "--no-locale", "-E", "UTF8", "-U", "postgres", "data"]
+        subprocess.run(setup, user=_USER, cwd=folder, check=True, capture_output=True)
+
+    def start(self, *options):
+        command = [program("postgres"), "-D", "data", "-h", "127.0.0.1", "-p", str(self.port), "-k", "", *options]
+        self._running.enter_context(_running(command, self.data.parent, self.connect, signal.SIGQUIT))
+
+    def crash(self):
+        self._running.close()
+
+
+@contextmanager
+def postgresql_server(*options):
+    with _folder() as folder:
+        server = PostgreSQL(folder)
+        server.start(*options)
+        try:
+            yield server
+        finally:
+            server.crash()
+
+
 @contextmanager
 def postgresql():
     """Gives a function that connects."""
-    initdb, port = program("initdb"), free_ports(1)[0]
-    with _folder() as folder:
-        setup = [initdb, "--no-sync", "--no-locale", "-E", "UTF8", "-U", "postgres", "data"]
-        subprocess.run(setup, user=_USER, cwd=folder, check=True, capture_output=True)
-        command = [program("postgres"), "-D", "data", "-F", "-h", "127.0.0.1", "-p", str(port), "-k", ""]
-        connect = partial(psycopg.connect, host="127.0.0.1", port=port, user="postgres")
-        with _running(command, folder, connect, signal.SIGQUIT):
-            yield connect
+    with postgresql_server("-F") as server:
+        yield server.connect
 
 
 @contextmanager

@@ -58,7 +58,7 @@ class Extent(NamedTuple):
 
 
 class LogHome(Protocol):
-    """Where a log is kept. `participant.runtime.disk.log_files.LogFiles` keeps it in a folder.
+    """Where a log is kept. `LogFiles` keeps it in a folder, and `LogRows` in PostgreSQL.
 
     All methods but `extent` block, and raise `StoreError`. One thread at a time calls `write`; the other methods may run
     beside it.

@@ -136,6 +136,8 @@ def _look_into(
     folder: LocalFolder | None, config: ParticipantConfig, fork: Fork | None
 ) -> tuple[LocalFolder | None, Log | None, int]:
     """The folder, its log, and the highest incarnation that an earlier process entered. Blocks."""
+    if config.log:
+        return _look_into_database(config, fork)
     folder = folder or open_folder(config, fork)
     if folder is None:
         return None, None, 0
@@ -146,6 +148,15 @@ def _look_into(
 
         take_over_old_logs(folder, identity, input_bytes_max=config.input_log_bytes_max, turn_base=BASE_NAME)
     return folder, Log(home_in(folder, identity, config.input_log_bytes_max)), 0 if life is None else life.incarnation
+
+
+def _look_into_database(config: ParticipantConfig, fork: Fork | None) -> tuple[LocalFolder, Log, int]:
+    try:
+        from participant.runtime.postgres.folder import DatabaseFolder
+    except ImportError as error:
+        raise ConfigError("log", f"needs psycopg: pip install 'cleancut[postgres]' ({error})") from None
+    folder = DatabaseFolder(config.log, _root(config, fork), cluster=config.cluster, participant=config.participant_id)
+    return folder, Log(folder.home), folder.entered
 
 
 async def open_store(config: ParticipantConfig, keys: ClusterKeys) -> tuple[ObjectStore, Fork | None]:
@@ -186,13 +197,15 @@ def open_folder(config: ParticipantConfig, fork: Fork | None) -> LocalFolder | N
     Raises:
         StoreError: The system's error.
     """
+    root = _root(config, fork)
+    return None if root is None else LocalFolder(root, config.participant_id)
+
+
+def _root(config: ParticipantConfig, fork: Fork | None) -> Path | None:
     if config.local is None:
         return None
-    root = Path(config.local)
-    if fork is not None:
-        # A fork often runs the same program with the same settings. It must not take over the original's folder.
-        root = root / FORKS_FOLDER / config.cluster
-    return LocalFolder(root, config.participant_id)
+    # A fork often runs the same program with the same settings. It must not take over the original's folder.
+    return Path(config.local) if fork is None else Path(config.local, FORKS_FOLDER, config.cluster)
 
 
 def effect_backend(
@@ -233,7 +246,6 @@ def effect_backend(
         participant=participant,
         identity=identity,
         log=log,
-        turns_logged=config.durability == "turn",
         settled=tuple(config.settled_ledgers),
     )
 

@@ -176,7 +176,7 @@ class Driver:
             max_concurrent_epochs=config.max_concurrent_epochs,
             recording_bytes_max=config.recording_bytes_max,
             entered=resources.entered,
-            has_disk=config.local is not None,
+            has_disk=config.local is not None or bool(config.log),
             logged=config.durability == "turn",
             digests=digests_with(program.registry),
         )

@@ -112,9 +112,11 @@ class Participant:
         store: Where epochs are kept: ``file:/path``, ``/path``, a URL such as ``s3://bucket/prefix``, ``memory:name``, or an object.
         local: Folder on this machine's own disk for what a participant must remember over restarts: its logs of input,
             steps and turns.
+        log: ``postgresql://user:password@host:port/database``: keep that log there, and not in `local`. A process with
+            the same id then goes on from it on any host.
         durability: What a crash costs. ``epoch``: everybody goes back to the newest epoch. ``turn``: this participant
-            continues from the log of its turns, for which it needs `local`, and the others notice nothing. Without
-            it: the cluster's, which the participant asks the coordinators for when it starts.
+            continues from the log of its turns, for which it needs `local` or `log`, and the others notice nothing.
+            Without it: the cluster's, which the participant asks the coordinators for when it starts.
         effects: Where steps and questions are recorded: ``redis://[user:password@]host:port`` (``rediss://``), or
             without it a log in `local`.
         settled_ledgers: Effect ledgers of lost disks and former hosts that need not be asked for any more, by the names
@@ -161,6 +163,7 @@ class Participant:
         mqtt_key_file: str | None = None,
         store: str | ObjectStore = "",
         local: str | None = None,
+        log: str | None = None,
         durability: Literal["", "epoch", "turn"] = "",
         effects: str | EffectBackend = "",
         settled_ledgers: Sequence[str] = (),
@@ -208,6 +211,7 @@ class Participant:
             "mqtt_key_file": mqtt_key_file,
             "store": store,
             "local": local,
+            "log": log,
             "durability": durability,
             "effects": effects,
             "settled_ledgers": settled_ledgers,
@@ -237,6 +241,8 @@ class Participant:
             raise ConfigError("folder", "missing: give folder='./shop', or id, cluster and the other settings")
         if port is not None and not (self._open_folder is not None and self._open_folder.alone):
             raise ConfigError("http", "is for a program that runs alone; in a cluster the coordinators offer the API")
+        if log and self._open_folder is not None and self._open_folder.alone:
+            raise ConfigError("log", "is for a cluster; a program that runs alone keeps its log in its folder")
         self.config = ParticipantConfig(**settings | {"durability": settings["durability"] or "epoch"})
         self._names_durability = bool(durability)
         self.id: ParticipantId = self.config.participant_id
@@ -340,7 +346,7 @@ class Participant:
     ) -> None:
         """Leave in order, and stop. Running turns get six seconds; for more, call `leave` first.
 
-        A participant with neither `folder` nor `local` does not leave by itself, and stops as in `abort`.
+        A participant with none of `folder`, `local` and `log` does not leave by itself, and stops as in `abort`.
 
         Raises:
             SnapshotError: The participant had ended before with this error, such as `FencedError`, and the body raised
@@ -377,7 +383,7 @@ class Participant:
             await self._open_folder.leave(driver)
         elif not self._is_real or driver.machine.topology is None or self._lifetime.ended.is_set():
             return
-        elif not self.config.local:
+        elif not (self.config.local or self.config.log):
             # Programs without local files count on the rollback, and wait for `Restored` at their next start.
             if not self._program.agentless:
                 log.warning(

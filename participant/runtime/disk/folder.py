@@ -59,6 +59,9 @@ class LocalFolder:
         StoreError: The folder cannot be made.
     """
 
+    in_database = False
+    """The log and the files beside it are in PostgreSQL, and the next process may not find `path`."""
+
     def __init__(self, root: Path, participant: str) -> None:
         self.path = root / participant
         self._owner_path = self.path / OWNER_NAME

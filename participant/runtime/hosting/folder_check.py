@@ -57,6 +57,7 @@ class FolderCheck(Part):
     ) -> None:
         self._core = core
         self._folder = folder
+        self._in_database = getattr(folder, "in_database", False)  # a simulated folder does not say
         self._steps = steps
         self._input_log = input_log
         self._effects = effects
@@ -120,21 +121,23 @@ class FolderCheck(Part):
         machine, processes, effects = self._core.machine, self.processes, self._effects
         if late and effects is not None:
             effects.came_late()
+        home = "log in the database" if self._in_database else "folder"
         before, lacks = machine.process_before, found.lacks(machine.known)
         missed = late and processes is not None and processes.missed(before)
         was_here = processes is not None and processes.has(before)
         # A copy from before the last process had joined has no owner, but it has the name of that one's ledger.
         if not (missed or (lacks and (found.session or was_here))):
-            return "an empty folder" if not found.session and not was_here else ""
+            return f"an empty {home}" if not found.session and not was_here else ""
         log.warning(
-            "%s: its local folder is an older copy. Steps that were done since are found by their resolvers, or are in doubt",
+            "%s: %s is an older copy. Steps that were done since are found by their resolvers, or are in doubt",
             self._core.id,
+            self._steps.where if self._in_database else "its local folder",
         )
         if effects is not None:
             effects.is_a_copy()
         if missed and processes is not None:
             processes.add(before)
-        return "an older copy of its folder"
+        return f"an older copy of its {home}"
 
     def alerts(self) -> list[Alert]:
         """See `Part`. One for a day after input was found to be lost."""

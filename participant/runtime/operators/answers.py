@@ -239,7 +239,9 @@ class OperatorAnswers:
         folder = self._folder
         if folder is None or not await asyncio.to_thread(folder_reader.has_turn_log, folder):
             raise Refused(
-                "no-turn-log", f"{self._participant} keeps no log of turns: they are logged with durability turn"
+                "no-turn-log",
+                f"{self._participant} keeps no log of turns on its disk: they are logged with durability turn, "
+                "and cannot be shown from PostgreSQL",
             )
         async with self._reading:
             page = await asyncio.to_thread(

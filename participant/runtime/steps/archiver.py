@@ -39,7 +39,8 @@ class Archiver:
     Args:
         ledger: What the log holds.
         log: The steps in the log.
-        folder: The participant's folder. A simulated one gets no archive.
+        folder: The participant's folder. A simulated one gets no archive, nor does one in a database: the next host
+            would not have the file.
         lock: Held while the archive changes, and while the ledger is opened. So a caller's fencing token stays the newest.
     """
 
@@ -58,7 +59,7 @@ class Archiver:
         """Entries that the last move has left in memory."""
         self._task: asyncio.Task[None] | None = None
         self._retry_at = 0.0
-        self._closed = not isinstance(folder, LocalFolder)
+        self._closed = not isinstance(folder, LocalFolder) or folder.in_database  # type: ignore[redundant-expr]
 
     async def open(self) -> None:
         """Open the archive, if there is one. A crash may have come before the log named it."""

@@ -94,7 +94,6 @@ def make_backend(
     participant: str,
     identity: Callable[[], ClusterIdentity] | None = None,
     log: Log | None = None,
-    turns_logged: bool = False,
     settled: tuple[str, ...] = (),
 ) -> EffectBackend | None:
     """The effect ledger that the settings name; None: there is no place for one.
@@ -106,13 +105,11 @@ def make_backend(
         participant: The participant's id.
         identity: Returns the cluster's identity, once the participant is a member; None: the cluster has only a name.
         log: The log in the folder; None: the ledger opens it.
-        turns_logged: Not used: the log knows it.
         settled: The setting `settled_ledgers`.
 
     Raises:
         ConfigError: The client library of Redis is not installed, or the URL is wrong.
     """
-    del turns_logged
     if not isinstance(effects, str):
         return effects
     if effects:

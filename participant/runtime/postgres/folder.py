@@ -1,0 +1,177 @@
+"""What a participant keeps beside its log, in the log's database.
+
+That is the base of its turns, its own checkpoints, the summary of its input, the name of its effect ledger and the list of its
+processes. They count only together with the records, so they are lost, restored and fenced together with them.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import shutil
+import tempfile
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from participant.logs.parts import Life
+from participant.runtime.disk.folder import OWNER_NAME, LocalFolder, store_error
+from participant.runtime.postgres.database import Database
+from participant.runtime.postgres.log_rows import LogRows
+from protocol.errors import ConfigError, StoreError
+from protocol.system.files import FolderFiles
+from protocol.system.folder import LOG_NAME, OLD_LOG_NAMES
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+log = logging.getLogger("cleancut.participant.log")
+
+_INSERT: Final = """
+INSERT INTO cleancut_files (log, name, data) SELECT log, %(name)s, %(data)b FROM allowed ON CONFLICT (log, name) DO """
+_DELETE: Final = "DELETE FROM cleancut_files WHERE log IN (SELECT log FROM allowed) AND name = ANY(%(names)s)"
+_NAMES: Final = "SELECT name FROM cleancut_files WHERE log = %(log)s AND starts_with(name, %(prefix)s)"
+
+
+class DatabaseFolder(LocalFolder):
+    """A `LocalFolder` whose files are rows. Its `path` has only what no recovery needs, such as the marks of open turns.
+
+    Args:
+        url: The setting ``log``.
+        root: The configured folder for local files. If there is none, or it cannot be written, `path` is a temporary one.
+        cluster: The cluster's name.
+        participant: A checked id.
+
+    Raises:
+        ConfigError: The folder has a log of its own; or as `Database`.
+        StoreError: As `Database`, or no folder can be made.
+    """
+
+    in_database = True
+
+    def __init__(self, url: str, root: Path | None, *, cluster: str, participant: str) -> None:
+        if root is not None:
+            _refuse_own_log(root / participant)
+        self._database = Database(url, f"{cluster}/{participant}")
+        self._temporary: Path | None = None
+        try:
+            self._make(root, participant)
+            self.entered = (self.highest() or Life(0, 0)).incarnation
+            """The highest incarnation that an earlier process entered; 0: none."""
+        except BaseException:
+            self.close()
+            raise
+        self.space = self._database.outage
+        self.home = LogRows(self._database)
+
+    def _make(self, root: Path | None, participant: str) -> None:
+        if root is not None:
+            try:
+                return super().__init__(root, participant)
+            except StoreError as error:
+                log.info("%s uses a temporary folder for its marks of open turns: %s", participant, error)
+        try:
+            self._temporary = Path(tempfile.mkdtemp(prefix="cleancut-"))
+        except OSError as error:
+            raise store_error("open", "a temporary folder (set TMPDIR, or give local=)", error) from error
+        return super().__init__(self._temporary, participant)
+
+    def files(self, log: str, *, wait: bool = True) -> FolderFiles:
+        """See `LocalFolder.files`. They can be listed, read, created and removed."""
+        del wait
+        return _Rows(self, f"{log}/")
+
+    def get(self, name: str) -> bytes | None:
+        """See `LocalFolder.get`."""
+        rows = self._database.run("SELECT data FROM cleancut_files WHERE log = %(log)s AND name = %(name)s", name=name)
+        return rows[0][0] if rows else None
+
+    def names(self, prefix: str) -> list[str]:
+        """The names that begin so, sorted."""
+        return sorted(name for (name,) in self._database.run(_NAMES, prefix=prefix))
+
+    def has(self, name: str) -> bool:
+        """See `LocalFolder.has`."""
+        return any(name in {each, each.partition("/")[0]} for each in self.names(name))
+
+    def replace(self, name: str, data: bytes) -> None:
+        """See `LocalFolder.replace`."""
+        self._change(_INSERT + "UPDATE SET data = excluded.data", name=name, data=data)
+
+    def create(self, name: str, data: bytes) -> None:
+        """Write a file. Raises `FileExistsError` if there is one with other content."""
+        self._change(_INSERT + "NOTHING", name=name, data=data)
+        same = "SELECT FROM cleancut_files WHERE log = %(log)s AND name = %(name)s AND data = %(data)b"
+        if not self._database.run(f"SELECT EXISTS ({same})", name=name, data=data)[0][0]:
+            raise FileExistsError(errno.EEXIST, "it exists", name)
+
+    def remove(self, names: list[str]) -> None:
+        """Delete files. Missing ones are no error."""
+        self._change(_DELETE, names=names)
+
+    def _change(self, change: str, **values: object) -> None:
+        with self._database.lock:
+            if self._database.taken_over:
+                self._database.commit(change, **values)
+            else:
+                # As in a folder, a process lists itself and names the ledger while the one before may still be the writer.
+                self._database.run(f"WITH allowed AS (SELECT %(log)s::text AS log) {change}", **values)
+
+    def set_aside(self, part: str, *, without: str, of: str = LOG_NAME) -> None:
+        """See `LocalFolder.set_aside`. No copy is kept."""
+        del part, of
+        self.remove([without])
+
+    def highest(self) -> Life | None:
+        """See `LocalFolder.highest`."""
+        return self._database.highest()
+
+    def take_over(self, life: Life) -> None:
+        """See `LocalFolder.take_over`."""
+        self._database.take_over(life)
+
+    def check(self) -> None:
+        """See `Owner.check`. It asks the server."""
+        self._database.check()
+
+    def close(self) -> None:
+        """Close the connection, and delete the temporary folder."""
+        self._database.close()
+        if self._temporary is not None:
+            shutil.rmtree(self._temporary, ignore_errors=True)
+
+
+class _Rows(FolderFiles):
+    """The files of a `DatabaseFolder` whose names begin with a prefix."""
+
+    def __init__(self, folder: DatabaseFolder, prefix: str) -> None:
+        super().__init__(folder.path / prefix, folder.space)
+        self._rows, self._prefix = folder, prefix
+        self.where = f"{folder.home.where}/{prefix.rstrip('/')}"
+
+    def names(self) -> list[str]:
+        return [name.removeprefix(self._prefix) for name in self._rows.names(self._prefix)]
+
+    def read(self, name: str) -> bytes:
+        data = self._rows.get(self._prefix + name)
+        if data is None:
+            raise FileNotFoundError(errno.ENOENT, "there is no such row", name)
+        return data
+
+    def create(self, name: str, data: bytes) -> None:
+        self._rows.create(self._prefix + name, data)
+
+    def remove(self, names: Iterable[str]) -> None:
+        self._rows.remove([self._prefix + name for name in names])
+
+
+def _refuse_own_log(path: Path) -> None:
+    try:
+        found = any((path / name).exists() for name in (OWNER_NAME, *OLD_LOG_NAMES))
+    except OSError as error:
+        raise store_error("open", str(path), error) from error
+    if found:
+        raise ConfigError(
+            "log",
+            f"{path} has a log of its own, whose input and steps the database does not know: start without log=, "
+            "or move that folder away, which counts as a lost disk",
+        )
