@@ -30,6 +30,7 @@ from protocol import settings, tokens
 from protocol.channels.addresses import process_of, with_key
 from protocol.errors import ConfigError, IllegalName, RecoveryError, StoreError, WireError
 from protocol.ids import agent_id
+from protocol.separate_keys import keys_in, secret_file
 from protocol.streams import whole_events
 from protocol.values import arrays, exact_json
 from tests.property.test_decoders import DECODERS, KEYS, SAMPLES, TEXT_DECODERS
@@ -170,6 +171,7 @@ PARSERS = {
     **{name: of_text(parse, _OURS, "epochs/00000000000000000001.json") for name, parse in TEXT_DECODERS.items()},
 }
 """`test_decoders.py` gives these their seeded inputs."""
+SEPARATE = secret_file(bytes(range(32)), [bytes(32)])
 FURTHER = {
     "websocket.from_client": Parser(partial(frames, masked=True), (), [some_frames(b"mask")]),
     "websocket.from_server": Parser(partial(frames, masked=False), (), [some_frames(b"")]),
@@ -188,6 +190,7 @@ FURTHER = {
         signed_request, (), "Cleancut-Signed participant.p1 00 00", f"Cleancut-Signed {TOKEN.split('.')[1]} 00 00"
     ),
     "http.events": Parser(events, (Failure,), [b'id: 1\nevent: item\ndata: {"a": 1}\n\n: keep-alive\n\n']),
+    "keys.file": Parser(keys_in, (ConfigError,), [SEPARATE, keys_in(SEPARATE).key_file("worker-*", TOKEN)]),
     "tokens.token": of_text(named_token, (), TOKEN),
     "tokens.grant": Parser(lambda data: tokens.decode_grant(tokens._text(data)), (), [msgspec.json.encode(GRANT)]),
     "raft.hello": Parser(raft.decode_hello, (WireError,), [msgspec.msgpack.encode(raft.Hello(1, "demo", "c1", "c2"))]),
