@@ -8,7 +8,6 @@ can be printed.
 
 from __future__ import annotations
 
-import ipaddress
 import re
 from collections.abc import Mapping
 from dataclasses import MISSING, dataclass, field, fields
@@ -33,6 +32,7 @@ from protocol.settings import (
     read_setting,
     read_text_file,
 )
+from protocol.system.loopback import is_loopback
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -525,11 +525,3 @@ def _http_tls(name: str, value: object) -> HttpTlsConfig:
         if key not in value:
             raise ConfigError(f"{name}.{key}", "is not set")
     return HttpTlsConfig(**{key: read_pem_path(f"{name}.{key}", value[key]) for key in value})
-
-
-def is_loopback(host: str) -> bool:
-    """Whether only this machine reaches what listens on `host`."""
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host.lower().removesuffix(".") == "localhost"

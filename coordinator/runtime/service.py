@@ -20,7 +20,7 @@ import threading
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from coordinator.config import STORE_FENCE, CoordinatorConfig, TlsConfig, is_loopback, load_config, parse_address
+from coordinator.config import STORE_FENCE, CoordinatorConfig, TlsConfig, load_config, parse_address
 from coordinator.leader.ages import epoch_sealed
 from coordinator.ledger import Ledger
 from coordinator.ledger.results import understood
@@ -36,6 +36,7 @@ from protocol.errors import ConfigError, Refused, SnapshotError, StoreError, Unr
 from protocol.keys import ClusterKeys, read_secret, trust
 from protocol.system.disk_space import lacks_room, start_with_room
 from protocol.system.failpoints import arm_failpoints, armed
+from protocol.system.loopback import is_loopback
 
 if TYPE_CHECKING:
     import ssl

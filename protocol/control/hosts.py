@@ -13,7 +13,7 @@ import msgspec
 
 from protocol.channels.addresses import certificate_of, process_of, without_key
 from protocol.shards import NO_SHARDS, Shards
-from protocol.system.failpoints import is_loopback
+from protocol.system.loopback import is_loopback
 
 if TYPE_CHECKING:
     import socket  # noqa: TID251 - only its name

@@ -25,7 +25,6 @@ line a test proves that its fault happened. A process that listens beyond loopba
 from __future__ import annotations
 
 import errno
-import ipaddress
 import itertools
 import os
 import re
@@ -34,6 +33,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from protocol.errors import ConfigError, StoreError
+from protocol.system.loopback import is_loopback
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -137,7 +137,6 @@ _SETTING: Final = re.compile(
     r"(?P<point>[a-z_.]+)\s*=\s*(?P<action>exit|error:(?P<errno>[A-Z0-9]+)|sleep:(?P<ms>\d{1,6}))"
     r"(?:@(?P<nth>[1-9]\d{0,8}))?(?:\?(?P<ticket>[^;]+))?\Z"
 )
-_LOOPBACK_NAMES: Final = frozenset({"localhost", "ip6-localhost"})
 
 
 @dataclass(slots=True)
@@ -238,16 +237,6 @@ def watch_failpoints(watcher: Callable[[str], object]) -> None:
     _watcher = watcher
     _armed.clear()
     _armed.update((point, _Armed(_WATCHED, 0, 0, 0, "", itertools.count(1))) for point in POINTS)
-
-
-def is_loopback(host: str) -> bool:
-    """Whether a host's name is this machine to itself."""
-    if host in _LOOPBACK_NAMES:
-        return True
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return False
 
 
 def _parse(part: str) -> tuple[str, _Armed]:

@@ -138,7 +138,8 @@ def _write_newcomer(folder: Path, name: CoordinatorId, peer: PeerConfig, group: 
     import tomllib
 
     from coordinator.certificates import add_certificate, make_certificates
-    from coordinator.config import is_loopback, load_config, parse_address
+    from coordinator.config import load_config, parse_address
+    from protocol.system.loopback import is_loopback
 
     model = next((path for each in group if (path := folder / f"{each}.toml").is_file()), None)
     tls = folder / "tls"

@@ -121,9 +121,9 @@ def init(
     A program with folder="./shop" grows into a cluster:
       cleancut keys init ./shop-cluster --from ./shop
     """  # noqa: D301 - click wants the character itself
-    from coordinator.config import is_loopback
     from protocol.ids import CoordinatorId, cluster_name
     from protocol.storage.urls import folder_of
+    from protocol.system.loopback import is_loopback
 
     context = click.get_current_context()
     growth = None
@@ -286,7 +286,7 @@ def _refuse_taken(folder: Path) -> None:
 def settings_text(each: str, cluster: str, store: str, peers: dict[str, PeerConfig], *, https: bool) -> str:
     """One coordinator's settings file."""
     # A JSON string of ASCII is a TOML string too.
-    from coordinator.config import is_loopback
+    from protocol.system.loopback import is_loopback
 
     quoted = json.dumps
     me = peers[each]

@@ -34,7 +34,7 @@ from protocol.control.hosts import (
 )
 from protocol.control.operator_requests import ReadReply
 from protocol.lazy import import_quickly
-from protocol.system.failpoints import is_loopback
+from protocol.system.loopback import is_loopback
 from protocol.system.open_files import Shortage, files_max
 from protocol.system.slow_links import seconds_for
 from protocol.tokens import PREFIX

@@ -11,7 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from coordinator.config import STORE_FENCE, Address, CoordinatorConfig, is_loopback
+from coordinator.config import STORE_FENCE, Address, CoordinatorConfig
 from coordinator.leader.ages import Ages, epoch_sealed
 from coordinator.leader.collector import Pace
 from coordinator.leader.fences import StoreFence
@@ -33,6 +33,7 @@ from protocol.restore.forks import read_fork
 from protocol.storage import ensure_format, open_store
 from protocol.system.disk_space import DiskSpace
 from protocol.system.folder import COORDINATOR_NAME, read_description
+from protocol.system.loopback import is_loopback
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -12,7 +12,7 @@ import socket
 from typing import TYPE_CHECKING, Final
 
 from participant.runtime.base.threads import in_thread
-from protocol.system.failpoints import is_loopback
+from protocol.system.loopback import is_loopback
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

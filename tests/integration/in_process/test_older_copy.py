@@ -23,7 +23,7 @@ class Shop(Hosts):
 
     async def give(self, number, how):
         await self.one.ingest(ANN, Note(number, how), token=str(number))
-        await until(lambda: self.one.parked or number in self.notes()[ANN])
+        await until(lambda: self.one.parked or number in self.notes().get(ANN, ()))
 
     def copy(self):
         """As a snapshot of the volume, which the times of its files do not give away."""

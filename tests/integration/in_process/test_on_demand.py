@@ -145,7 +145,7 @@ async def test_timers_questions_dead_letters_and_tokens_move_with_their_shard(wo
     assert [letter.agent for letter in second.dead_letters] == [LOW]
     assert (await second.ingest(LOW, Note(0, "emit"), token="emit")).duplicate
     await second.answer(second.questions()[0].token, value=True)
-    await until(lambda: sorted(world.notes()[LOW]) == [0, 2, 3])
+    await until(lambda: sorted(world.notes().get(LOW, ())) == [0, 2, 3])
 
 
 async def test_a_shard_that_needs_its_hosts_own_effect_ledger_stays_and_waits_for_it(world):

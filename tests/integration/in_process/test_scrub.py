@@ -30,6 +30,8 @@ def packs(store, epoch):
 
 
 async def scrub(cluster, seconds=61):
+    # A round that is under way may have read the object before it was damaged.
+    await until(lambda: all(each._running().scrubber._due is not None for each in cluster.participants.values()))
     before = cluster.statistics()["scrub_rounds"]
     await cluster.advance(seconds)
     await cluster.epoch()

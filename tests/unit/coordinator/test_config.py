@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from coordinator.config import Address, CoordinatorConfig, is_loopback, load_config, parse_address
+from coordinator.config import Address, CoordinatorConfig, load_config, parse_address
 from protocol.errors import ConfigError
+from protocol.system.loopback import is_loopback
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -162,11 +162,8 @@ class OneObject:
     def __init__(self, data):
         self.data = data
 
-    def size(self, key):
-        return len(self.data)
-
-    def get_range(self, key, offset, length):
-        return self.data[offset : offset + length]
+    def get(self, key, *, size_max):
+        return self.data
 
 
 def test_a_chunk_that_some_epoch_names_and_that_is_gone_or_another_is_a_violation():

@@ -50,7 +50,7 @@ from protocol.ids import ChannelId, ClusterName, ParticipantId
 from protocol.limits import HANDSHAKES_MAX, MIB, PARTICIPANTS_MAX, SEND_BUFFER_BYTES
 from protocol.settings import address_text
 from protocol.system.descriptors import keep_from_children
-from protocol.system.failpoints import is_loopback
+from protocol.system.loopback import is_loopback
 from protocol.system.open_files import Shortage, files_max, is_shortage, raise_limit
 
 if TYPE_CHECKING:
