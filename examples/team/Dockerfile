@@ -6,7 +6,7 @@ COPY wheels/ /wheels/
 RUN pip install --no-cache-dir "$(ls /wheels/cleancut-*.whl)[s3]" "psycopg[binary]>=3.2"
 
 # A new volume takes the owner of the folder that it is mounted on.
-RUN useradd --uid 10001 --user-group team && install -d -o team -g team /data /keys /store
+RUN useradd --uid 10001 --user-group team && install -d -o team -g team /data /keys /worker-keys /store
 
 WORKDIR /app
 COPY *.py ./

@@ -19,7 +19,7 @@ x-coordinator: &coordinator
 x-worker: &worker
   <<: *image
   environment:
-    CLEANCUT_DIR: /keys/cluster
+    CLEANCUT_DIR: /worker-keys/worker
     TEAM_LOCAL: /data
     TEAM_DATABASE: postgresql://team:${TEAM_DATABASE_PASSWORD:?set it in .env}@postgres/team
   healthcheck:
@@ -34,7 +34,7 @@ x-worker: &worker
     c3: {condition: service_started}
 
 services:
-  # Makes the cluster's keys at the first start.
+  # Makes the cluster's keys at the first start, and one that is good only for workers.
   keys:
     <<: *image
     build: .
@@ -45,8 +45,9 @@ services:
       - -c
       - >-
         test -d /keys/cluster || cleancut keys init /keys/cluster --cluster team --durability turn --store file:/store
-        --coordinators c1=c1:7500:7400,c2=c2:7500:7400,c3=c3:7500:7400
-    volumes: [keys:/keys]
+        --coordinators c1=c1:7500:7400,c2=c2:7500:7400,c3=c3:7500:7400;
+        test -d /worker-keys/worker || cleancut keys participant 'worker-*' --into /worker-keys/worker --dir /keys/cluster
+    volumes: [keys:/keys, worker-keys:/worker-keys, store:/store]
 
   postgres:
     image: postgres:17
@@ -76,14 +77,15 @@ services:
   worker-0:
     <<: *worker
     hostname: worker-0
-    volumes: [keys:/keys:ro, store:/store, worker-0:/data]
+    volumes: [worker-keys:/worker-keys:ro, store:/store, worker-0:/data]
   worker-1:
     <<: *worker
     hostname: worker-1
-    volumes: [keys:/keys:ro, store:/store, worker-1:/data]
+    volumes: [worker-keys:/worker-keys:ro, store:/store, worker-1:/data]
 
 volumes:
   keys:
+  worker-keys:
   store:
   postgres:
   c1:

@@ -169,10 +169,6 @@ spec:
           secret:
             secretName: worker-keys
             defaultMode: 0440
-            items:
-              - {key: cleancut.json, path: cleancut.json}
-              - {key: cluster.secret, path: cluster.secret}
-              - {key: ca.pem, path: tls/ca.pem}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

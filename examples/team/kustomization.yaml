@@ -1,9 +1,10 @@
 # The fleet in Kubernetes. It needs a bucket, a PostgreSQL, and the image in a registry.
 #
-# 1. Make the keys:
+# 1. With the bucket's credentials in your environment, make the keys:
 #      at=coordinators.team.svc.cluster.local:7500:7400
 #      cleancut keys init ./cluster --cluster team --durability turn --store s3://BUCKET/team --coordinators \
 #        coordinator-0=coordinator-0.$at,coordinator-1=coordinator-1.$at,coordinator-2=coordinator-2.$at
+#      cleancut keys participant 'worker-*' --into ./worker-keys --dir ./cluster
 # 2. Write AWS_ACCESS_KEY_ID=..., AWS_SECRET_ACCESS_KEY=... and AWS_REGION=... into bucket.env,
 #    and TEAM_DATABASE=postgresql://... into database.env.
 # 3. Name your image below. Then: kubectl apply -k .
@@ -32,8 +33,8 @@ secretGenerator:
       - cluster/tls/coordinator-1.key
       - cluster/tls/coordinator-2.pem
       - cluster/tls/coordinator-2.key
-  - name: worker-keys
+  - name: worker-keys  # without the cluster's secret
     files:
-      - cluster/cleancut.json
-      - cluster/cluster.secret
-      - cluster/tls/ca.pem
+      - worker-keys/ca.pem
+      - worker-keys/cleancut.json
+      - worker-keys/participant.key
