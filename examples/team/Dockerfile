@@ -3,7 +3,7 @@
 FROM python:3.11-slim
 
 COPY wheels/ /wheels/
-RUN pip install --no-cache-dir "$(ls /wheels/cleancut-*.whl)[s3]" "psycopg[binary]>=3.2"
+RUN pip install --no-cache-dir "$(ls /wheels/cleancut-*.whl)[postgres,s3]"
 
 # A new volume takes the owner of the folder that it is mounted on.
 RUN useradd --uid 10001 --user-group team && install -d -o team -g team /data /keys /worker-keys /store

@@ -77,11 +77,11 @@ services:
   worker-0:
     <<: *worker
     hostname: worker-0
-    volumes: [worker-keys:/worker-keys:ro, store:/store, worker-0:/data]
+    volumes: [worker-keys:/worker-keys:ro, store:/store]
   worker-1:
     <<: *worker
     hostname: worker-1
-    volumes: [worker-keys:/worker-keys:ro, store:/store, worker-1:/data]
+    volumes: [worker-keys:/worker-keys:ro, store:/store]
 
 volumes:
   keys:
@@ -91,5 +91,3 @@ volumes:
   c1:
   c2:
   c3:
-  worker-0:
-  worker-1:

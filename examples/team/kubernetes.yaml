@@ -169,12 +169,8 @@ spec:
           secret:
             secretName: worker-keys
             defaultMode: 0440
-  volumeClaimTemplates:
-    - metadata: {name: data}
-      spec:
-        accessModes: [ReadWriteOnce]
-        resources:
-          requests: {storage: 5Gi}
+        - name: data  # nothing here is precious: the worker's log is in PostgreSQL
+          emptyDir: {}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

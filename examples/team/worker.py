@@ -50,7 +50,8 @@ def worker() -> Participant:
         sinks=[cards],
         id=os.environ.get("TEAM_WORKER") or socket.gethostname(),
         folder=settings.FOLDER,
-        local=os.environ.get("TEAM_LOCAL"),
+        log=os.environ.get("TEAM_LOG", DATABASE),  # a worker with the same id goes on from it, on any machine
+        local=os.environ.get("TEAM_LOCAL"),  # may be lost, unless TEAM_LOG is empty: then the log is here
         listen=os.environ.get("TEAM_LISTEN", "0.0.0.0:7600"),  # for other workers, for clients, and for probes
     )
 
