@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -9,6 +11,7 @@ import msgspec
 from participant.agents.calls import journal
 from participant.agents.cancelling import work_of
 from participant.agents.host import AgentHost
+from participant.runtime.outside import input_log
 from participant.runtime.outside.input_log import InputLog
 from participant.runtime.replay.cancellation import Cancellation
 from participant.runtime.steps.stopping import Stopper
@@ -54,6 +57,10 @@ def order_hits_what_runs(patcher: Patcher) -> None:
 
 def turns_before_orders(patcher: Patcher) -> None:
     """After a rollback, turns begin before the orders have entered again."""
+    # In a long log, time passes between an input and its order. A simulated one is short, so it pauses after each input.
+    slow = SimpleNamespace(**{**vars(asyncio), "sleep": lambda _: asyncio.sleep(0.1)})
+    patcher.method(input_log, "asyncio", lambda _: slow)
+    patcher.method(input_log, "REPLAYED_AT_ONCE", lambda _: 1)
     patcher.method(InputLog, "orders_ahead", lambda _: False)
 
 
