@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
@@ -58,8 +57,9 @@ def order_hits_what_runs(patcher: Patcher) -> None:
 def turns_before_orders(patcher: Patcher) -> None:
     """After a rollback, turns begin before the orders have entered again."""
     # In a long log, time passes between an input and its order. A simulated one is short, so it pauses after each input.
-    slow = SimpleNamespace(**{**vars(asyncio), "sleep": lambda _: asyncio.sleep(0.1)})
-    patcher.method(input_log, "asyncio", lambda _: slow)
+    patcher.method(
+        input_log, "asyncio", lambda real: SimpleNamespace(**vars(real) | {"sleep": lambda _: real.sleep(0.1)})
+    )
     patcher.method(input_log, "REPLAYED_AT_ONCE", lambda _: 1)
     patcher.method(InputLog, "orders_ahead", lambda _: False)
 
