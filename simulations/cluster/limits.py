@@ -106,6 +106,7 @@ class Limits:
             (records, "DEFAULT", self._rules),
             (retention, "EXPIRY_PAUSE_NS", 0),
             (scrubber, "SCRUB_NS", 300_000_000 if self.quick_scrub else SCRUB_NS),
+            (scrubber, "STORE_SECONDS_MAX", 2 * self.store_seconds),
             (listeners, "read_clocks", clocks),
             (driver, "STORE_SECONDS_MAX", self.store_seconds),
             (driver, "OWN_STORE_THREADS", self.store_threads),

@@ -6,10 +6,11 @@ whole in memory.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from bisect import bisect_right
 from itertools import chain
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from participant.machine.events import EpochWanted
 from participant.runtime.base.part import Part
@@ -28,7 +29,7 @@ from protocol.limits import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Generator
+    from collections.abc import Callable, Generator
 
     from participant.runtime.core import Core
     from participant.runtime.epochs.writer import EpochWriter
@@ -42,6 +43,15 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant.capture")
 
 _DAMAGE: Final = (ObjectCorrupt, ObjectMissing)
+STORE_SECONDS_MAX: Final = 60.0
+"""A read that hangs for ever, as on a mount that is gone, must not be the end of all rounds."""
+
+_T = TypeVar("_T")
+
+
+async def _read(work: Callable[..., _T], *arguments: object) -> _T:
+    async with asyncio.timeout(STORE_SECONDS_MAX):
+        return await in_thread(work, *arguments)
 
 
 class Scrubber(Part):
@@ -90,13 +100,18 @@ class Scrubber(Part):
             spent += await self._check_packs(capturer, max(SCRUB_BYTES, spent))
         except SnapshotError as error:
             log.info("the objects of the last epoch were not checked: %s", error)
+        except TimeoutError:
+            log.warning(
+                "the objects of the last epoch were not checked: the store has not answered in %.0f s",
+                STORE_SECONDS_MAX,
+            )
         self.rounds += 1
         self._due = self._core.clock.now() + max(SCRUB_NS, SCRUB_NS * spent // SCRUB_BYTES)
 
     async def _check_layers(self, capturer: Capturer) -> None:
         for name in capturer.snapshot_objects():
             try:
-                await in_thread(self._read_layer, name)
+                await _read(self._read_layer, name)
             except _DAMAGE as error:
                 if name in capturer.snapshot_objects():  # else the collector may have taken it
                     capturer.doubted = name
@@ -120,7 +135,7 @@ class Scrubber(Part):
             if pack not in urgent:
                 self._last_pack = pack
             try:
-                size = await in_thread(self._read_pack, pack)
+                size = await _read(self._read_pack, pack)
             except _DAMAGE as error:
                 if needed := capturer.avoid(pack, users[pack]):
                     self._ask_for_epoch(capturer, error)
@@ -142,7 +157,7 @@ class Scrubber(Part):
     async def _check_sleepers(self, capturer: Capturer, pack: str, agents: list[str], error: SnapshotError) -> bool:
         """The store has the only copy of their state, so only an operator can help. Returns whether any needs the pack."""
         refs = await self._epoch_writer.in_slices(self._refs_of_sleepers(pack, agents))
-        hit = await in_thread(self._unreadable, pack, refs) if refs else []
+        hit = await _read(self._unreadable, pack, refs) if refs else []
         if hit and self._is_current(capturer):
             log.error(
                 "%s; sleeping agents whose state it holds: %d, such as %s. Put it back: `cleancut store copy BACKUP STORE --repair`",
