@@ -172,7 +172,7 @@ def test_an_agent_that_begins_anew_with_the_ids_of_before_does_effects_at_their_
 
 
 def test_an_epoch_that_names_nothing_again_writes_more_than_what_changed(patcher):
-    patcher.method(ChunkWriter, "put", lambda put: lambda self, data, known: put(self, data, {}))
+    patcher.method(ChunkWriter, "put", lambda put: lambda self, data, known, **more: put(self, data, {}, **more))
     from participant.snapshots import agents
 
     patcher.method(

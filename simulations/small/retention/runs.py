@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
+from protocol.epochs import packs
 from protocol.system import disk_space
 from simulations.mutants.planted import Patcher
 from simulations.small.retention import disks
@@ -44,6 +45,9 @@ def run_seed(seed: int, bug: str = "") -> Outcome:
     patcher, world = Patcher(), StorageWorld(seed)
     disk_space.log.disabled = True
     try:
+        if seed % 2:
+            # Packs are small here. Only a large one is read by its index, which a repack can put out of date.
+            patcher.method(packs, "READ_AHEAD_BYTES", lambda _: 128)
         if bug:
             patcher.method(*BUGS[bug])
         world.run(INTERVALS)
