@@ -21,6 +21,7 @@ from protocol.epochs.journal import FinishedStep
 from protocol.system.files import FolderFiles
 from tests.abrupt import AbruptParticipant
 from tests.integration.coordinators import CLUSTER, cluster
+from tests.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -108,6 +109,11 @@ class Shop:
         await participant.wait_member()
         self.participants[name] = participant
         return participant
+
+    async def log_turns(self, name: str, agent: str, count: int, **options: Any) -> None:
+        """`log_turns` for a participant that runs. It has written its joining by then, and must write nothing more."""
+        await until(lambda: self.participants[name]._running().input.log.takes_input)
+        log_turns(self.local / name, agent, count, **options)
 
     async def crash(self, name: str) -> None:
         """End a participant without a word to anybody."""

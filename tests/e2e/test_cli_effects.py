@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.cli_cluster import ENVIRONMENT, ROOT
-from tests.operator_world import Ask, Buyer, Order, Shop, log_turns, shop
+from tests.operator_world import Ask, Buyer, Order, Shop, shop
 from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(180)
@@ -120,7 +120,7 @@ async def test_what_an_agent_did_is_read_over_the_api_and_from_the_disk_of_one_t
         ended = await cleancut(world, "agent", "history", "buyer/a")
         assert ended.code == 6
         assert "keeps no log of turns" in ended.err
-        log_turns(world.local / "p1", "buyer/a", 4)
+        await world.log_turns("p1", "buyer/a", 4)
         live = await cleancut(world, "agent", "history", "buyer/a", "--json")
         assert [turn["outcome"] for turn in live.document["turns"]] == ["committed"] * 4 + ["dead-letter"]
         assert (await cleancut(world, "agent", "history", "buyer/nobody")).code == 3

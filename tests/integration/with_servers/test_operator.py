@@ -11,7 +11,7 @@ import pytest
 
 from cleancut import Agent, handler
 from tests.integration.coordinators import Scripted
-from tests.operator_world import Ask, Buyer, Order, log_turns, shop
+from tests.operator_world import Ask, Buyer, Order, shop
 from tests.redis_server import RedisServer
 from tests.waiting import until
 
@@ -376,7 +376,7 @@ async def test_pages_hold_every_effect_once_newest_first_over_all_participants(t
 async def test_the_turns_of_an_agent_come_out_of_its_participants_log(tmp_path) -> None:
     async with shop(tmp_path) as world:
         await world.join("p1", Buyer("a"))
-        log_turns(world.local / "p1", "buyer/a", 30, segment_bytes=2_000)
+        await world.log_turns("p1", "buyer/a", 30, segment_bytes=2_000)
         _, found = await world.call("GET", "/v1/agents/buyer/a/history?limit=11")
         assert (found["agent"], found["participant"], found["more"]) == ("buyer/a", "p1", True)
         *turns, last = found["turns"]
