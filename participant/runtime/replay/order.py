@@ -3,6 +3,7 @@
 Rules:
     * What has come is handed out in *batches*. The next batch waits until the turn's tasks have come to rest. A first
       run does that, too, so a later one can repeat not only the order, but also what the handler did in between.
+    * A time limit is a batch of its own. To cancel what it limits may take more rounds of the loop in one run than in another.
     * While the trail has sights ahead, only the next ones are handed out. A timer among them fires at once, since it has
       run out before. All else is held back, so no time limit runs out that did not before.
     * If something is held back, and the turn neither comes to the next sight nor has anything else to do, that sight
@@ -19,7 +20,7 @@ import gc
 import inspect
 from collections import Counter
 from functools import partial
-from itertools import islice
+from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakValueDictionary
 
@@ -275,8 +276,12 @@ class Order:
         if self.unplaced:
             return self._when_stuck(trail, self.place)
         if self._ready:
-            return self._give_cancelled(trail) if MARK in self._ready else self._give_new(list(self._ready.values()))
+            return self._give_cancelled(trail) if MARK in self._ready else self._give_new(self._next_batch())
         return bool(self.stalled) and self._when_stuck(trail, partial(self._unstall, condition=False))
+
+    def _next_batch(self) -> list[Wait]:
+        ready = self._ready.values()
+        return list(takewhile(lambda wait: wait.of[0] != LIMIT, ready)) or [next(iter(ready))]
 
     def _give_cancelled(self, trail: Trail) -> bool:
         cancel, unseen = partial(self._give_new, [self._ready[MARK]]), self.unseen()

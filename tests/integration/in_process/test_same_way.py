@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import itertools
 import logging
+import time
 from dataclasses import dataclass
 from datetime import timedelta
 
@@ -118,6 +119,38 @@ def parked(cluster):
 
 
 # --- 1 to 3: the same ends, for the same calls, in the same order -----------------------------------------------------
+
+
+async def test_of_two_limits_that_run_out_together_the_first_wins_however_long_it_takes_to_cancel(tmp_path):
+    """A step takes more rounds of the loop to be cancelled once it has begun, and that differs from run to run."""
+    rounds = iter((0, 20))
+
+    async def gives_up(soon):
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(0.01):
+                try:
+                    soon.set()
+                    await asyncio.Event().wait()
+                finally:
+                    for _ in range(next(rounds)):
+                        await asyncio.sleep(0)
+        return "gave up"
+
+    async def body(agent, ctx, go):
+        await ctx.step(pay, "first")
+        soon = asyncio.Event()
+        inner = asyncio.create_task(gives_up(soon))
+        await soon.wait()
+        asyncio.get_running_loop().call_soon(time.sleep, 0.05)  # so that both limits are over in the same round
+        await asyncio.wait([inner], timeout=0.02)
+        World.seen.append(inner.done())
+        await inner
+        return await ctx.ask("?", answer=bool)
+
+    async with waiting_turn(tmp_path, body, "from the log") as (cluster, again):
+        await again()
+        await answer_all(cluster)
+    assert World.seen == [True, True]
 
 
 @pytest.mark.parametrize("how", HOW)
