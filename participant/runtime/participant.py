@@ -112,8 +112,8 @@ class Participant:
         store: Where epochs are kept: ``file:/path``, ``/path``, a URL such as ``s3://bucket/prefix``, ``memory:name``, or an object.
         local: Folder on this machine's own disk for what a participant must remember over restarts: its logs of input,
             steps and turns.
-        log: ``postgresql://user:password@host:port/database``: keep that log there, and not in `local`. A process with
-            the same id then goes on from it on any host.
+        log: ``postgresql://user:password@host:port/database``: keep the log of input, steps and turns there, and not in
+            `local`. A process with the same id then goes on from it on any host.
         durability: What a crash costs. ``epoch``: everybody goes back to the newest epoch. ``turn``: this participant
             continues from the log of its turns, for which it needs `local` or `log`, and the others notice nothing.
             Without it: the cluster's, which the participant asks the coordinators for when it starts.
@@ -163,7 +163,7 @@ class Participant:
         mqtt_key_file: str | None = None,
         store: str | ObjectStore = "",
         local: str | None = None,
-        log: str | None = None,
+        log: str | None = "",
         durability: Literal["", "epoch", "turn"] = "",
         effects: str | EffectBackend = "",
         settled_ledgers: Sequence[str] = (),

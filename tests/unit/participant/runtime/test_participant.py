@@ -54,6 +54,7 @@ def test_each_setting_reaches_the_configuration() -> None:
         "listen": "127.0.0.1:1", "advertise": "127.0.0.1:2", "targets": ["two"], "allow_cloudpickle": True,
         "max_concurrent_epochs": 7, "recording_bytes_max": 8, "in_flight_bytes_max": 9, "input_log_bytes_max": 10,
         "allow_lost_input": True, "idle_after": 11, "own_checkpoints": 12_000, "expire_keys": True,
+        "log": "postgresql://db:5432/shop",
     }  # fmt: skip
     assert {*given, "secret"} == set(SETTINGS)
     assert all(value != SETTINGS[name].default for name, value in given.items()), "else nothing is shown"
