@@ -4,6 +4,8 @@ import asyncio
 import ctypes
 import fcntl
 import json
+import logging
+import queue
 import sys
 import time
 from dataclasses import dataclass
@@ -12,6 +14,10 @@ from pathlib import Path
 from participant import Agent, Context, Participant, handler, value
 
 FOLDER = Path(sys.argv[1])
+WARNINGS = queue.SimpleQueue()
+logging.lastResort.addFilter(
+    lambda record: " holds the event loop" not in record.getMessage() or not WARNINGS.put(record)
+)
 
 
 @dataclass(frozen=True)
@@ -28,7 +34,8 @@ class Worker(Agent, kind="worker"):
             if hold.how == "long":
                 fcntl.flock(lock, fcntl.LOCK_SH)  # long
             elif hold.how == "gil":
-                ctypes.PyDLL(None).flock(lock.fileno(), fcntl.LOCK_SH)  # gil
+                # The monitor can look only once the GIL is free, so the handler stays in this line until it is named.
+                _ = ctypes.PyDLL(None).flock(lock.fileno(), fcntl.LOCK_SH), WARNINGS.get(timeout=30)  # gil
             elif lock.read():
                 time.sleep(0.7)  # short
                 ctx.send(ctx.self_id, hold)
