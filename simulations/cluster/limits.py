@@ -18,6 +18,7 @@ import participant.runtime.driver as participant_driver
 import participant.runtime.epochs.scrubber as scrubber
 import participant.runtime.epochs.writer as writer
 import participant.runtime.listeners as listeners
+import participant.runtime.operators.failures as failures
 import participant.runtime.steps.local_ledger as local_ledger
 import participant.runtime.turn_log.file as turn_logger
 import participant.runtime.turn_log.log as turn_keeper
@@ -108,6 +109,7 @@ class Limits:
             (scrubber, "SCRUB_NS", 300_000_000 if self.quick_scrub else SCRUB_NS),
             (scrubber, "STORE_SECONDS_MAX", 2 * self.store_seconds),
             (listeners, "read_clocks", clocks),
+            (failures, "read_clocks", clocks),
             (driver, "STORE_SECONDS_MAX", self.store_seconds),
             (driver, "OWN_STORE_THREADS", self.store_threads),
             (parts, "STORE_SECONDS_MAX", 2 * self.store_seconds),
