@@ -12,7 +12,7 @@ import coordinator.runtime.participants.connections as connections
 import participant.runtime.base.backoff as backoff
 import participant.runtime.build as parts
 import participant.runtime.control.retention as retention
-import participant.runtime.disk.log as group_commit
+import participant.runtime.disk.log as disk_log
 import participant.runtime.disk.log_files as log_files
 import participant.runtime.driver as participant_driver
 import participant.runtime.epochs.scrubber as scrubber
@@ -87,7 +87,7 @@ class Limits:
             stack,
             (log_files, "SEGMENT_BYTES", self.segment_bytes),
             (turn_keeper, "WANTS_EPOCH_BYTES", self.wants_epoch_bytes),
-            (group_commit, "LOG_BATCH_TARGET_BYTES", self.batch_bytes if quick else LOG_BATCH_TARGET_BYTES),
+            (disk_log, "LOG_BATCH_TARGET_BYTES", self.batch_bytes if quick else LOG_BATCH_TARGET_BYTES),
             (own_checkpoints, "CHECKPOINT_IDLE_NS", 150_000_000),
             (own_checkpoints, "CHECKPOINT_RETRY_NS", 500_000_000),
             (turn_keeper, "read_clocks", clocks),

@@ -7,7 +7,7 @@ import pytest
 
 from cleancut import Agent, Context, handler, value
 from participant.effects.backend import MemoryEffects
-from participant.runtime.disk import log as group_commit
+from participant.runtime.disk import log as disk_log
 from tests.integration.fleet import Fleet
 from tests.waiting import until
 
@@ -72,7 +72,7 @@ class Disks:
 
 
 async def syncs_for(work, tmp_path, monkeypatch, **options):
-    monkeypatch.setattr(group_commit, "LOG_UNSYNCED_SECONDS", 3600)
+    monkeypatch.setattr(disk_log, "LOG_UNSYNCED_SECONDS", 3600)
     async with Fleet("memory", tmp_path) as fleet:
         for name in ("a", *work.then):
             await fleet.join(name, Worker(name), local=str(tmp_path), durability="turn", **options)

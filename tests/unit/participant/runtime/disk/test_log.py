@@ -6,7 +6,7 @@ import errno
 import pytest
 
 from participant.logs.parts import Life
-from participant.runtime.disk import log as group_commit
+from participant.runtime.disk import log as disk_log
 from participant.runtime.disk.log import Log
 from participant.runtime.disk.log_files import LogFiles, LogPoisoned
 from protocol.errors import StoreError
@@ -47,7 +47,7 @@ async def test_work_that_is_ready_joins_the_sync(log):
 
 
 async def test_a_long_queue_is_written_in_order_and_what_came_together_stays_together(log, monkeypatch):
-    monkeypatch.setattr(group_commit, "LOG_BATCH_TARGET_BYTES", 1000)
+    monkeypatch.setattr(disk_log, "LOG_BATCH_TARGET_BYTES", 1000)
     states = []
     log.inputs.on_durable = log.turns.on_durable = lambda _: states.append((log.inputs.durable, log.turns.durable))
     log.inputs.append(record(1, 600))
@@ -57,7 +57,7 @@ async def test_a_long_queue_is_written_in_order_and_what_came_together_stays_tog
 
 
 async def test_a_written_record_outlives_the_process_and_shares_the_next_sync(log, files, monkeypatch):
-    monkeypatch.setattr(group_commit, "LOG_UNSYNCED_SECONDS", 3600)
+    monkeypatch.setattr(disk_log, "LOG_UNSYNCED_SECONDS", 3600)
     await log.effects.wait_written(log.effects.append(record(5), start=False))
     assert (found_in(files, part=EFFECTS), log.effects.durable, log.syncs) == ([5], 0, 1)
     await log.turns.wait_durable(log.turns.append(record(2)))
