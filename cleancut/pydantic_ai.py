@@ -26,6 +26,7 @@ from cleancut.adapters import (
     in_turn,
     model_step,
     refusal,
+    show_results,
     tool_failure,
     tool_step,
     tried_with,
@@ -33,7 +34,7 @@ from cleancut.adapters import (
 from cleancut.adapters.conversation import KeepsCalls
 from cleancut.adapters.turns import awaited
 from cleancut.adapters.values import Changes
-from participant import Agent, Context, Rejected, current, handler, keyed, value
+from participant import Agent, Context, Rejected, current, handler, keyed, report_usage, value
 
 _TRIED: Final = {"package": "pydantic-ai-slim", "version": "2.82.0", "extra": "pydantic-ai"}
 
@@ -91,7 +92,11 @@ class _Step:
 
         async def body() -> Any:
             with durable_unit_scope():
-                return operation.result_codec.dump(await operation.handler(params))
+                result = await operation.handler(params)
+                if operation.config_role == "model" and hasattr(answer := getattr(result, "response", result), "usage"):
+                    used, model = answer.usage, answer.model_name or ""
+                    report_usage(input_tokens=used.input_tokens, output_tokens=used.output_tokens, model=model)
+                return operation.result_codec.dump(result)
 
         run: RunContext[Any] = getattr(params, "ctx", None) or params.run_context
         if isinstance(what, ToolsetCallToolId):
@@ -115,7 +120,7 @@ class _Step:
             ran, watch = True, Changes(deps)
             return [await body(), watch.found()]
 
-        result, changes = await tool_step(
+        end = await tool_step(
             call.tool_name,
             _place(run, call),
             call.args_as_dict(),
@@ -123,8 +128,21 @@ class _Step:
             cut_off=self.rule_of(call.tool_name, own_name),
             unknown=[{"kind": "tool_return", "result": UNKNOWN}, {}],
         )
-        Changes.apply({} if ran else changes, deps)
-        return result
+        match end:
+            case [{"kind": str()} as result, dict(changes)]:
+                Changes.apply({} if ran else changes, deps)
+                return result
+        return {"kind": "tool_return", "result": end}  # A person has settled the step, or it has a stand-in.
+
+
+def _result_of(end: Any) -> Any:
+    match end:
+        case [{"kind": str(kind)} as result, dict()]:
+            return result["result"] if kind == "tool_return" else result
+    raise ValueError("it is no end of a tool of pydantic-ai")
+
+
+show_results("tool ", _result_of)
 
 
 def _place(run: RunContext[Any], call: ToolCallPart) -> str:
@@ -329,6 +347,7 @@ def kind(
     deps: Any = None,
     cut_off: CutOff | Mapping[str, CutOff] | None = None,
     stream: bool | None = None,
+    history: bool | Callable[[str], str] = True,
     **run: Any,
 ) -> type[Agent]:
     """Make a class for ``Participant(hosts=[...])``, with one agent for each conversation. It takes `Say` and `History`.
@@ -340,6 +359,7 @@ def kind(
             `Context`: what tools change in these is kept for that conversation.
         cut_off: As for `Cleancut`.
         stream: As for `Cleancut`.
+        history: As for `Agent`: False, or a function that takes the secrets out of a text.
         run: More arguments of ``agent.run``, such as ``usage_limits``.
 
     Raises:
@@ -356,7 +376,7 @@ def kind(
         raise TypeError(f"kind {name}: the agent has the capability Cleancut, so give {min(settings)}= to that")
     run["capabilities"] = [*run.get("capabilities", ()), *([] if own else [Cleancut(**settings)])]
 
-    class Conversation(KeepsCalls, kind=name):
+    class Conversation(KeepsCalls, kind=name, history=history):
         lines = value(list[Line], default=[])
         messages = value(list[str], default=[])
         """What the model gets, as pydantic-ai writes it. A history processor may have shortened it."""

@@ -2,7 +2,8 @@
 
 The authority's key is needed only to make certificates: store it away from the coordinators. The common name of a
 coordinator's certificate is the coordinator's id, by which the others know it. The certificate also lists the
-coordinator's hosts, for people and for tools that look at them.
+coordinator's hosts, for people and for tools that look at them. If the id was removed from the group before, the subject says how often, as
+its generation qualifier.
 
 Files in the folder: ``ca.pem``, ``ca.key``, and ``<id>.pem``, ``<id>.key`` for each coordinator. A coordinator needs
 ``ca.pem`` and its own two, nothing else.
@@ -64,7 +65,7 @@ def make_certificates(
         for name, hosts in sorted(names.items()):
             if not _pair_exists(folder, name):
                 key = _new_key()
-                _write_pair(folder, name, _issue(name, hosts, key, authority, authority_key, moment), key)
+                _write_pair(folder, name, _issue(_name(name), hosts, key, authority, authority_key, moment), key)
     except OSError as error:
         raise ConfigError("keys", f"{folder} cannot be written: {error.strerror}") from error
 
@@ -97,8 +98,23 @@ def renew_certificates(folder: Path) -> list[Path]:
     return list(renewed)
 
 
-def add_certificate(folder: Path, name: str, hosts: Iterable[str], *, replace: bool) -> list[Path]:
+def generation_in(folder: Path, name: str) -> int:
+    """That of the folder's certificate for this id; 0 if it has none."""
+    from cryptography import x509
+
+    try:
+        subject = x509.load_pem_x509_certificate(read_small(folder / f"{name}.pem")).subject
+        return int(subject.get_attributes_for_oid(x509.NameOID.GENERATION_QUALIFIER)[0].value)
+    except (OSError, ValueError, IndexError):
+        return 0
+
+
+def add_certificate(
+    folder: Path, name: str, hosts: Iterable[str], *, replace: bool, generation: int | None = None
+) -> list[Path]:
     """Make key and certificate of one coordinator with the folder's authority. Returns their files.
+
+    Without a `generation`, the certificate has that of the one which it replaces.
 
     Raises:
         ConfigError: As `renew_certificates`; or it has them, and they are not to be replaced.
@@ -110,7 +126,8 @@ def add_certificate(folder: Path, name: str, hosts: Iterable[str], *, replace: b
         if not replace and any(path.exists() for path in files):
             raise ConfigError("keys", f"{name} has a certificate in {folder}; --replace makes another")
         key = _new_key()
-        certificate = _issue(name, hosts, key, authority, authority_key, now)
+        subject = _name(name, generation_in(folder, name) if generation is None else generation)
+        certificate = _issue(subject, hosts, key, authority, authority_key, now)
         for path in files:
             path.unlink(missing_ok=True)
         _write_pair(folder, name, certificate, key)
@@ -179,7 +196,7 @@ def _authority(folder: Path, cluster: str, now: datetime.datetime) -> tuple[x509
 
 
 def _issue(
-    name: str,
+    subject: x509.Name,
     hosts: Iterable[str],
     key: EllipticCurvePrivateKey,
     authority: x509.Certificate,
@@ -194,7 +211,7 @@ def _issue(
     public = authority_key.public_key()
     assert isinstance(public, EllipticCurvePublicKey), "the authority's key is ours"
     builder = (
-        _builder(_name(name), authority.subject, key, now)
+        _builder(subject, authority.subject, key, now)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(
             x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]), critical=False
@@ -224,11 +241,12 @@ def _builder(
     )
 
 
-def _name(common_name: str) -> x509.Name:
+def _name(common_name: str, generation: int = 0) -> x509.Name:
     from cryptography import x509
     from cryptography.x509.oid import NameOID
 
-    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
+    later = [x509.NameAttribute(NameOID.GENERATION_QUALIFIER, str(generation))] if generation else []
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name), *later])
 
 
 def _general_name(host: str) -> x509.GeneralName:

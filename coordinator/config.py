@@ -14,7 +14,7 @@ from dataclasses import MISSING, dataclass, field, fields
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from coordinator.policy import PolicySettings
+from coordinator.policy import FIRST_POLICY, PolicySettings
 from coordinator.retention import DEFAULT, Retention
 from protocol.errors import ConfigError
 from protocol.ids import ClusterName, CoordinatorId, check_name
@@ -68,7 +68,7 @@ class Address(NamedTuple):
 
 HTTP_DEFAULT: Final = Address("127.0.0.1", 7400)
 RAFT_DEFAULT: Final = Address("127.0.0.1", 7500)
-POLICY_DEFAULT: Final = PolicySettings()
+POLICY_DEFAULT: Final = FIRST_POLICY
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -442,7 +442,7 @@ def _policy(table: Mapping[str, Any]) -> tuple[PolicySettings, Retention | None]
         if key in table
     }
     others = {key: value for key, value in table.items() if key not in rules}
-    return PolicySettings.from_document(others), DEFAULT.changed(rules) if rules else None
+    return PolicySettings.from_document(POLICY_DEFAULT.document() | others), DEFAULT.changed(rules) if rules else None
 
 
 def _host(name: str, text: str) -> str:

@@ -35,8 +35,9 @@ SLOWDOWN_MAX: Final = 32
 notices within about half an hour that the cause is gone."""
 UNCOUNTED_PHASES: Final = ("operator", "lost", "rollback")
 """Phases of aborts that are not counted, because they say nothing about the next attempt."""
-CALLER_EPOCH_NS: Final = 20 * MILLISECOND_NS
+CALLER_EPOCH_NS: Final = 10 * MILLISECOND_NS
 """Epochs for callers start at least this far apart. Callers that come meanwhile share the next one."""
+SHORT_EPOCH_NS: Final = 20 * MILLISECOND_NS
 
 _Positive = Annotated[int, msgspec.Meta(ge=1, le=2**62)]
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
@@ -88,6 +89,9 @@ class PolicySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """``adaptive``: the shortest interval."""
     max_interval_ns: _Positive = 300_000 * MILLISECOND_NS
     """``adaptive``: the longest interval."""
+
+    keep_history_ns: _Count = 0
+    """For how long the records of turns are kept, counted back from the newest epoch. 0: there is no history."""
 
     def __post_init__(self) -> None:
         if self.min_interval_ns > self.max_interval_ns:
@@ -147,7 +151,13 @@ class PolicySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
             "overhead_percent": self.overhead_percent,
             "min_interval_ms": self.min_interval_ns // MILLISECOND_NS,
             "max_interval_ms": self.max_interval_ns // MILLISECOND_NS,
+            "keep_history_ms": self.keep_history_ns // MILLISECOND_NS,
         }
+
+
+HISTORY_NS: Final = 30 * 86_400_000 * MILLISECOND_NS
+FIRST_POLICY: Final = PolicySettings(keep_history_ns=HISTORY_NS)
+"""What a new cluster begins with. One whose ledger does not name the history goes on without."""
 
 
 def is_struggling(policy: PolicySettings, failures: int) -> bool:
@@ -194,11 +204,11 @@ def earliest_start(policy: PolicySettings, *, last_ended: Instant | None) -> Ins
 def earliest_for_caller(policy: PolicySettings, *, last_started: Instant, last_ended: Instant | None) -> Instant:
     """When an epoch that a caller waits for may start. That is never later than `earliest_start`.
 
-    A short epoch mostly waits for disks, so the next one may follow at once. What an epoch takes beyond `CALLER_EPOCH_NS` may
+    A short epoch mostly waits for disks, so the next one may follow at once. What an epoch takes beyond `SHORT_EPOCH_NS` may
     be work that the agents had to wait for, so half as much follows as a pause: 40 ms after an epoch of 100 ms.
     """
     ended = last_ended or 0
-    rest = max(0, ended - last_started - CALLER_EPOCH_NS) // 2
+    rest = max(0, ended - last_started - SHORT_EPOCH_NS) // 2
     return Instant(
         min(earliest_start(policy, last_ended=last_ended), max(last_started + CALLER_EPOCH_NS, ended + rest))
     )

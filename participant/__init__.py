@@ -46,6 +46,7 @@ if TYPE_CHECKING:
         StepUndecided as StepUndecided,
     )
     from participant.agents.streaming import Missed as Missed, Restarted as Restarted
+    from participant.agents.usage import report_usage as report_usage
     from participant.runtime.outside.listener import Stream as Stream
     from participant.config import ParticipantConfig as ParticipantConfig
     from participant.effects.backend import EffectBackend as EffectBackend
@@ -70,7 +71,9 @@ if TYPE_CHECKING:
         StepInDoubt as StepInDoubt,
         TurnDiverged as TurnDiverged,
     )
-    from participant.hooks import Hook as Hook, StepInfo as StepInfo, TurnInfo as TurnInfo
+    from participant.hooks import Hook as Hook, StepInfo as StepInfo, TurnInfo as TurnInfo, WaitInfo as WaitInfo
+    from participant.rules.cut import EpochView as EpochView
+    from participant.rules.rule import Rule as Rule, Verdict as Verdict, rule as rule
     from participant.runtime.blocking_client import BlockingClient as BlockingClient, BlockingStream as BlockingStream
     from participant.runtime.client import Client as Client
     from participant.runtime.participant import Participant as Participant
@@ -142,7 +145,10 @@ else:
                 "StepInDoubt",
                 "TurnDiverged",
             ),
-            "participant.hooks": ("Hook", "StepInfo", "TurnInfo"),
+            "participant.agents.usage": ("report_usage",),
+            "participant.hooks": ("Hook", "StepInfo", "TurnInfo", "WaitInfo"),
+            "participant.rules.cut": ("EpochView",),
+            "participant.rules.rule": ("Rule", "Verdict", "rule"),
             "participant.runtime.blocking_client": ("BlockingClient", "BlockingStream"),
             "participant.runtime.client": ("Client",),
             "participant.runtime.outside.listener": ("Stream",),

@@ -83,8 +83,8 @@ class ParticipantConfig:
     the coordinators for when it starts."""
     effects: str | EffectBackend = field(default="", repr=False)
     """Where steps and questions are recorded: ``redis://[user:password@]host:port`` (``rediss://``), or without it a log in `local`.
-    Redis is for agents that go to other participants: with a log of its own, a participant does not know what an agent has done
-    elsewhere, so such steps are resolved again or in doubt."""
+    With `log` they are in its database instead. That and Redis are for agents that go to other participants: with a log in `local`, a
+    participant does not know what an agent has done elsewhere, so such steps are resolved again or in doubt."""
     settled_ledgers: Sequence[str] = ()
     """Effect ledgers of lost disks and former hosts that need not be asked for any more, by the names that steps in doubt give as their
     reason. Name one when somebody has seen to what was done there. Until then steps of these agents are resolved again or in doubt."""

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, Protocol
+from typing import Any, Literal, Protocol
+
+import msgspec
 
 from protocol.plain import Plain
 
@@ -24,6 +26,30 @@ class TurnInfo(Plain, frozen=True, kw_only=True):
     """The agent that sent the message; ``outside/ingest`` for outside input."""
     attempt: int
     """From 1. It is higher when the handler has raised before."""
+    headers: Mapping[str, str] = msgspec.field(default_factory=dict)
+    """The message's."""
+    origin: str = ""
+    """See `Context.origin`."""
+    incarnation: int = 0
+    """Of the cluster. Each rollback begins the next one, in which messages may be handled again."""
+    again: bool = False
+    """An earlier run of this turn has failed, or has left something in its journal. `WaitInfo.again` may show it later."""
+    internal: bool = False
+    """No code of the program runs: it is the ``on_start`` of a class that has none, or a schedule sets its next timer."""
+
+
+class WaitInfo(Plain, frozen=True, kw_only=True):
+    """A step, a call or a question, as the handler awaits it."""
+
+    agent: str
+    """``kind/name``."""
+    kind: Literal["step", "call", "question"]
+    name: str
+    """The step's name, or the type of the call's message."""
+    target: str
+    """The agent that is called; "": it is no call."""
+    again: bool
+    """An earlier run of the turn has come here. So there may be a recorded end, and then nothing is done again."""
 
 
 class StepInfo(Plain, frozen=True, kw_only=True):
@@ -51,7 +77,7 @@ class StepInfo(Plain, frozen=True, kw_only=True):
 
 
 class Hook(Protocol):
-    """Wraps turns and steps: ``Participant(hooks=[Timing()])``. Write one or both of its methods.
+    """Wraps turns and steps: ``Participant(hooks=[Timing()])``. Write one or more of its methods.
 
     ::
 
@@ -84,8 +110,13 @@ class Hook(Protocol):
     def step(self, step: StepInfo, /) -> AbstractContextManager[object]:
         """A context manager around one attempt of a step, or one call of its resolver, including its time limit.
 
-        A step whose recorded result is returned calls nothing, so no hook sees it. A step goes on when its turn has
+        A step whose recorded result is returned calls nothing, so only `wait` sees it. A step goes on when its turn has
         failed, so this may end after the turn's own context manager.
         """
         del step
+        return nullcontext()
+
+    def wait(self, wait: WaitInfo, /) -> AbstractContextManager[object]:
+        """A context manager around a step with all its attempts, a call or a question, also if its end is recorded."""
+        del wait
         return nullcontext()

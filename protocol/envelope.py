@@ -7,6 +7,7 @@ from typing import Final, TypeAlias
 import msgspec
 from blake3 import blake3
 
+from protocol.headers import Headers
 from protocol.ids import MESSAGE_ID_BYTES, AgentId
 
 OUTSIDE: Final = AgentId("outside/ingest")
@@ -55,6 +56,19 @@ class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Token of the outside input that this is, or that has begun the chain of calls in which this is a request."""
     timer: Timer | None = None
     """Set if it comes from a timer with a key or a time of day."""
+    begun_by: str = ""
+    """`origin` of the message whose turn has sent it."""
+    headers: Headers = ()
+
+    @property
+    def origin(self) -> str:
+        """The input that began it all: its token, or its id in hex if it has none. "": it comes from no input.
+
+        Each message of a schedule is an origin, too. Otherwise what came of one input would have no end.
+        """
+        if self.source == OUTSIDE or (self.timer is not None and self.timer.of_tick and self.timer.schedule is None):
+            return self.token or self.id.hex()
+        return self.begun_by or self.token
 
     @property
     def turn_id(self) -> bytes:

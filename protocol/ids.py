@@ -134,9 +134,11 @@ def agent_id(text: object) -> AgentId:
     """
     if not isinstance(text, str):
         raise IllegalName("agent", text)
-    kind, slash, name = text.partition("/")
-    if AGENT_PATTERN.fullmatch(text) and len(name.encode()) <= AGENT_NAME_BYTES_MAX:
+    if AGENT_PATTERN.fullmatch(text) and (
+        text.isascii() or len(text.partition("/")[2].encode()) <= AGENT_NAME_BYTES_MAX
+    ):
         return AgentId(text)
+    kind, slash, name = text.partition("/")
     if not slash or NAME_PATTERN.fullmatch(kind) is None:
         raise IllegalName("agent", text)
     if found := re.search(f"[{_NOT_IN_NAMES}]", name):

@@ -129,6 +129,10 @@ class ClusterKeys:
         """Whether the holder of these keys can be this participant."""
         return True
 
+    def lent_to(self, participant: str) -> ClusterKeys:
+        """The keys with which their holder stands in for a participant."""
+        return self
+
     def _private_key(self) -> Ed25519PrivateKey:
         if self._signing_key is None:
             from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey

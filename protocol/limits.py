@@ -15,6 +15,13 @@ FRAME_TARGET_BYTES: Final = 256 * KIB
 """A batch is closed at about this size: large enough to amortise header and MAC, small enough to keep latency flat."""
 MESSAGE_BYTES_MAX: Final = 24 * MIB
 """One encoded agent message: 16 MiB fit as base64 text. Larger things belong into a store, with a reference in the message."""
+METRIC_NAMES_MAX: Final = 100
+"""Kinds, and names of steps, that get a histogram of their own at one participant. Each has 18 series."""
+HEADERS_MAX: Final = 32
+HEADERS_BYTES_MAX: Final = 4 * KIB
+"""Names and values of one message's headers. Each message that comes of it has them, too."""
+TRACE_STATE_CHARS_MAX: Final = 512
+"""The header ``tracestate``, which does not count among the others."""
 CONTROL_BYTES_MAX: Final = 50 * MIB
 """One control message: the largest posted input fits, and a topology of 10,000 members."""
 SLOW_LINK_BYTES_PER_SECOND: Final = 100_000
@@ -110,6 +117,18 @@ SCRUB_REQUEST_BYTES: Final = 256 * KIB
 """A smaller pack counts as so much, because buckets charge for each request: 23,000 a day."""
 SCRUB_AT_REST: Final = 9
 """Extra intervals of `SCRUB_NS` between two rounds while no epoch commits, so that an idle cluster costs little."""
+SCRUB_AT_REST_ON_BUCKET: Final = 24 * 60 - 1
+"""The same on a bucket: a day. It charges for reads, and guards against rot itself, but not against a rule that deletes."""
+WORK_NAMED_MAX: Final = 5
+"""Pieces of work that are named to somebody who waits for quiet."""
+RULES_MAX: Final = 32
+"""Users' rules in a cluster. Each costs an entry of the ledger for each epoch, and a thread at its hosts."""
+RULE_BACKLOG_MAX: Final = 100
+"""Epochs that are kept for a rule's verdict. A rule that is so far behind goes on at the newest one."""
+RULE_SPANS_MAX: Final = 50
+"""Runs of equal verdicts that the ledger remembers of a rule."""
+RULE_AGAIN_NS: Final = 10_000_000_000
+"""If a rule's verdict on the newest epoch is not known, it is asked again after so long."""
 SAVEPOINTS_MAX: Final = 256
 """Savepoints of a cluster. Each one keeps its epoch's record in every snapshot of the ledger, for ever. An archive is better made of
 forks, which need no running cluster."""
@@ -147,6 +166,8 @@ PACK_OBJECT_BYTES_MAX: Final = 1024 * MIB
 """A pack that is read as a whole, to be copied."""
 FORK_BYTES_MAX: Final = 64 * KIB
 SNAPSHOT_OBJECT_BYTES_MAX: Final = 512 * MIB
+"""One object of a local snapshot, stored or unfolded. Readers hold it whole, so a damaged or forged one must not be larger.
+One object may have the records of all agents that are awake at a host. Their states and the sleepers are in packs."""
 CONTENT_BYTES_MAX: Final = 1024 * MIB
 VALUE_BYTES_MAX: Final = CONTENT_BYTES_MAX - 16 * MIB
 """One value of an agent's state, encoded: an epoch keeps it together with its key and small neighbours."""

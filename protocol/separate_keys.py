@@ -93,10 +93,11 @@ class ParticipantKey(SeparateKeys):
         name: The participant's id, or a pattern.
     """
 
-    def __init__(self, name: str, token: str, authority: bytes) -> None:
+    def __init__(self, name: str, token: str, authority: bytes, lent_to: str = "") -> None:
         # Nothing is derived from these: all methods that would use them are replaced below.
         super().__init__(frame_root=b"", manifest_key=b"", token_key=bytes(32))
         self.name = name
+        self._lent_to = lent_to
         self._token = token
         self._authority = authority
 
@@ -104,13 +105,19 @@ class ParticipantKey(SeparateKeys):
         """See `ClusterKeys`."""
         return is_named(participant, self.name)
 
+    def lent_to(self, participant: str) -> ClusterKeys:
+        """The token is still the holder's, so the coordinators take it only with an order to stand in."""
+        lent = ParticipantKey(self.name, self._token, self._authority, participant)
+        lent._former = self._former
+        return lent
+
     def public_key(self) -> bytes:
         """The authority's."""
         return self._authority
 
     def participant_token(self, participant: ParticipantId) -> str:
         """Its own token. Raises `ConfigError` for another participant."""
-        if not self.covers(participant):
+        if not self.covers(participant) and participant != self._lent_to:
             way = f"make one with `cleancut keys participant {participant} --into DIR`"
             raise ConfigError("id", f"the key here is for {self.name}, not for {participant}; {way}")
         return self._token

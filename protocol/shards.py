@@ -6,7 +6,7 @@ never these agents.
 
 from __future__ import annotations
 
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING, Annotated, Final
 from zlib import crc32
 
@@ -24,6 +24,7 @@ _Kind = Annotated[str, msgspec.Meta(pattern=rf"\A{NAME_PATTERN.pattern}\Z")]
 _Mask = Annotated[str, msgspec.Meta(pattern=rf"\A[1-9a-f][0-9a-f]{{0,{SHARDS // 4 - 1}}}\Z")]
 
 
+@lru_cache(1024)  # one message asks several times
 def shard_of(agent: str) -> int:
     """The number of an agent's shard, among those of its kind."""
     # A CRC alone is linear: customers 0 to 7 would all be in one half. Fibonacci hashing spreads them.

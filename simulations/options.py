@@ -49,7 +49,7 @@ TOPOLOGIES: Final = ("mesh", "ring", "line", "star", "random", "one-way", "isola
 """``one-way``: not strongly connected, with a member that only sends and one that only receives; ``isolated``: a mesh, and a
 member without any channel."""
 WORKLOADS: Final = ("bank", "ring", "pipeline", "conversation", "growth", "hot-spot")
-ASKED_FOR: Final = ("same-way", "long-turns", "cancels")
+ASKED_FOR: Final = ("same-way", "long-turns", "cancels", "fleet", "rules")
 """Workloads that no seed draws by itself. They draw their own worlds."""
 RECOVERING_WORKLOADS: Final = (*WORKLOADS, "orders", "failing", "calls", "customers", "guests", *ASKED_FOR)
 """All workloads, also those that need recovery."""
@@ -153,6 +153,8 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """The store is the product's filesystem store on a disk that may fail."""
     bucket: bool = False
     """The store is read as a bucket is (`protocol.ports.Distant`), but one request after the other."""
+    straight: bool = False
+    """Input for an agent of the participant that gets it takes the way of a client that goes straight to the host."""
     deep: bool = True
     """Every fourth manifest is also judged by the product's own `verify`: down to the chunks; False: without them."""
     recovery: bool = False
@@ -182,6 +184,8 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """When the leader starts epochs."""
     collects: bool = False
     """The collector runs often, and keeps two or three epochs."""
+    history: bool = False
+    """The cluster keeps a history of turns."""
     checkpoint_bytes: int = 0
     """With `turns`: the participants' ``own_checkpoints``."""
     markers: Literal["all", "in-use", "mixed"] = "all"
@@ -194,6 +198,8 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """With `recovery`: steps wait for effect leases, as in production. Stored runs without them keep their order of events."""
     own_ledgers: bool = False
     """With `orders` and `elsewhere`: each participant has an effect ledger on its own disk, in place of one for all."""
+    database: bool = False
+    """With `elsewhere` and `deploys`: all logs are in one database, and hosts stand in for lost ones (`simulations.cluster.fleet`)."""
     mutant: str = ""
     """A planted bug (`simulations.mutants.planted`), for judging the harness."""
 

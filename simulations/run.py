@@ -206,6 +206,8 @@ def _phases(cluster: SimulatedCluster, injector: Injector, what: Run) -> None:
         if what.options.policy != "periodic":
             demand_no_epochs(cluster)
     cluster.oracles.collection.judge_end()
+    if what.options.history:
+        cluster.oracles.turns.judge_end()
     demand_nothing_left(cluster)
     check_rot(cluster)
     cluster.oracles.history.check_replicas()

@@ -86,8 +86,8 @@ from protocol.control.messages import (
     StartEpoch,
     TopologyAccepted,
     TopologyChanged,
+    decode_from_coordinator,
     decode_to_coordinator,
-    decode_to_participant,
     encode_control,
 )
 from protocol.control.written import Written
@@ -208,7 +208,9 @@ class FakeParticipant:
     refusals: list[ReportRefused] = field(default_factory=list)
     left: bool = False
     kinds: tuple[str, ...] = ()
+    rules: dict[str, bool] = field(default_factory=dict)
     durability: str = "epoch"
+    shared_log: bool = False
     resumes: Resumption | None = None
     """Where its log of turns ends."""
     address: str = ""
@@ -263,7 +265,9 @@ class FakeParticipant:
                 session=self.session,
                 incarnation=self.entered,
                 kinds=self.kinds,
+                rules=self.rules,
                 durability=self.durability,
+                shared_log=self.shared_log,
                 resumes=self.resumes,
                 # A process that goes on from its log has the whole disk of that session.
                 written=Written() if self.resumes is None else Written(session=self.resumes.session, epoch=1 << 30),
@@ -303,7 +307,7 @@ class FakeParticipant:
     def hear(self, connection: int, message: Any) -> None:
         if self.dead or connection != self.connection:
             return
-        message = decode_to_participant(encode_control(message))
+        message = decode_from_coordinator(encode_control(message))
         self.received.append(message)
         if isinstance(message, RegisterRefused):
             if message.code != "not-leader":

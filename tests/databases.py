@@ -18,7 +18,7 @@ from tests.prerequisites import program
 from tests.redis_server import _die_with_parent
 
 _USER = "nobody" if os.getuid() == 0 else None
-"""Both servers refuse to run as root."""
+"""The servers refuse to run as root."""
 
 
 @contextmanager
@@ -51,11 +51,25 @@ def _running(command, folder, connect, end_with):
 class PostgreSQL:
     """A server with its data in a folder. It can be crashed and started again."""
 
-    def __init__(self, folder):
+    def __init__(self, folder, primary=None):
         self.data, self.port = Path(folder, "data"), free_ports(1)[0]
         self.connect = partial(psycopg.connect, host="127.0.0.1", port=self.port, user="postgres")
         self._running = ExitStack()
         setup = [program("initdb"), "--no-sync", "--no-locale", "-E", "UTF8", "-U", "postgres", "data"]
+        if primary is not None:
+            source = f"host=127.0.0.1 port={primary.port} user=postgres"
+            setup = [
+                program("pg_basebackup"),
+                "--no-sync",
+                "--no-manifest",
+                "-R",
+                "-c",
+                "fast",
+                "-d",
+                source,
+                "-D",
+                "data",
+            ]
         subprocess.run(setup, user=_USER, cwd=folder, check=True, capture_output=True)
 
     def start(self, *options):
@@ -67,9 +81,9 @@ class PostgreSQL:
 
 
 @contextmanager
-def postgresql_server(*options):
+def postgresql_server(*options, standby_of=None):
     with _folder() as folder:
-        server = PostgreSQL(folder)
+        server = PostgreSQL(folder, standby_of)
         server.start(*options)
         try:
             yield server
@@ -82,6 +96,21 @@ def postgresql():
     """Gives a function that connects."""
     with postgresql_server("-F") as server:
         yield server.connect
+
+
+@contextmanager
+def pgbouncer(server, schema):
+    """Gives the URL of a pooler in transaction mode, which passes its two connections around."""
+    port = free_ports(1)[0]
+    with _folder() as folder:
+        Path(folder, "pgbouncer.ini").write_text(
+            f"[databases]\nteam = host=127.0.0.1 port={server.port} dbname=postgres user=postgres "
+            f"connect_query='SET search_path = {schema}'\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n"
+            "unix_socket_dir =\nauth_type = any\npool_mode = transaction\ndefault_pool_size = 2\nserver_round_robin = 1\n"
+        )
+        url = f"postgresql://postgres@127.0.0.1:{port}/team"
+        with _running([program("pgbouncer"), "pgbouncer.ini"], folder, partial(psycopg.connect, url), signal.SIGKILL):
+            yield url
 
 
 @contextmanager

@@ -24,6 +24,7 @@ DEBIAN_PACKAGES = {
     "mosquitto_passwd": "mosquitto",
     "mariadbd": "mariadb-server-core",
     "initdb": "postgresql",
+    "pg_basebackup": "postgresql",
     "ip": "iproute2",
     "nft": "nftables",
     "nsenter": "util-linux",

@@ -280,6 +280,7 @@ def kind(
     reply: Callable[[Any], Any] = _last_words,
     context: Any = None,
     config: RunnableConfig | None = None,
+    history: bool | Callable[[str], str] = True,
 ) -> type[GraphAgent]:
     """Make a compiled graph a kind of agents, one for each thread, for ``Participant(hosts=[...])``.
 
@@ -293,6 +294,7 @@ def kind(
         reply: Makes the reply to a `Say` of the graph's output. Default: ``structured_response``, or the last text.
         context: The graph's runtime context, or a function that makes it of the turn's ``ctx``.
         config: For each run, as with ``{"recursion_limit": 100}``.
+        history: As for `Agent`: False, or a function that takes the secrets out of a text.
 
     Raises:
         ValueError: The graph has something that is not supported. The text names it.
@@ -302,7 +304,7 @@ def kind(
     def context_of(ctx: Context) -> Any:
         return context(ctx) if inspect.isroutine(context) else context
 
-    class Graph(GraphAgent, kind=name):
+    class Graph(GraphAgent, kind=name, history=history):
         graph, cut_off = given, rules
 
         @handler

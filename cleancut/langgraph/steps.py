@@ -45,14 +45,16 @@ from cleancut.adapters import (
     model_step,
     model_step_blocking,
     release_sends,
+    show_results,
     tool_step,
     tool_step_blocking,
 )
 from cleancut.adapters.turns import Work
+from cleancut.langgraph import shown
 from cleancut.langgraph.saver import Local, at_once, running_loop
 from cleancut.langgraph.threads import Thread
 from cleancut.langgraph.values import Values, reach, ref_of
-from participant import Rejected, current
+from participant import Rejected, current, report_usage
 from participant.state.warn_once import warn_once
 
 log = logging.getLogger("cleancut.langgraph")
@@ -276,9 +278,21 @@ async def _model(way: _Way, messages: list[Any], request: Callable[[], Awaitable
     return way.whole.load(await way.wait(step(way.function(work), about=about)))
 
 
+def _report(answers: list[Any]) -> None:
+    """Of a stream, each chunk has the tokens that it adds."""
+    for answer in answers:
+        used = getattr(answer, "usage_metadata", None) or {}
+        report_usage(
+            input_tokens=max(0, used.get("input_tokens") or 0),
+            output_tokens=max(0, used.get("output_tokens") or 0),
+            model=answer.response_metadata.get("model_name") or "",
+        )
+
+
 async def _generate(way: _Way, inner: Callable[..., Any], model: Any, messages: Any, **settings: Any) -> ChatResult:
     async def request() -> Any:
         result = await way.wait(inner(model, messages, **settings))
+        _report([each.message for each in result.generations[:1]])  # each has the usage of the whole request
         return [(each.message, each.generation_info) for each in result.generations], result.llm_output
 
     answers, output = await _model(way, messages, request)
@@ -289,7 +303,9 @@ async def _generate(way: _Way, inner: Callable[..., Any], model: Any, messages: 
 async def _chunks(way: _Way, inner: Callable[..., Any], model: Any, input: Any, *more: Any, **settings: Any) -> Any:  # noqa: A002 - LangChain's name
     async def request() -> Any:
         chunks = inner(model, input, *more, **settings)
-        return list(chunks) if way.blocks else [each async for each in chunks]
+        found = list(chunks) if way.blocks else [each async for each in chunks]
+        _report(found)
+        return found
 
     return await _model(way, model._convert_input(input).to_messages(), request)
 
@@ -334,3 +350,6 @@ def install() -> None:
     ):
         for name in names:
             _wrap(owner, name, how)
+    show_results("node ", shown.node)
+    show_results("tool ", lambda result: shown.tool(result[_OUTCOME]))
+    show_results("model", shown.model)

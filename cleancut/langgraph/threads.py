@@ -159,8 +159,11 @@ class Thread:
         return blobs
 
 
-class Threads(Agent, kind="langgraph-thread"):
-    """Keeps what a `Saver` saves: one agent on demand for each thread. Give it to ``Participant(hosts=[...])``."""
+class Threads(Agent, kind="langgraph-thread", history=False):
+    """Keeps what a `Saver` saves: one agent on demand for each thread. Give it to ``Participant(hosts=[...])``.
+
+    Its turns have no history, since their messages are the checkpoints, which ``get_state_history`` gives.
+    """
 
     checkpoints = keyed(tuple[str, str], Saved)
     writes = keyed(tuple[str, str, str, int], Write)

@@ -140,6 +140,7 @@ def kind(
     cut_off: CutOff | Mapping[str, CutOff] = "doubt",
     context: Callable[[Context], Any] | None = None,
     stream: bool = True,
+    history: bool | Callable[[str], str] = True,
     **options: Any,
 ) -> type[Agent]:
     """An agent class for ``Participant(hosts=[...])``. Each of its agents is one conversation, and takes `Say` and `History`.
@@ -150,6 +151,7 @@ def kind(
         cut_off: As for `run`.
         context: Makes the SDK's context for each message, from the turn's. What the run changes in it is kept.
         stream: As for `run`.
+        history: As for `Agent`: False, or a function that takes the secrets out of a text.
         options: ``max_turns``, ``hooks``, ``run_config`` and ``error_handlers`` of `Runner.run`.
 
     Raises:
@@ -168,7 +170,7 @@ def kind(
     if twice := [each for each in names if names.count(each) > 1]:
         raise agents.UserError(f"two agents are called {twice[0]!r}, so the next message could go to the wrong one")
 
-    class Conversation(KeepsCalls, kind=name):
+    class Conversation(KeepsCalls, kind=name, history=history):
         lines = value(list[Line], default=[])
         items = value(list[dict[str, Any]], default=[])
         """What the model gets. A handoff's filter may leave out what `lines` has."""

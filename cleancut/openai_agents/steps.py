@@ -16,13 +16,15 @@ from importlib import import_module
 from typing import Any, Final
 
 import agents
+import msgspec
 from agents.tool import _FunctionToolInvocationResult
 from openai.types.responses import Response, ResponseCompletedEvent
 
-from cleancut.adapters import UNKNOWN, Line, ToolRules, in_turn, model_step, tool_step
+from cleancut.adapters import UNKNOWN, Line, ToolRules, in_turn, model_step, show_results, tool_step
 from cleancut.adapters.values import Changes, packed, unpacked
-from participant import current
+from participant import current, report_usage
 from participant.state.warn_once import warn_once
+from protocol.history.records import without_type
 
 _HOSTED: Final = (agents.WebSearchTool, agents.FileSearchTool, agents.CodeInterpreterTool, agents.ImageGenerationTool, agents.ToolSearchTool)  # fmt: skip
 """They run inside a model request, and change nothing of the user's if that is made again."""
@@ -77,6 +79,8 @@ def _dumped(value: Any) -> Any:
 
 def _record(response_id: str | None, output: list[Any], usage: Any) -> dict[str, Any]:
     """Only what the runner reads. A whole response repeats the instructions and all tools."""
+    if usage:
+        report_usage(input_tokens=usage.input_tokens or 0, output_tokens=usage.output_tokens or 0)
     used = usage and {name: _dumped(getattr(usage, name, None)) for name in _USAGE}
     return {"id": response_id, "output": [_dumped(item) for item in output], "usage": used}
 
@@ -167,6 +171,15 @@ class Outcome:
     failed: bool
     changes: dict[str, bytes]
     """To the context. A call that has its end is not made again, so they are made from here."""
+
+
+def _output_of(outcome: Any) -> Any:
+    if outcome.keys() != {"output", "failed", "changes"}:
+        raise ValueError("it is no Outcome")
+    return without_type(msgspec.msgpack.decode(outcome["output"]))
+
+
+show_results("tool ", _output_of)
 
 
 def _get_model(original: Any) -> Any:

@@ -200,11 +200,10 @@ class Client:
                     if error.asked and not repeatable:
                         raise _unknown_outcome(error) from None
                     problems.append(error)
-                    self._places.remove(place)
-                    self._places.append(place)
+                    self._places = sorted(self._places, key=place.__eq__)
                     continue
-                self._places.remove(place)
-                self._places.insert(0, place)
+                # A new list each time, so that threads can share a client.
+                self._places = sorted(self._places, key=place.__ne__)
                 if status < 400:
                     return _parsed(place, answer)
                 failure = _error_of(place, status, answer)

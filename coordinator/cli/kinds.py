@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
@@ -34,6 +35,18 @@ def not_in_a_store(name: str) -> Failure:
 
 
 EPOCH_MAX: Final = (1 << 63) - 1
+AT: Final = "at "
+"""Begins a time in the place of an epoch (`coordinator.cli.by_time`). No savepoint has such a name."""
+
+
+def read_at(text: str, ctx: click.Context | None = None) -> datetime:
+    """The time that ``--at`` names."""
+    from protocol.offline.times import read_time
+
+    try:
+        return read_time("--at", text, datetime.now(UTC))
+    except ConfigError as error:
+        raise click.BadParameter(error.problem, ctx, param_hint="--at") from None
 
 
 class EpochKind(click.ParamType[int | str]):
@@ -46,6 +59,8 @@ class EpochKind(click.ParamType[int | str]):
         if value == "latest":
             return "latest"
         text = str(value)
+        if text.startswith(AT):
+            return read_at(text.removeprefix(AT), ctx)  # type: ignore[return-value]  # no command gets it
         if text.isascii() and text.isdigit() and len(text) <= 19 and 0 < int(text) <= EPOCH_MAX:
             return int(text)
         try:

@@ -113,7 +113,7 @@ def present(store: ObjectStore, number: int | str) -> int:
     return epoch
 
 
-def reader(store: ObjectStore, number: int | str, keys: ClusterKeys | None) -> EpochReader:
+def reader(store: ObjectStore, number: int | str, keys: ClusterKeys | None, *, samples: bool = False) -> EpochReader:
     """A reader of an epoch with a right signature. Without a secret the signature is not checked.
 
     Raises:
@@ -132,4 +132,4 @@ def reader(store: ObjectStore, number: int | str, keys: ClusterKeys | None) -> E
                 "is the secret file this cluster's? `cleancut epoch verify` says more",
                 code="signature",
             )
-    return EpochReader.open(store, epoch)
+    return EpochReader.open(store, epoch, samples=samples)

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from pathlib import Path
 
+    from coordinator.ledger import Ledger
     from protocol.restore.last_program import LastProgram
 
 
@@ -48,7 +49,11 @@ class OneFolder:
     @functools.cached_property
     def place(self) -> Place:
         """Where the API answers."""
-        connect = functools.partial(api_socket.connect, self.path) if self.runs else self._serve_here()
+        connect = (
+            functools.partial(api_socket.connect, self.path)
+            if self.runs
+            else serve_here(self.path, cleaning=self._cleaning)
+        )
         return Place(host=str(self.path), port=0, connect=connect)
 
     def lead(self) -> None:
@@ -79,22 +84,24 @@ class OneFolder:
             else replace(last, codes=tuple(replace(code, python=THIS_PYTHON) for code in last.codes))
         )
 
-    def _serve_here(self) -> Callable[[], socket.socket]:
-        from coordinator.runtime.embedded.loop_thread import LoopThread
-        from coordinator.runtime.embedded.service import FolderService
 
-        service = FolderService(self.path.absolute(), writable=self._cleaning, cleaning=self._cleaning)
-        thread = LoopThread()
-        context = click.get_current_context()
-        context.call_on_close(thread.close)
-        context.call_on_close(lambda: thread.submit(service.close()).result())
-        if self._cleaning:
-            thread.loop.call_soon_threadsafe(service.coordinator.lead)
-        api = thread.submit(service.api()).result()
+def serve_here(folder: Path, *, cleaning: bool = False, ledger: Ledger | None = None) -> Callable[[], socket.socket]:
+    """Serve a folder's API in this process until the command ends, and return what connects to it. See `FolderService`."""
+    from coordinator.runtime.embedded.loop_thread import LoopThread
+    from coordinator.runtime.embedded.service import FolderService
 
-        def connect() -> socket.socket:
-            ours, theirs = socket.socketpair()
-            thread.submit(thread.loop.connect_accepted_socket(api, theirs)).result()
-            return ours
+    service = FolderService(folder.absolute(), writable=cleaning, cleaning=cleaning, ledger=ledger)
+    thread = LoopThread()
+    context = click.get_current_context()
+    context.call_on_close(thread.close)
+    context.call_on_close(lambda: thread.submit(service.close()).result())
+    if cleaning:
+        thread.loop.call_soon_threadsafe(service.coordinator.lead)
+    api = thread.submit(service.api()).result()
 
-        return connect
+    def connect() -> socket.socket:
+        ours, theirs = socket.socketpair()
+        thread.submit(thread.loop.connect_accepted_socket(api, theirs)).result()
+        return ours
+
+    return connect

@@ -10,11 +10,14 @@ import functools
 import os
 import stat
 from dataclasses import dataclass, field
+from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
+from coordinator.cli.by_time import look_up
+from coordinator.cli.kinds import EpochKind
 from coordinator.cli.options import PLACE_DEFAULT, TIMEOUT_DEFAULT, cluster_options
 from protocol.errors import ConfigError
 from protocol.settings import bare, decode_text, read_api_address, read_list, read_location, read_path
@@ -130,10 +133,11 @@ class Session:
         """Asks the coordinators."""
         from coordinator.cli.client import Client
 
-        return Client(self.places, self._token, timeout=self.timeout, tls=lambda: self._tls)
+        return Client(self.places, self.token, timeout=self.timeout, tls=lambda: self.tls)
 
     @functools.cached_property
-    def _tls(self) -> ssl.SSLContext | None:
+    def tls(self) -> ssl.SSLContext | None:
+        """What certificates are checked with; None: what this machine trusts."""
         from protocol.keys import trust
 
         if self.given.ca is not None:
@@ -180,7 +184,8 @@ class Session:
             named = self._path("CLEANCUT_TOKEN_FILE") if self.env.get("CLEANCUT_TOKEN_FILE") else None
         return None if named is None else read_token(named)
 
-    def _token(self, writes: bool) -> str | None:  # noqa: FBT001 - the one thing that the client knows of a request
+    def token(self, writes: bool) -> str | None:  # noqa: FBT001 - the one thing that the client knows of a request
+        """The bearer token for a request; None: there is none."""
         if self._token_from_file is not None:
             return self._token_from_file
         if self.keys is None:
@@ -287,6 +292,10 @@ def looks_at_cluster(function: Callable[..., R]) -> Callable[..., R]:
             as_json=as_json,
         )
         before = context.find_object(Given)
-        return function(Session(given=given if before is None else given.under(before)), *args, **kwargs)
+        session = Session(given=given if before is None else given.under(before))
+        for name in (each.name or "" for each in context.command.params if isinstance(each.type, EpochKind)):
+            if isinstance(kwargs[name], datetime):
+                kwargs[name] = look_up(session, kwargs[name], kwargs)
+        return function(session, *args, **kwargs)
 
     return with_session

@@ -23,10 +23,17 @@ def reads_a_store(function: Callable[..., None]) -> Callable[..., None]:
     return click.option("--store", help="Store folder or URL, if --dir does not name it [CLEANCUT_STORE].")(function)
 
 
-def open_epoch(session: Session, source: ObjectStore, number: int | str, store: str | None) -> EpochReader:
-    """The reader of an epoch in `source`. `store` is the option's value. Raises `Failure`."""
+def number_in(session: Session, source: ObjectStore, number: int | str) -> int:
+    """The number of an epoch that `source` has. Raises `Failure`."""
     from coordinator.cli import offline
 
     if named(number):
         number = number_of(session, number, cluster=str(getattr(source, "cluster", "")))
-    return offline.reader(source, number, session.keys_of_store(store))
+    return offline.present(source, number)
+
+
+def open_epoch(session: Session, source: ObjectStore, number: int | str, store: str | None) -> EpochReader:
+    """The reader of an epoch in `source`. `store` is the option's value. Raises `Failure`."""
+    from coordinator.cli import offline
+
+    return offline.reader(source, number_in(session, source, number), session.keys_of_store(store))

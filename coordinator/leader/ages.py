@@ -10,8 +10,9 @@ them, so clocks that are set later change nothing.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
+
+import msgspec
 
 from protocol.limits import EPOCH_HISTORY_MAX
 
@@ -40,8 +41,7 @@ def rollback_begun(incarnation: int) -> str:
     return f"incarnation {incarnation} begun"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Spacing:
+class Spacing(msgspec.Struct, frozen=True, kw_only=True):
     """How long ago earlier entries were made. The ledger counts those within a window, by the times in them.
 
     Attributes:

@@ -10,8 +10,9 @@ the leader: ``assemble``, ``seal``, ``manifest``, ``commit``.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
+
+import msgspec
 
 from coordinator.leader.progress import FIRST_PHASE, PARTICIPANT_PHASES, ParticipantProgress
 from coordinator.ledger.commands import OPEN_CHANNELS_MAX, WAITING_NOTES_MAX, WaitingNote
@@ -37,8 +38,7 @@ _WAITS_FOR = {
 }
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Verdict:
+class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     """Who is to blame for a missed deadline."""
 
     participant: str

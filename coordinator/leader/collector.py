@@ -13,35 +13,43 @@ These have new keys, because their bytes hold the epoch's number. So a delete ma
 
 No epoch waits for a round. A round keeps no notes: after a crash the next one finds the same garbage. Only repacking writes to the
 store, so a round frees a full disk.
+
+The history needs no marks, so a job of its own tidies it (`protocol.history.tidy`): after every few epochs, and ahead of each
+round that somebody asks for.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass, field
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, Final
 
-from coordinator.leader.collector_jobs import Delete, Failed, Garbage, Listed, ListStore, Mark
+import msgspec
+
+from coordinator.leader.collector_jobs import Delete, Failed, Garbage, Job, Listed, ListStore, Mark
 from coordinator.leader.events import CollectRequested, ReadmitRequested, RoundEnded, RunJob
 from coordinator.leader.needed_epochs import held
 from coordinator.ledger.commands import RetainCommand, RetireCommand
 from coordinator.ledger.records import COMMITTED, SEALED, STARTED
 from coordinator.retention import wanted
 from protocol.epochs.digests import epoch_of_key, manifest_key, pack_key
+from protocol.history.tidy import Tidy
 from protocol.ids import Instant
 from protocol.limits import COLLECTOR_JOBS_MAX, RETIRED_SPANS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from coordinator.leader.collector_jobs import Job
     from coordinator.leader.context import LeaderContext
     from coordinator.leader.events import JobEnded, RetentionChanged
     from coordinator.ledger import Result
     from coordinator.retention import Retention
 
 _SECOND: Final = 1_000_000_000
+TIDIED_EVERY = 8
+"""Epochs. Each has left a segment of history for each busy participant."""
+TIDY_PAUSE_NS = 2 * _SECOND
+"""Epochs for callers come fifty times a second. Their segments cost less if many are merged at once."""
 _DELETED_AT_ONCE: Final = 32
 _REST_FACTOR: Final = 10
 """The collector rests so many times as long as it has marked."""
@@ -50,8 +58,7 @@ UNCOLLECTED_MAX: Final = 1_000
 _BY_ITSELF: Final = CollectRequested(request="")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Pace:
+class Pace(msgspec.Struct, frozen=True, kw_only=True):
     """When rounds begin by themselves. The times count from the end of the last round."""
 
     epochs: int = 8
@@ -61,26 +68,28 @@ class Pace:
     retry_ns: int = 5 * _SECOND
     """While rounds or epochs fail: the disk may be full."""
     period_ns: int = 600 * _SECOND
-    """Never later."""
+    """Never later, unless the cluster is at rest."""
+    vain_rounds: int = 2
+    """It is at rest when so many rounds have found nothing, and nothing has changed since the first of them began. One would
+    miss an object whose put was late."""
     by_itself: bool = True
     """False: only on request."""
 
 
-@dataclass(slots=True, kw_only=True)
-class _Round:
+class _Round(msgspec.Struct, kw_only=True):
     asked: CollectRequested
     listed: Listed | None = None
     """Set while it waits for epochs."""
     through: int = 0
     marking_since: int = 0
     retire: RetireCommand | None = None
-    going: list[int] = field(default_factory=list)
-    held: dict[int, str] = field(default_factory=dict)
-    garbage: Garbage = field(default_factory=lambda: Garbage({}, ()))
-    stages: deque[deque[Job]] = field(default_factory=deque)
+    going: list[int] = msgspec.field(default_factory=list)
+    held: dict[int, str] = msgspec.field(default_factory=dict)
+    garbage: Garbage = msgspec.field(default_factory=lambda: Garbage({}, ()))
+    stages: deque[deque[Job]] = msgspec.field(default_factory=deque)
     """A stage begins when the one before it is done."""
-    running: set[int] = field(default_factory=set)
-    failures: list[str] = field(default_factory=list)
+    running: set[int] = msgspec.field(default_factory=set)
+    failures: list[str] = msgspec.field(default_factory=list)
 
 
 class Collector:
@@ -108,8 +117,18 @@ class Collector:
         self._requests: deque[CollectRequested] = deque()
         self._jobs = self._through = self._kept = self._rest_ns = self._ended_at = 0
         self._soon = False
+        self._seen: object = None
+        """`_grounds` when the last round began."""
+        self._vain = 0
+        """Rounds in a row that began with these, and have found nothing."""
         self.trouble = ""
         self.bases: dict[int, int] = {}
+        self._tidying = self._tidied_through = self._tidies_from = 0
+        """The job that tidies the history, the newest epoch at the last look, and the earliest time for the next."""
+        self._had_history = False
+        self._tidied_for: CollectRequested | None = None
+        self._untidy = ""
+        """Why the last such job failed."""
 
     def begin(self, now: Instant) -> None:
         """This leader's own entry is applied."""
@@ -118,7 +137,8 @@ class Collector:
         # It rests at first, because a new leader has participants to bring back.
         self._ended_at, self._rest_ns, self.trouble = now, self._pace.retry_ns if self._pace else 0, ""
         # The last leader may have ended in the middle of a round, or just after a change of the rules.
-        self._soon = state.retention is not None
+        self._soon, self._seen = state.retention is not None, None
+        self._tidying, self._tidied_through = 0, state.committed
 
     def end(self) -> None:
         """Leadership is over. Jobs that run do no harm."""
@@ -181,6 +201,8 @@ class Collector:
     def job_ended(self, event: JobEnded, now: Instant) -> None:
         """A job has its outcome."""
         round_, outcome = self._round, event.outcome
+        if event.number == self._tidying:
+            self._tidying, self._untidy = 0, outcome.cause if isinstance(outcome, Failed) else ""
         if round_ is None or event.number not in round_.running:
             return
         round_.running.remove(event.number)
@@ -219,11 +241,52 @@ class Collector:
         if round_ is not None and round_.listed is not None and not self._uploads_go_on(round_.through):
             listed, round_.listed = round_.listed, None
             self._mark(round_, listed, now)
+        self._tidy(now)
         if self._round is None:
             if self._requests:
-                self._start(self._requests.popleft())
+                if not self._tidying:
+                    self._start(self._requests.popleft())
             elif any(due <= now for due in self.next_instant()):
-                self._start(_BY_ITSELF)
+                if self._at_rest():
+                    self._ended_at = now
+                else:
+                    self._start(_BY_ITSELF)
+
+    def _at_rest(self) -> bool:
+        """Whether a round would find nothing. The rules do not go by the present time, so waiting alone makes no garbage."""
+        assert self._pace is not None, "a round is due"
+        urged = self._soon or self._stuck() or self._context.ledger.state.failures
+        return not urged and self._vain >= self._pace.vain_rounds and self._seen == self._grounds()
+
+    def _grounds(self) -> object:
+        """What makes garbage when it changes."""
+        ledger = self._context.ledger
+        state, holds = ledger.state, held(ledger, self.bases)
+        return state.epoch, state.ended_through, state.incarnation, state.suspended, set(holds), self._restoring()
+
+    def _tidy(self, now: Instant) -> None:
+        ledger = self._context.ledger
+        committed, keep_ns = ledger.state.committed, ledger.policy.keep_history_ns
+        self._had_history |= bool(keep_ns)
+        if self._tidying or self._pace is None:
+            return
+        asked = self._requests[0] if self._requests and self._round is None else None
+        thorough = asked is not None and asked is not self._tidied_for and not asked.dry_run
+        # By the numbers of epochs, so that it also happens to a program that only ever takes a few.
+        due = self._had_history and committed // TIDIED_EVERY > self._tidied_through // TIDIED_EVERY
+        self._tidied_through = committed
+        if thorough or (due and self._pace.by_itself and now >= self._tidies_from):
+            self._tidying = self._jobs = self._jobs + 1
+            self._tidied_for, self._tidies_from = asked, now + TIDY_PAUSE_NS
+            newest = ledger.state.epochs.get(committed)
+            job = Tidy(
+                now_us=0 if newest is None else newest.started_at // 1000,
+                keep_us=keep_ns // 1000,
+                links=ledger.lineage.ancestry.links(),
+                epoch=ledger.lineage.recovery_epoch,
+                thorough=thorough,
+            )
+            self._context.out.append(RunJob(number=self._jobs, job=job))
 
     def next_instant(self) -> Iterator[Instant]:
         """When the next round is due."""
@@ -232,6 +295,7 @@ class Collector:
             pace is None
             or not pace.by_itself
             or self._round is not None
+            or self._requests
             or not state.epoch
             or state.retention_in_force.keep_all
         ):
@@ -245,6 +309,8 @@ class Collector:
 
     def _start(self, asked: CollectRequested) -> None:
         self._round = _Round(asked=asked)
+        if (grounds := self._grounds()) != self._seen:
+            self._seen, self._vain = grounds, 0
         self._soon = self._soon and asked.dry_run
         self._run(self._round, ListStore())
 
@@ -343,7 +409,11 @@ class Collector:
         if not round_.asked.dry_run:
             self._context.out.append(RoundEnded(result=result, again=bool(failure and self.trouble)))
             self.trouble, self._ended_at, self._through = failure, now, round_.through
+            self._vain = 0 if failure or round_.garbage.sizes or round_.garbage.repacks else self._vain + 1
         if round_.asked.request:
+            if self._untidy and round_.asked is self._tidied_for and not failure:
+                sentence = f"old epochs are removed, but the history is not tidied: {self._untidy}"
+                result = {"ok": False, "code": "not-collected", "sentence": sentence}
             self._context.answer(round_.asked.request, **result)
 
 

@@ -2,29 +2,26 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, TypeAlias
+from collections.abc import Mapping
+from typing import TypeAlias
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping
+import msgspec
 
-    from coordinator.retention import Retention
+from coordinator.retention import Retention
+from protocol.history.tidy import Tidy
 
 
-@dataclass(frozen=True, slots=True)
-class ListStore:
+class ListStore(msgspec.Struct, frozen=True):
     """Find all objects that could be garbage. Gives `Listed`."""
 
 
-@dataclass(frozen=True, slots=True)
-class Listed:
+class Listed(msgspec.Struct, frozen=True):
     """Keys and temporary files, with their bytes."""
 
     sizes: Mapping[str, int]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Mark:
+class Mark(msgspec.Struct, frozen=True, kw_only=True):
     """Find what is listed and not named. Only reads. Gives `Garbage`."""
 
     listed: Mapping[str, int]
@@ -50,41 +47,40 @@ class Mark:
     """For stored epochs that the ledger has forgotten."""
 
 
-@dataclass(frozen=True, slots=True)
-class Repack:
+class Repack(msgspec.Struct, frozen=True):
     """Write a pack again with only these chunks. Gives `Done`."""
 
     pack: str
-    live: frozenset[str] = field(repr=False)  # its order differs between processes, and so would a seed's trace
+    live: frozenset[str]
     frees: int
 
+    def __repr__(self) -> str:
+        # The order of the set differs between processes, and so would a seed's trace.
+        return f"Repack(pack={self.pack!r}, frees={self.frees})"
 
-@dataclass(frozen=True, slots=True)
-class Garbage:
+
+class Garbage(msgspec.Struct, frozen=True):
     """What can go."""
 
     sizes: Mapping[str, int]
     repacks: tuple[Repack, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class Delete:
+class Delete(msgspec.Struct, frozen=True):
     """Delete these. Gives `Done`."""
 
     keys: tuple[str, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class Done:
+class Done(msgspec.Struct, frozen=True):
     """The job is done."""
 
 
-@dataclass(frozen=True, slots=True)
-class Failed:
+class Failed(msgspec.Struct, frozen=True):
     """Any job may end so. A change in the store may still happen, at any later time."""
 
     cause: str
 
 
-Job: TypeAlias = ListStore | Mark | Delete | Repack
+Job: TypeAlias = ListStore | Mark | Delete | Repack | Tidy
 Outcome: TypeAlias = Listed | Garbage | Done | Failed

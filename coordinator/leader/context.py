@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from coordinator.leader.events import Effect
     from coordinator.leader.proposals import Slot
     from coordinator.ledger import Command, Ledger
-    from protocol.control.messages import ToParticipant
+    from protocol.control.messages import FromLeader
 
 
 class LeaderContext:
@@ -47,13 +47,13 @@ class LeaderContext:
             self.before_abort()
         self.out.extend(self.proposals.put(slot, command, term=self.term, request=request, spacing=spacing))
 
-    def send(self, session: int, message: ToParticipant) -> None:
+    def send(self, session: int, message: FromLeader) -> None:
         """Send to a session, if it is connected. If not, it is told everything when it registers again."""
         lease = self.leases.lease(session)
         if lease is not None and lease.connection is not None:
             self.out.append(Send(connection=lease.connection, message=message))
 
-    def send_to(self, connection: int, message: ToParticipant) -> None:
+    def send_to(self, connection: int, message: FromLeader) -> None:
         """Send on a connection on which nobody has registered."""
         self.out.append(Send(connection=connection, message=message))
 

@@ -378,6 +378,7 @@ class Epochs:
                 started_at=record.started_at,
                 defer_markers=defer,
                 triggers=self._context.ledger.policy.triggers,
+                history=bool(self._context.ledger.policy.keep_history_ns),
             ),
         )
 

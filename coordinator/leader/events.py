@@ -28,10 +28,10 @@ if TYPE_CHECKING:
     from coordinator.leader.assembler import AssemblyRequest
     from coordinator.leader.collector_jobs import Job, Outcome
     from coordinator.ledger import Command, CommandId, Result
-    from coordinator.ledger.commands import GrantCommand, ReadmitCommand, RevokeCommand
+    from coordinator.ledger.commands import ForgetRuleCommand, GrantCommand, LetGoCommand, ReadmitCommand, RevokeCommand
     from coordinator.policy import PolicySettings
     from coordinator.retention import Retention
-    from protocol.control.messages import ToCoordinator, ToParticipant
+    from protocol.control.messages import FromLeader, ToCoordinator
     from protocol.ids import Instant
     from protocol.members import Member
 
@@ -285,11 +285,11 @@ class UnpinRequested(Plain, frozen=True, kw_only=True):
     name: str
 
 
-class KeyChangeRequested(Plain, frozen=True, kw_only=True):
-    """A named token is listed, or a name is revoked; answered by `Answer`."""
+class CommandRequested(Plain, frozen=True, kw_only=True):
+    """An operator decides about a named token or a rule; answered by `Answer`."""
 
     request: str
-    command: GrantCommand | RevokeCommand
+    command: GrantCommand | RevokeCommand | LetGoCommand | ForgetRuleCommand
 
 
 class ForgetRequested(Plain, frozen=True, kw_only=True):
@@ -364,7 +364,7 @@ Event: TypeAlias = (
     | RestoreRequested
     | PinRequested
     | UnpinRequested
-    | KeyChangeRequested
+    | CommandRequested
     | ForgetRequested
     | ReadmitRequested
     | RetentionChanged
@@ -396,7 +396,7 @@ class Send(Plain, frozen=True, kw_only=True):
     """Send a message; dropped if the connection is gone."""
 
     connection: int
-    message: ToParticipant
+    message: FromLeader
 
 
 class CloseConnection(Plain, frozen=True, kw_only=True):

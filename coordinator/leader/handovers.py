@@ -1,7 +1,7 @@
 """The leader's work on handovers (`coordinator.ledger.handovers`): it lets members leave, and finds hosts for their agents.
 
 Suspended agents go at once to a member that declares them, or to the participant that had adopted them. After
-`takeover_after` they go to the member with the fewest agents that takes their kind.
+`takeover_after` they go to the member with the fewest agents that takes their kind. Those of a stand-in have had that wait.
 Shards go at once to the members that host their kind and lack their fair share, unless they are `SuspendedPart.bound`.
 
 The member loads them first, and the ledger places them afterwards. So code that does not fit their state costs nothing:
@@ -10,8 +10,9 @@ they stay suspended, and the status says why.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
+
+import msgspec
 
 from coordinator.leader.ages import epoch_started
 from coordinator.leader.undeclared import Undeclared
@@ -43,8 +44,7 @@ if TYPE_CHECKING:
     from protocol.control.messages import Release, ResumeReady, Suspend
 
 
-@dataclass(slots=True)
-class _Attempt:
+class _Attempt(msgspec.Struct):
     """An order to one member."""
 
     order: Resume
@@ -227,7 +227,8 @@ class Handovers:
     def _able(self, session: int) -> ParticipantRecord | None:
         """The record of a member that stays; None: it does not."""
         record = self._context.ledger.participants.by_session(session)
-        return record if record is not None and record.state == MEMBER and not record.hands_over else None
+        stays = record is not None and record.state == MEMBER and not record.hands_over and not record.stands_in
+        return record if stays else None
 
     def _plan(self, now: Instant) -> None:
         state = self._context.ledger.state
@@ -276,6 +277,9 @@ class Handovers:
         return [each for each in members if self._failures.get((part.key, each.session), (now, ""))[0] <= now]
 
     def _waited(self, part: SuspendedPart, record: ParticipantRecord, now: Instant) -> bool:
+        former = self._context.ledger.participants.by_session(part.session)
+        if former is not None and former.stands_in:
+            return True
         # The wait begins when the member is there, too. Otherwise the first one of a cluster that starts would take all.
         takeover_ns = self._context.ledger.policy.takeover_after_ns
         return bool(takeover_ns) and now >= self._since[part.key, record.session] + takeover_ns

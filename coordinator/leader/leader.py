@@ -33,6 +33,7 @@ from coordinator.leader.events import (
     CommandAmbiguous,
     CommandApplied,
     CommandRefused,
+    CommandRequested,
     CutAssembled,
     CutRefused,
     Disconnected,
@@ -46,7 +47,6 @@ from coordinator.leader.events import (
     ForgetRequested,
     JobEnded,
     KeepAges,
-    KeyChangeRequested,
     LeaderKnown,
     LostLeadership,
     ManifestFailed,
@@ -71,7 +71,9 @@ from coordinator.leader.events import (
 from coordinator.leader.handovers import Handovers
 from coordinator.leader.members import Members
 from coordinator.leader.rollbacks import Rollbacks
+from coordinator.leader.rules import Rules
 from coordinator.leader.schedule import Schedule
+from coordinator.leader.stand_ins import StandIns
 from coordinator.ledger import (
     ConfigureCommand,
     EpochRecord,
@@ -104,6 +106,8 @@ from protocol.control.messages import (
     Restored,
     RestoreFailed,
     ResumeReady,
+    RuleAnswered,
+    StandInFailed,
     StreamBroken,
     Suspend,
     TopologyAccepted,
@@ -163,9 +167,11 @@ class Leader:
         self._context = LeaderContext(ledger, client=client, lease_ns=lease_ns, ages=ages)
         self._epochs = Epochs(self._context)
         self._effect_leases = EffectLeases(self._context, needed=effect_leases)
-        self._members = Members(self._context, self._epochs.where, settle_ns, self._effect_leases)
-        self._rollbacks = Rollbacks(self._context, fences)
+        self._stand_ins = StandIns(self._context)
+        self._members = Members(self._context, self._epochs.where, settle_ns, self._effect_leases, self._stand_ins)
+        self._rollbacks = Rollbacks(self._context, fences, self._stand_ins)
         self._handovers = Handovers(self._context)
+        self._rules = Rules(self._context)
         self.collector = Collector(self._context, collects, self._epochs.stuck, lambda: self._rollbacks.asked_for)
         self._ledger = ledger
         self._fork = fork
@@ -328,8 +334,8 @@ class Leader:
                 self._policy_changed(event)
             case PinRequested() | UnpinRequested():
                 self._name_requested(event)
-            case KeyChangeRequested():
-                self._key_change_requested(event)
+            case CommandRequested():
+                self._command_requested(event)
             case ForgetRequested():
                 self._forget_requested(event)
             case RetentionChanged() | CollectRequested() | ReadmitRequested():
@@ -372,6 +378,8 @@ class Leader:
         self._rollbacks.begin(now)
         self.collector.begin(now)
         self._handovers.begin()
+        self._stand_ins.begin()
+        self._rules.begin()
         if self._ledger.state.policy is None:
             if self._first_retention is not None and self._ledger.state.retention is None:
                 self._context.propose(("retain",), RetainCommand(rules=self._first_retention))
@@ -562,6 +570,10 @@ class Leader:
                 self._handovers.release(lease, message)
             case ResumeReady():
                 self._handovers.ready(lease, message, now)
+            case StandInFailed():
+                self._stand_ins.failed(lease, message, now)
+            case RuleAnswered():
+                self._rules.answered(message, now)
             case StreamBroken():
                 self._members.broken(message, now)
             case _:
@@ -648,13 +660,13 @@ class Leader:
                 command = UnpinCommand(name=event.name)
             self._context.propose(("savepoint", event.name), command, request=event.request)
 
-    def _key_change_requested(self, event: KeyChangeRequested) -> None:
+    def _command_requested(self, event: CommandRequested) -> None:
         if not self._active:
             self._context.refuse(event.request, "not-leader", "this coordinator does not lead")
         elif self._context.proposals.full:
             self._context.refuse(event.request, "busy", "too many changes are on their way")
         else:
-            self._context.propose(("key", event.request), event.command, request=event.request)
+            self._context.propose(("request", event.request), event.command, request=event.request)
 
     def _forget_requested(self, event: ForgetRequested) -> None:
         name = event.participant
@@ -671,14 +683,17 @@ class Leader:
 
     def _keep(self, now: Instant) -> None:
         """Do what is missing."""
-        if not self._context.proposals.busy("identify"):
-            # Nobody is registered before that, because ids and tokens are derived from the identity.
+        if not self._context.proposals.busy("identify") and self._ledger.state.policy is not None:
+            # Nobody is registered before that. Ids and tokens are derived from the identity, and the policy says
+            # which durability a participant has and whether its turns leave a history.
             for session in self._members.take_waiting(now):
                 self._brief(session, now)
         self._members.look_for_silent(now)
         self._members.keep_probing(now)
         self._effect_leases.keep()
+        self._rules.keep(now)
         self._epochs.keep(now)
+        self._stand_ins.keep(now)
         self._rollbacks.keep(now)
         self.collector.keep(now)
         self._members.keep_topology(now)
@@ -713,6 +728,7 @@ class Leader:
         self._rollbacks.restoring.brief(session, now)
         self._epochs.brief(session, now)
         self._handovers.brief(session)
+        self._stand_ins.brief(session)
 
     def _due_at(self) -> Instant | None:
         """When the policy wants the next epoch."""
@@ -776,6 +792,8 @@ class Leader:
         if due is not None:
             yield due
         yield from self._handovers.next_instant()
+        yield from self._stand_ins.next_instant()
+        yield from self._rules.next_instant()
         yield from (until for _, until in self._triggers)
         if self._requested is not None or self._leaving or self._triggers:
             yield self._earliest_start()

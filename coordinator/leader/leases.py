@@ -14,9 +14,11 @@ The ledger decides who is a member. This table only knows how to reach them.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+import msgspec
+
+from protocol.control.lease import LeaseRule
 from protocol.ids import Instant
 from protocol.limits import LEASE_CHECKS, RECONNECT_NS
 
@@ -24,11 +26,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from coordinator.ledger import TopologyRecord
-    from protocol.control.lease import LeaseRule
 
 
-@dataclass(slots=True, kw_only=True)
-class Lease:
+class Lease(msgspec.Struct, kw_only=True):
     """One live session."""
 
     participant: str

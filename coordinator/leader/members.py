@@ -62,6 +62,7 @@ if TYPE_CHECKING:
     from coordinator.leader.effect_leases import EffectLeases
     from coordinator.leader.events import Disconnected, Probed, ProcessEnded
     from coordinator.leader.leases import Lease
+    from coordinator.leader.stand_ins import StandIns
     from coordinator.ledger import ParticipantRecord, Result
     from coordinator.ledger.commands import WaitingNote
     from protocol.channels.resumption import Resumption
@@ -83,9 +84,13 @@ class Members:
             member of (0: none), what members that have not reported wait for, and how many they are.
         settle_ns: A join or leave waits this long for others.
         effect_leases: Has the rule that a participant is told when it registers.
+        stand_ins: Knows which host may register for a lost participant.
     """
 
-    def __init__(self, context: LeaderContext, where: Where, settle_ns: int, effect_leases: EffectLeases) -> None:
+    def __init__(
+        self, context: LeaderContext, where: Where, settle_ns: int, effect_leases: EffectLeases, stand_ins: StandIns
+    ) -> None:
+        self._stand_ins = stand_ins
         self._effect_leases = effect_leases
         self._context = context
         self._where = where
@@ -167,6 +172,8 @@ class Members:
         """The ledger's refusal. One for now, if the process that holds the id is silent: its lease may be of any length."""
         leases, known = self._context.leases, self._context.ledger.state.participants.get(participant)
         holder = None if known is None or result["code"] != "id-taken" else leases.lease(known.session)
+        if holder is not None and known is not None and known.stands_in:
+            return "full", f"{known.stands_in} stands in for {participant}, and has not handed its agents over yet"
         if holder is not None and (holder.connection is None or now - holder.heard_at > _SILENT_NS):
             return (
                 "full",
@@ -195,6 +202,10 @@ class Members:
             if message.participant in self._proposed:
                 continue  # another process of this name is being registered: its outcome decides
             known = context.ledger.state.participants.get(message.participant)
+            if message.stands_in and not self._may_stand_in(known, message):
+                del self._waiting[connection]
+                self._refuse(connection, "fenced", f"no order lets this process stand in for {message.participant}")
+                continue
             if known is not None and known.state == LEFT and known.hands_over and known.boot_id == message.boot_id:
                 del self._waiting[connection]
                 self._refuse(connection, "left", f"{known.id} has left in order")  # `Left` did not reach it
@@ -219,6 +230,11 @@ class Members:
             self._before[message.participant] = "" if known is None else known.boot_id
             self._propose_next_part(message, 0)
 
+    def _may_stand_in(self, known: ParticipantRecord | None, message: Register) -> bool:
+        if known is not None and known.boot_id == message.boot_id:
+            return known.stands_in == message.stands_in
+        return known is not None and not known.live and self._stand_ins.is_ordered(message)
+
     def epoch_first(self, now: Instant) -> None:
         """Let the next epoch start before another participant without agents registers."""
         self._epoch_first = (self._context.ledger.state.epoch + 1, Instant(now + EPOCH_FIRST_NS))
@@ -240,6 +256,11 @@ class Members:
         lease = self._context.leases.lease(known.session)
         if self._context.ledger.policy.recovery == "off" or not known.live or known.boot_id == message.boot_id:
             return False
+        begun = self._context.ledger.state.incarnation_begun
+        if lease is not None and known.stands_in and (message.resumes is not None or not begun):
+            # It has taken the log from its stand-in, or it costs no further rollback.
+            self._mark_lost(lease, f"{known.id} itself is back", now)
+            return True
         if lease is None or lease.gone_at is None:
             return False  # the old process is connected, or may still be looking for this leader: ``id-taken``
         cause = (
@@ -373,7 +394,9 @@ class Members:
                 written=self._known_written(participant) if not message.session else NOTHING_WRITTEN,
                 was_lost=record is not None and bool(record.before),
                 triggers=context.ledger.policy.triggers,
+                history=bool(context.ledger.policy.keep_history_ns),
                 returns=record is not None and record.lost_as_member and not record.line,
+                clearance=context.ledger.rules.clearance(),
                 lease_rule=self._effect_leases.rule_for(session),
             ),
         )
@@ -633,6 +656,9 @@ def _command(
         hosts=message.hosts or msgspec.UNSET,
         durability="turn" if message.durability == "turn" else "epoch",
         resumes=_short(message.resumes),
+        shared_log=message.shared_log or msgspec.UNSET,
+        stands_in=message.stands_in or msgspec.UNSET,
+        rules=message.rules or msgspec.UNSET,
     )
 
 

@@ -75,7 +75,7 @@ def place(
 
     def any_host(agent: str) -> str | None:
         kind = agent.partition("/")[0]
-        able = [record.id for record in live.values() if kind in record.kinds]
+        able = [record.id for record in live.values() if kind in record.kinds and not record.stands_in]
         return declared.get(agent) or min(able, key=lambda name: (load[name], name), default=None)
 
     def take(agent: str, target: str) -> None:

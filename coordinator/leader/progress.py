@@ -7,18 +7,19 @@ but at least `TAKEOVER_NS_MIN`, so that it can finish an epoch that lacks only t
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
+import msgspec
+
+from coordinator.leader.events import CutAssembled
 from coordinator.leader.reports import Reports
 from coordinator.ledger.records import AbortRecord
 from protocol.ids import Instant
 from protocol.limits import FORSAKE_AFTER_NS, FORSAKE_REFUSALS_MIN, STORE_RETRY_NS, STORE_RETRY_NS_MAX
+from protocol.snapshot.idle_channels import MarkedChannels
 
 if TYPE_CHECKING:
-    from coordinator.leader.events import CutAssembled
     from coordinator.ledger import EpochRecord
-    from protocol.snapshot.idle_channels import MarkedChannels
 
 TAKEOVER_NS_MIN: Final = 1_000_000_000
 """The least time that a later leader gives an epoch, unless the whole deadline is shorter."""
@@ -28,8 +29,7 @@ PARTICIPANT_PHASES: Final = (FIRST_PHASE, "channels", "encode", "upload", "repor
 """Phases in order. A participant tells the one that it is in."""
 
 
-@dataclass(slots=True, kw_only=True)
-class ParticipantProgress:
+class ParticipantProgress(msgspec.Struct, kw_only=True):
     """The last progress that a participant told of an epoch."""
 
     phase: str
@@ -40,8 +40,7 @@ class ParticipantProgress:
     """Sources of channels whose marker has not come."""
 
 
-@dataclass(slots=True, kw_only=True)
-class EpochNotes:
+class EpochNotes(msgspec.Struct, kw_only=True):
     """One leader's notes of an open epoch."""
 
     epoch: int
@@ -50,11 +49,11 @@ class EpochNotes:
     before_ns: int
     """Time that had passed before that."""
     deadline: Instant
-    progress: dict[str, ParticipantProgress] = field(default_factory=dict)
-    reports: Reports = field(default_factory=Reports)
-    heads: dict[str, bytes] = field(default_factory=dict)
+    progress: dict[str, ParticipantProgress] = msgspec.field(default_factory=dict)
+    reports: Reports = msgspec.field(default_factory=Reports)
+    heads: dict[str, bytes] = msgspec.field(default_factory=dict)
     """`LocalReport.head` by participant. The ledger never gets them."""
-    phases: dict[str, int] = field(default_factory=dict)
+    phases: dict[str, int] = msgspec.field(default_factory=dict)
     """The leader's own phases -> ns."""
     marked: MarkedChannels | None = None
     """None: every channel gets a marker."""

@@ -14,28 +14,27 @@ next leader's `LeadCommand`. After that the ledger refuses its term.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from itertools import takewhile
 from typing import TYPE_CHECKING, TypeAlias
 
 import msgspec
 
+from coordinator.leader.ages import Spacing
 from coordinator.leader.events import Propose
+from coordinator.ledger import Command
 from protocol.ids import Instant
 from protocol.limits import LEDGER_RESULTS_REMEMBERED_MAX, PROPOSAL_RETRY_NS, PROPOSALS_IN_FLIGHT_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from coordinator.leader.ages import Spacing
-    from coordinator.ledger import Command, CommandId
+    from coordinator.ledger import CommandId
 
 Slot: TypeAlias = tuple[str, ...]
 """The kind, followed by whatever tells apart proposals of this kind that may be on their way together."""
 
 
-@dataclass(slots=True, kw_only=True)
-class Proposal:
+class Proposal(msgspec.Struct, kw_only=True):
     """One command on its way."""
 
     slot: Slot

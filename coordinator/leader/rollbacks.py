@@ -45,6 +45,7 @@ if TYPE_CHECKING:
 
     from coordinator.leader.context import LeaderContext
     from coordinator.leader.events import RestoreRequested
+    from coordinator.leader.stand_ins import StandIns
     from coordinator.ledger import Ledger, RollbackRecord
 
 _BATCH_BYTES = COMMAND_BYTES_MAX - 1024
@@ -56,6 +57,7 @@ class Rollbacks:
     Args:
         context: Shared with the other parts.
         fences: Names of the stores and sinks that must acknowledge each incarnation.
+        stand_ins: Knows for which lost participants another host may still go on.
 
     Attributes:
         points: The epochs that a rollback can go to.
@@ -63,7 +65,8 @@ class Rollbacks:
         waiting: What the next rollback waits for, in words; "" if none is needed, or it waits for nothing.
     """
 
-    def __init__(self, context: LeaderContext, fences: tuple[str, ...]) -> None:
+    def __init__(self, context: LeaderContext, fences: tuple[str, ...], stand_ins: StandIns) -> None:
+        self._stand_ins = stand_ins
         self._context = context
         self._fences = fences
         self.waiting = ""
@@ -261,8 +264,7 @@ class Rollbacks:
         dropped = self._dropped(epoch, agents)
         agents = {agent: name for agent, name in agents.items() if agent not in dropped}
         live = [record for record in ledger.participants.all() if record.live]
-        takeover_ns = ledger.policy.takeover_after_ns
-        given_up = {name: bool(takeover_ns) and now >= since + takeover_ns for name, since in self._gone_since.items()}
+        given_up = {name: self._is_over(name, since, now) for name, since in self._gone_since.items()}
         adopted = ledger.state.adoptions
         placement = place(
             agents,
@@ -292,9 +294,10 @@ class Rollbacks:
             self._give_up("bad-map", f"{why}: do it in parts, with an epoch between them")
             return
         awaited = self._awaited(now)
-        if placement.missing or awaited or not live:
+        if placement.missing or awaited or all(record.stands_in for record in live):
             self._not_placed(missing_in_words(placement.missing) or awaited or "any participant")
             self.waiting += standby_in_words(placement.missing, live) + renamed_in_words(placement.missing, live)
+            self.waiting += self._stand_ins.in_words()
             return
         moves = {} if self._request is None else dict(self._request.moves)
         present = frozenset(record.id for record in live)
@@ -358,12 +361,15 @@ class Rollbacks:
             if record is None or record.live or record.damaged:
                 return ""  # it is back without its log, or the log is damaged
             absent.append(member.id)
-        takeover_ns = ledger.policy.takeover_after_ns
         for name in absent:
-            since = self._gone_since.setdefault(name, now)
-            if not takeover_ns or now < since + takeover_ns:
+            if not self._is_over(name, self._gone_since.setdefault(name, now), now):
                 return f"{name}, which may have its log"
         return ""
+
+    def _is_over(self, participant: str, since: Instant, now: Instant) -> bool:
+        """Whether the wait for a lost participant is over."""
+        takeover_ns = self._ledger.policy.takeover_after_ns
+        return bool(takeover_ns) and now >= since + takeover_ns and not self._stand_ins.expected(participant)
 
     def _keeps(self) -> bool:
         """Whether the next rollback keeps what earlier ones since the epoch have renamed and given up.

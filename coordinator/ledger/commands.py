@@ -26,7 +26,7 @@ replica that is too old says so instead of drifting.
 Source: Ongaro's thesis, section 6.3 (client sequence numbers).
 """
 
-from __future__ import annotations
+# No postponed annotations here: msgspec would compile each of them at every start.
 
 import json
 from typing import Annotated, Any, ClassVar, Final, Literal, TypeAlias, get_args
@@ -36,6 +36,7 @@ import msgspec
 from coordinator.policy import PolicySettings
 from coordinator.retention import Retention
 from protocol.channels.resumption import Resumption
+from protocol.control.rules import RULE_PATTERN, VerdictState
 from protocol.errors import LimitExceeded
 from protocol.ids import AGENT_PATTERN, IDENTITY_CHARS, SAVEPOINT_PATTERN, has_free_name
 from protocol.limits import COMMAND_BYTES_MAX, DROPPED_MAX, FENCES_MAX, HOSTED_KINDS_MAX, KINDS_MAX, RENAMES_CARRIED_MAX
@@ -63,6 +64,7 @@ Count = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 ClientName = Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9][a-z0-9._:-]{0,79}\Z")]
 Name = Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9][a-z0-9._-]{0,62}\Z")]
 SavepointName = Annotated[str, msgspec.Meta(pattern=rf"\A{SAVEPOINT_PATTERN.pattern}\Z")]
+RuleName = Annotated[str, msgspec.Meta(pattern=rf"\A{RULE_PATTERN.pattern}\Z")]
 AgentName = Annotated[str, msgspec.Meta(pattern=rf"\A{AGENT_PATTERN.pattern}\Z")]
 DigestText = Annotated[str, msgspec.Meta(pattern=r"\Ab3:[0-9a-f]{64}\Z")]
 Identity = Annotated[str, msgspec.Meta(pattern=rf"\A[0-9a-f]{{{IDENTITY_CHARS}}}\Z")]
@@ -172,6 +174,10 @@ class RegisterCommand(CommandBase, frozen=True, kw_only=True, tag="register"):
     """Where its log of turns ends; None: it has no log that it could continue from."""
     hosts: Annotated[tuple[Name, ...], msgspec.Meta(max_length=HOSTED_KINDS_MAX)] | msgspec.UnsetType = msgspec.UNSET
     """Kinds whose agents it begins on demand. They may have any name, so the command has the version `FREE_NAMES`."""
+    shared_log: bool | msgspec.UnsetType = msgspec.UNSET
+    stands_in: Name | msgspec.UnsetType = msgspec.UNSET
+    rules: dict[RuleName, bool] | msgspec.UnsetType = msgspec.UNSET
+    """See `protocol.control.messages.Register`."""
 
 
 class RegisterStandbyCommand(RegisterCommand, frozen=True, kw_only=True, tag="register-standby"):
@@ -554,6 +560,36 @@ class RevokeCommand(CommandBase, frozen=True, kw_only=True, tag="revoke"):
     """Also if none is listed."""
 
 
+class VerdictCommand(CommandBase, frozen=True, kw_only=True, tag="verdict"):
+    """What one of the users' rules says of an epoch."""
+
+    kind: ClassVar[str] = "verdict"
+    command_version: ClassVar[int] = LATER_KINDS
+    v: int = LATER_KINDS
+    rule: RuleName
+    epoch: Positive
+    state: VerdictState
+    says: Sentence = ""
+
+
+class LetGoCommand(CommandBase, frozen=True, kw_only=True, tag="let-go"):
+    """The outputs that a rule holds back may leave, up to the newest epoch."""
+
+    kind: ClassVar[str] = "let-go"
+    command_version: ClassVar[int] = LATER_KINDS
+    v: int = LATER_KINDS
+    rule: RuleName
+
+
+class ForgetRuleCommand(CommandBase, frozen=True, kw_only=True, tag="forget-rule"):
+    """Remove a rule whose hosts have gone."""
+
+    kind: ClassVar[str] = "forget-rule"
+    command_version: ClassVar[int] = LATER_KINDS
+    v: int = LATER_KINDS
+    rule: RuleName
+
+
 Command: TypeAlias = (
     LeadCommand
     | ConfigureCommand
@@ -589,6 +625,9 @@ Command: TypeAlias = (
     | ReadmitCommand
     | GrantCommand
     | RevokeCommand
+    | VerdictCommand
+    | LetGoCommand
+    | ForgetRuleCommand
 )
 
 VERSIONS: Final = {each.kind: each.command_version for each in get_args(Command)}

@@ -329,6 +329,7 @@ class Epochs:
             number for number in sorted(state.epochs) if number != state.committed and not state.epochs[number].open
         ]
         kept = {state.base, *(savepoint.epoch for savepoint in state.savepoints.values())}
+        kept.update(rule.held for rule in state.rules.values())
         kept.update(part.epoch for part in state.suspended)  # their age is that of the agents' timers
         of_no_use = [number for number in ended if number not in kept]
         old = of_no_use[:-EPOCH_HISTORY_MAX]

@@ -11,7 +11,7 @@ results. Therefore `apply`:
 
 Applying an entry only changes state. The leader's machine gives the orders, for everything that is still open.
 
-The rules are in the parts: `participants` and `registration`, `epochs`, `savepoints`, `handovers`, `rollbacks`, `keys`. All of them change the
+The rules are in the parts: `participants` and `registration`, `epochs`, `savepoints`, `handovers`, `rollbacks`, `keys`, `rules`. All of them change the
 one `LedgerState`.
 
 Results are JSON objects: ``{"ok": true, ...}`` or ``{"ok": false, "code": ..., "sentence": ...}``. Codes:
@@ -54,6 +54,7 @@ Results are JSON objects: ``{"ok": true, ...}`` or ``{"ok": false, "code": ..., 
 ``no-participant``      the participant that is to be forgotten is not listed; ``still-there``: it is live;
                         ``still-awaited``: it is a lost member
 ``no-key``              no token has this name; ``key-taken``: its tokens have other rights; ``revoked``; ``too-many-keys``
+``no-rule``             no rule has this name; ``holds-nothing``: it only alerts; ``still-hosted``; ``too-many``: of rules
 ``foreign``             the session has no part in this rollback
 ======================  ===============================================================================================
 """
@@ -81,12 +82,14 @@ from coordinator.ledger.commands import (
     DismissCommand,
     FenceCommand,
     ForgetCommand,
+    ForgetRuleCommand,
     ForsakeCommand,
     FoundCommand,
     GrantCommand,
     IdentifyCommand,
     LeadCommand,
     LeaveCommand,
+    LetGoCommand,
     MarkLostCommand,
     PinCommand,
     ReadmitCommand,
@@ -105,6 +108,7 @@ from coordinator.ledger.commands import (
     SuspendCommand,
     TopologyCommand,
     UnpinCommand,
+    VerdictCommand,
     to_ascii_json,
     version_of,
 )
@@ -126,6 +130,7 @@ from coordinator.ledger.registration import Registration
 from coordinator.ledger.results import Result, no, yes
 from coordinator.ledger.retirement import Retirement
 from coordinator.ledger.rollbacks import Rollbacks
+from coordinator.ledger.rules import Rules
 from coordinator.ledger.savepoints import Savepoints
 from coordinator.policy import PolicySettings
 from protocol.errors import RecoveryError
@@ -149,7 +154,6 @@ class _Dump(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 _commands: Final[msgspec.json.Decoder[Command]] = msgspec.json.Decoder(Command)
 _heads: Final = msgspec.json.Decoder(_Head)
-_dumps: Final = msgspec.json.Decoder(_Dump)
 _JSON_ESCAPES: Final = "cleancut.json-escapes"
 
 
@@ -197,6 +201,7 @@ class Ledger:
         self.epochs = Epochs(state, self.participants)
         self.savepoints = Savepoints(state, self.epochs)
         self.keys = Keys(state)
+        self.rules = Rules(state, self.savepoints)
         self.retirement = Retirement(state, self.epochs, self.lineage)
         self.handovers = Handovers(state, self.participants, self.lineage)
         self.rollbacks = Rollbacks(state, self.participants, self.epochs, self.lineage, self.handovers)
@@ -270,6 +275,7 @@ class Ledger:
             epochs=dict(sorted(self.state.epochs.items())),
             savepoints=dict(sorted(self.state.savepoints.items())),
             keys=dict(sorted(self.state.keys.items())),
+            rules=dict(sorted(self.state.rules.items())),
             format=self.state.format_needed,
         )
         clients = [
@@ -286,7 +292,7 @@ class Ledger:
             RecoveryError: Not a dump of this cluster's ledger that this build can read; nothing has changed.
         """
         try:
-            dump = _dumps.decode(text)
+            dump = msgspec.json.decode(text, type=_Dump)
         except (msgspec.MsgspecError, UnicodeError, RecursionError, TypeError, ValueError) as error:
             raise RecoveryError(f"ledger snapshot of {len(text)} characters cannot be read: {error}") from None
         if dump.state.format not in FORMATS:
@@ -385,6 +391,12 @@ class Ledger:
                 return self.keys.grant(command)
             case RevokeCommand():
                 return self.keys.revoke(command)
+            case VerdictCommand():
+                return self.rules.verdict(command)
+            case LetGoCommand():
+                return self.rules.let_go(command)
+            case ForgetRuleCommand():
+                return self.rules.forget(command)
             case _:
                 assert_never(command)
 
@@ -458,9 +470,11 @@ class Ledger:
         return yes(outcome="founded", epoch=command.epoch)
 
     def _register(self, command: RegisterCommand) -> Result:
-        result = self._registration.register(command)
+        result = self.rules.refuse_more(command) or self._registration.register(command)
         if result["ok"] and not result["resumed"]:
             self.rollbacks.session_began(command.participant)
+            if not command.stands_in:
+                self.rules.declare(command)
         return result
 
     def _dismiss(self, command: DismissCommand) -> Result:

@@ -238,6 +238,7 @@ class Participants:
         """These members have left. The next topology has all others as they are."""
         sessions = {record.session for record in records}
         for record in records:
+            record.last_epoch = self._state.epoch
             self.end_session(record, LEFT, "", at)
         self._gone_count -= len(records)
         self._set_topology(tuple(each for each in self._state.topology.members if each.session not in sessions))

@@ -4,22 +4,21 @@ Everyone else (leader's machine, API, blame) reads. Dictionaries may stand in an
 came from a snapshot: iterate them sorted.
 """
 
-from __future__ import annotations
+# No postponed annotations here: msgspec would compile each of them at every start.
 
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
 import msgspec
 
 from coordinator.ledger.commands import WaitingNote
 from coordinator.policy import PolicySettings
 from coordinator.retention import DEFAULT, KEEP_ALL, Retention
+from protocol.control.rules import VerdictState
 from protocol.epochs.suspension import SuspendedPart
 from protocol.members import Member, StreamEnd
 from protocol.shards import NO_SHARDS, Shards, Stay
 from protocol.tokens import Grant
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 LEDGER_FORMAT: Final = 1
 SAVEPOINTS_FORMAT: Final = 2
@@ -36,6 +35,8 @@ RETENTION_FORMAT: Final = 11
 """The same for a dump with rules of retention or retired epochs."""
 KEYS_FORMAT: Final = 12
 """The same for a dump with named tokens. An older build would forget their revocations."""
+RULES_FORMAT: Final = 13
+"""The same for a dump with users' rules. An older build would let outputs go that they hold."""
 FORMATS: Final = (
     LEDGER_FORMAT,
     SAVEPOINTS_FORMAT,
@@ -45,6 +46,7 @@ FORMATS: Final = (
     SHARDS_FORMAT,
     RETENTION_FORMAT,
     KEYS_FORMAT,
+    RULES_FORMAT,
 )
 """Formats that this build reads."""
 
@@ -134,6 +136,17 @@ class ParticipantRecord(msgspec.Struct, kw_only=True):
     """See `protocol.members.Member`."""
     bound: Shards = NO_SHARDS
     """See `SuspendedPart.bound`."""
+    shared_log: bool = False
+    stands_in: str = ""
+    """See `protocol.control.messages.Register`."""
+    last_epoch: int = 0
+    """The epoch with which it has left in order. A rollback to an earlier one makes this 0 again."""
+
+    @property
+    def log_waits(self) -> bool:
+        """The session has ended, and its log may have acknowledged input that nobody else has."""
+        undone = self.state == LEFT and (bool(self.cause) or (self.hands_over and not self.last_epoch))
+        return (self.state == LOST or undone) and not self.forgotten
 
     def holds(self, agent: str) -> bool:
         """Whether an agent is placed here, by its name or by its shard."""
@@ -388,6 +401,35 @@ class SavepointRecord(msgspec.Struct, frozen=True, kw_only=True):
     """Wall clock, ns."""
 
 
+class VerdictSpan(msgspec.Struct, frozen=True, kw_only=True):
+    """Epochs in a row on which a rule has the same verdict."""
+
+    state: VerdictState
+    first: int
+    last: int
+    since: int
+    until: int
+    """Wall clock of the first verdict and of the last, ns."""
+    says: str
+    """Of the last epoch."""
+
+
+class RuleRecord(msgspec.Struct, kw_only=True):
+    """One of the users' rules (`coordinator.ledger.rules`)."""
+
+    holds: bool = False
+    """Outputs wait for its verdicts."""
+    hosts: tuple[str, ...] = ()
+    judged: int = 0
+    """Epochs up to this one wait for no verdict."""
+    held: int = 0
+    """The last epoch in which it has held."""
+    let_go: int = 0
+    """An operator has overruled it up to this epoch."""
+    spans: tuple[VerdictSpan, ...] = ()
+    """Oldest first."""
+
+
 class ClientRecord(msgspec.Struct, kw_only=True):
     """What is remembered of a client's commands."""
 
@@ -499,6 +541,8 @@ class LedgerState(msgspec.Struct, kw_only=True):
     """By name."""
     key_changes: int = 0
     """How often `keys` has changed."""
+    rules: dict[str, RuleRecord] = {}
+    """Users' rules, by name."""
 
     def suspended_shards(self) -> Shards:
         """The shards of all suspended parts."""
@@ -536,6 +580,8 @@ class LedgerState(msgspec.Struct, kw_only=True):
     @property
     def format_needed(self) -> int:
         """The lowest that holds all of this."""
+        if self.rules:
+            return RULES_FORMAT
         if self.keys:
             return KEYS_FORMAT
         if self.retention is not None:

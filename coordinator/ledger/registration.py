@@ -93,6 +93,7 @@ class Registration:
         record.agent_versions = dict(sorted(command.agent_versions.items()))
         record.targets = None if command.targets is None else tuple(sorted(set(command.targets)))
         record.build = command.build
+        record.shared_log, record.stands_in = bool(command.shared_log), command.stands_in or ""
         stay = [each for each in record.declared if each not in given_up]
         self._participants.place(record, tuple(sorted({*stay, *record.adopted})))
         self._state.announced.pop(command.participant, None)
@@ -135,7 +136,8 @@ class Registration:
             host = self._participants.host_of(agent)
             if host is None or host == command.participant:
                 continue
-            if agent not in self._state.participants[host].adopted:
+            other = self._state.participants[host]
+            if agent not in other.adopted and not other.stands_in and not command.stands_in:
                 return no("agent-taken", f"{agent} is hosted by {host}", agent=agent, host=host)
             found.add(agent)
         return found
@@ -160,9 +162,11 @@ class Registration:
             record.state = MEMBER
             record.line, record.streams = goes_on.line, goes_on.streams
             record.resumed_from = goes_on.session
-            record.resumed = goes_on.resumed
+            record.resumed = known.resumed
             record.shards = known.shards
             record.fresh = known.fresh
+        elif known is not None and self._never_began(known, command):
+            self._state.topology.dismissed = (*self._state.topology.dismissed, known.id)
         if known is None:
             record.name_fresh(self._lineage.names_ever_over().intersection(command.agents), session)
         elif record.fresh == known.fresh:
@@ -197,17 +201,15 @@ class Registration:
             or known is None
             or known.state != LOST
             or known.damaged
-            or resumption.resumed != known.resumed
+            or not _has_its_agents(known, resumption)
             or not {*known.shards.kinds} <= {*(command.hosts or ())}
             or policy.durability != "turn"
             or policy.recovery == "off"
             or not self._state.incarnation_begun
             or resumption.incarnation != self._state.incarnation
             or resumption.line != (known.line or known.session)
-            # The log may end with the session before: then the last one wrote nothing, and so changed nothing.
-            or resumption.session not in (known.session, known.resumed_from)
+            or not _is_the_last_log(known, resumption)
             or tuple(sorted(set(command.agents))) != known.declared
-            or (known.declared if resumption.agents is None else resumption.agents) != known.agents
             or (None if command.targets is None else tuple(sorted(set(command.targets)))) != known.targets
             or any(
                 agent in self._state.adoptions or self._participants.host_of(agent) is not None
@@ -217,6 +219,29 @@ class Registration:
             return None
         member = next((each for each in self._state.topology.members if each.id == known.id), None)
         return resumption if member is not None and line_of(member) == resumption.line else None
+
+    def _never_began(self, known: ParticipantRecord, command: RegisterCommand) -> bool:
+        """Whether a lost member had only just joined, without agents, and has not begun its shared log. Nobody goes back for it.
+
+        It has taken no input either: that waits for the log, and then for the leader's word (`InputGate.begin`).
+        """
+        state = self._state
+        member = next((each for each in self._participants.lost_members() if each.id == known.id), None)
+        taken_part = (state.rollback, state.epochs.get(state.committed))
+        return (
+            known.shared_log
+            and bool(command.shared_log)
+            and state.policy_in_force.durability == "turn"
+            and state.incarnation_begun
+            and member is not None
+            and (line_of(member), known.state, known.damaged) == (known.session, LOST, False)
+            and not (member.agents or member.shards or known.agents or known.shards or known.resumed)
+            and (command.resumes is None or command.resumes.line != known.session)
+            and all(
+                each is None or known.id not in each.members or each.members[known.id].session != known.session
+                for each in taken_part
+            )
+        )
 
     def _fresh_after(self, known: ParticipantRecord | None, session: int) -> int:
         """`Member.fresh` of a new session; `known` is the record of the participant's last one."""
@@ -230,3 +255,19 @@ class Registration:
     def _goes_back(self, known: ParticipantRecord) -> bool:
         """It is a lost member, and a host that had adopted an agent of it has left in order."""
         return known.ended is not None and any(member.id == known.id for member in self._participants.lost_members())
+
+
+def _is_the_last_log(known: ParticipantRecord, resumption: Resumption) -> bool:
+    """Whether a log is that of the last session. It may name an earlier one, if the last wrote nothing and so changed nothing."""
+    if known.shared_log:
+        # It has one writer at a time, and no older copy.
+        return (known.resumed_from or known.session) <= resumption.session <= known.session
+    return resumption.session in (known.session, known.resumed_from)
+
+
+def _has_its_agents(known: ParticipantRecord, resumption: Resumption) -> bool:
+    """Whether a process has all agents that are placed on its participant, and no others."""
+    logged = known.declared if resumption.agents is None else resumption.agents
+    if resumption.resumed == known.resumed:
+        return logged == known.agents
+    return bool(resumption.loaded) and resumption.loaded == known.resumed and {*logged} <= {*known.agents}

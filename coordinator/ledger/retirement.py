@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from coordinator.ledger.recovery import readmit, stored_record
 from coordinator.ledger.results import Result, no, yes
+from coordinator.ledger.rules import needed_by_rules
 
 if TYPE_CHECKING:
     from coordinator.ledger.commands import ReadmitCommand, RetainCommand, RetireCommand
@@ -36,6 +37,7 @@ class Retirement:
         """Epochs that no entry can retire -> why."""
         state = self._state
         return {
+            **needed_by_rules(state),
             **{part.epoch: f"it holds suspended agents of {part.participant}" for part in state.suspended},
             state.committed: "it is the newest",
             self._lineage.recovery_epoch: "a crash goes back to it",

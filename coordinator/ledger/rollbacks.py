@@ -176,11 +176,16 @@ class Rollbacks:
                 participant.name_fresh(agents, self._new_number())
 
     def _note_ended(self, epoch: int) -> None:
-        """Do the same for agents that left in order with a host that had adopted them, unless the rollback undoes that."""
+        """Do the same for agents that left in order with a host that had adopted them, unless the rollback undoes that.
+
+        Also note who has left with an epoch that is undone (`ParticipantRecord.log_waits`).
+        """
         for participant in self._participants.all():
             if participant.ended is not None and participant.ended < epoch:
                 participant.begin_as_new(self._new_number())
             participant.ended = None
+            if participant.last_epoch > epoch:
+                participant.last_epoch = 0
 
     def _new_number(self) -> int:
         self._state.session += 1  # a number that no session has

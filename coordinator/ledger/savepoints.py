@@ -72,6 +72,13 @@ class Savepoints:
         self._derive()
         return yes(outcome="pinned", epoch=record.epoch, name=name)
 
+    def move(self, name: str, record: SavepointRecord) -> None:
+        """Let a rule's name stand for this kept epoch. There is always room for it."""
+        known = self.get(name)
+        if known is None or known.epoch != record.epoch:
+            self._state.savepoints[name] = record
+            self._derive()
+
     def unpin(self, command: UnpinCommand) -> Result:
         """Take a name back."""
         known = self._state.savepoints.pop(command.name, None)

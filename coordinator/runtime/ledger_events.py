@@ -40,7 +40,9 @@ from coordinator.ledger import (
 )
 from coordinator.ledger.commands import (
     BeginCommand,
+    ForgetRuleCommand,
     GrantCommand,
+    LetGoCommand,
     ReadmitCommand,
     ReleaseCommand,
     ResumeCommand,
@@ -48,6 +50,7 @@ from coordinator.ledger.commands import (
     RetireCommand,
     RevokeCommand,
     SuspendCommand,
+    VerdictCommand,
 )
 from protocol.control.messages import CALLER_WAITS
 
@@ -207,6 +210,13 @@ class LedgerEvents:
                 yield "key-issued", {"name": command.grant.name, "role": command.grant.role}
             case RevokeCommand():
                 yield "key-revoked", {"name": command.name}
+            case VerdictCommand():
+                if result["changed"]:
+                    yield f"rule-{command.state}", {"rule": command.rule, "epoch": command.epoch, "says": command.says}
+            case LetGoCommand():
+                yield "outputs-released", {"rule": command.rule, "epoch": result["through"]}
+            case ForgetRuleCommand():
+                yield "rule-forgotten", {"rule": command.rule}
             case _:
                 assert_never(command)
         for session in result.get("left", []):

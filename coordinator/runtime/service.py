@@ -402,6 +402,10 @@ class Service:
         """``http`` or ``https``: all coordinators have the same."""
         return "http" if self.config.http_tls is None else "https"
 
+    def removals(self) -> Mapping[str, int]:
+        """Id -> how often it was removed from the group."""
+        return self.group.members.removals
+
     def coordinators(self) -> list[Mapping[str, Any]]:
         """All coordinators as this one sees them; `up` and `applied` are null where it cannot know."""
         status = self.group.status()

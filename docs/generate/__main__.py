@@ -1,11 +1,11 @@
-"""``make docs``: write the pages of `docs/reference/` that come from the code, and the pictures of `docs/strategies/`."""
+"""``make docs``: write the pages of `docs/reference/` that come from the code, the OpenAPI document, and the pictures of `docs/strategies/`."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from docs.generate import command, http_api, python_api, settings
+from docs.generate import command, http_api, openapi, python_api, settings
 from simulations.small.strategies.pictures import pictures
 
 if TYPE_CHECKING:
@@ -19,11 +19,13 @@ PAGES: Final[dict[str, Callable[[], str]]] = {
     "settings.md": settings.page,
 }
 """Name of the file -> what makes its text."""
+OPENAPI: Final = FOLDER.parents[1] / "coordinator" / "runtime" / "api" / "openapi.json"
 
 
 def main() -> None:
     """Write all pages and pictures."""
     FOLDER.mkdir(exist_ok=True)
+    OPENAPI.write_text(openapi.text(), encoding="utf-8")
     for name, page in PAGES.items():
         (FOLDER / name).write_text(page(), encoding="utf-8")
     for name, picture in pictures():

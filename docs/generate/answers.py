@@ -1,6 +1,6 @@
-"""What the API answers with: JSON documents, as the functions and classes that make them say.
+"""What the API answers with: JSON schemas of its documents, as the functions and classes that make them say.
 
-A function's document is its largest dictionary. The comment behind a key, or above it, says what the key means.
+A function's document is its largest outer dictionary. The comment behind a key, or above it, says what the key means.
 """
 
 from __future__ import annotations
@@ -10,19 +10,30 @@ import inspect
 import io
 import re
 import tokenize
+from collections.abc import Collection, Iterator
 from contextlib import suppress
+from enum import Enum
 from functools import reduce
 from importlib import import_module
 from textwrap import dedent
-from types import FunctionType
-from typing import TYPE_CHECKING, Any, Final
+from types import FunctionType, NoneType
+from typing import Annotated, Any, Final, Literal, TypeAlias, get_args, get_origin, get_type_hints, is_typeddict
 
-from docs.generate.text import anchor, described, plain, sections, table
+import msgspec
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from docs.generate.inference import Scope, attribute, element, is_map, members, parsed, result
+from docs.generate.text import anchor, described, plain, sections
 
+Schema: TypeAlias = dict[str, Any]
 
+SCHEMAS: Final = "#/components/schemas/"
+NULL: Final[Schema] = {"type": "null"}
+JSON_VALUE: Final[Schema] = {
+    "title": "JSON value",
+    "description": "Whatever a program's own types make of it, such as a message's fields or a step's result.",
+    "type": ["object", "array", "string", "number", "boolean", "null"],
+}
+_PLAIN: Final = {bool: "boolean", int: "integer", float: "number", str: "string", NoneType: "null", dict: "object"}
 TITLES: Final = {
     "views.epoch_full": "epoch",
     "views.epoch_short": "epoch in a list",
@@ -39,7 +50,11 @@ TITLES: Final = {
     "agent_messages._take": "taken message",
     "shown.shown_effect": "effect",
     "shown.shown_question": "question",
-    "history._turn": "turn",
+    "history.Message": "message in a turn",
+    "history.Timer": "timer that a turn has set",
+    "history.Output": "output of a turn",
+    "history.Step": "step in a turn",
+    "history.Unanswered": "gap in a history",
     "reader.document": "agent in an epoch",
     "reader.shown_message": "message",
     "reader.shown_letter": "dead letter",
@@ -52,7 +67,7 @@ TITLES: Final = {
 
 
 class Answers:
-    """All documents that something on the page links to."""
+    """All documents that the routes name."""
 
     def __init__(self) -> None:
         self._makers: dict[str, Any] = {}
@@ -66,73 +81,177 @@ class Answers:
         """
 
         def link(found: re.Match[str]) -> str:
-            maker = _named(found[1], module)
-            return found[0] if maker is None else self.link(maker)
+            maker = named(found[1], module)
+            is_key = "." not in found[1] and text.startswith(":", found.end())
+            return found[0] if maker is None or is_key else f"[{self._title(maker)}](#{anchor(self._title(maker))})"
 
         return re.sub(r"`([A-Za-z_.]+)`", link, text)
 
-    def link(self, maker: Any) -> str:  # noqa: ANN401 - a function or class
-        """A link to what the page says of its document."""
-        name = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", maker.__name__).replace("_", " ").lower()
+    def _title(self, maker: Any) -> str:  # noqa: ANN401 - a function or class
+        name = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", maker.__name__).replace("_", " ").lower().strip()
         title = TITLES.get(f"{maker.__module__.rpartition('.')[2]}.{maker.__name__}", name)
-        assert self._makers.setdefault(title, maker) is maker, f"two documents are called {title}"
-        return f"[{title}](#{anchor(title)})"
+        assert self._makers.setdefault(title, maker) is maker, f"two documents are called {title}: see TITLES"
+        return title
 
-    def text(self) -> str:
-        """What each document has. One that another one links to comes in, too."""
-        done: dict[str, str] = {}
+    def reference(self, maker: Any) -> Schema:  # noqa: ANN401 - a function or class
+        """The schema that names its document."""
+        return {"$ref": SCHEMAS + _key(self._title(maker))}
+
+    def schemas(self) -> dict[str, Schema]:
+        """Of each document. One that another one names comes in, too."""
+        done: dict[str, Schema] = {}
         while left := sorted(self._makers.keys() - done.keys()):
             for title in left:
                 maker = self._makers[title]
-                rows = self._of_class(maker) if inspect.isclass(maker) else self._of_function(maker)
-                summary = plain(sections(maker)[0].partition("\n\n")[0])
-                done[title] = f"\n### {title}\n\n{summary}\n\n{table(('key', 'what it is'), rows)}"
-        return "".join(done[title] for title in sorted(done))
+                schema = self._of_class(maker) if inspect.isclass(maker) else self._of_function(maker)
+                done[title] = {"title": title, "description": plain(sections(maker)[0].partition("\n\n")[0]), **schema}
+        return {_key(title): done[title] for title in sorted(done)}
 
-    def _of_class(self, maker: type) -> Iterator[tuple[str, str]]:
-        module = vars(import_module(maker.__module__))
-        for name, text in described(maker).items():
-            kinds = (module.get(word) for word in re.findall(r"\w+", str(maker.__annotations__[name])))
-            links = (self.link(each) for each in kinds if hasattr(each, "__struct_fields__"))
-            yield f"`{name}`", " ".join([text.replace("None:", "null:"), *(f"({each})" for each in links)]).strip()
-
-    def _of_function(self, maker: FunctionType) -> Iterator[tuple[str, str]]:
-        source = dedent(inspect.getsource(maker))
-        comments = {  # one that has a line for itself is of the next one
-            token.start[0] + token.line.lstrip().startswith("#"): token.string.removeprefix("# ").partition("  # ")[0]
-            for token in tokenize.generate_tokens(io.StringIO(source).readline)
-            if token.type == tokenize.COMMENT and not token.string.startswith("# noqa")
+    def _of_class(self, maker: Any) -> Schema:  # noqa: ANN401 - a Struct
+        texts = {name: text for cls in maker.__mro__[-4::-1] for name, text in described(cls).items()}
+        keys = dict(zip(maker.__struct_fields__, maker.__struct_encode_fields__, strict=True))
+        properties = {
+            key: saying(
+                self.of_type(object if Any in members(kind := attribute(maker, name)) else kind),
+                texts[name].replace("None:", "null:"),
+            )
+            for name, key in keys.items()
         }
-        found = [node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Dict)]
-        document = max(found, key=lambda node: len(node.keys))
-        yield from self._rows(document, comments, maker.__globals__, "")
+        always = [key for name, key in keys.items() if msgspec.UnsetType not in members(attribute(maker, name))]
+        required = [] if maker.__struct_config__.omit_defaults else always
+        return _with({"type": "object", "properties": properties}, "required", required)
 
-    def _rows(
-        self, node: ast.Dict, comments: dict[int, str], module: dict[str, Any], prefix: str
-    ) -> Iterator[tuple[str, str]]:
+    def _of_function(self, maker: FunctionType) -> Schema:
+        found = [node for node in ast.walk(parsed(maker)) if isinstance(node, ast.Dict)]
+        inner = {each for node in found for value in node.values for each in ast.walk(value)}
+        found = [node for node in found if node not in inner]
+        return self.of_value(max(found, key=lambda node: len(node.keys)), Scope(maker), _comments(maker))
+
+    def of_type(self, kind: Any) -> Schema:  # noqa: ANN401 - a type
+        """The schema of a type's JSON. What is not known allows anything."""
+        origin, parts = get_origin(kind) or kind, get_args(kind)
+        if len(members(kind)) > 1:
+            return any_of(*(self.of_type(each) for each in members(kind) if each is not msgspec.UnsetType))
+        if origin is Annotated or hasattr(kind, "__supertype__"):
+            return self.of_type(parts[0] if parts else kind.__supertype__)
+        if origin is Literal or (inspect.isclass(kind) and issubclass(kind, Enum)):
+            values = list(parts) or [each.value for each in kind]
+            return self.of_type(type(values[0])) | {"enum": values}
+        if is_map(kind):
+            return _with({"type": "object"}, "additionalProperties", self.of_type((*parts, int)[1]))
+        if not inspect.isclass(origin):
+            return self.reference(kind) if _makes_document(kind) else {}
+        if origin in {object, msgspec.Raw}:
+            return {"$ref": f"{SCHEMAS}JsonValue"}
+        if is_typeddict(origin):
+            properties = {name: self.of_type(each) for name, each in get_type_hints(origin).items()}
+            return {"type": "object", "properties": properties, "required": sorted(vars(origin)["__required_keys__"])}
+        if origin in _PLAIN:
+            return {"type": _PLAIN[origin]}
+        if issubclass(origin, msgspec.Struct) and not origin.__struct_config__.array_like:
+            return self.reference(origin)
+        if issubclass(origin, Collection) and not issubclass(origin, str | bytes) and not hasattr(origin, "_fields"):
+            return _with({"type": "array"}, "items", self.of_type(element(kind)))
+        return {}
+
+    def of_value(self, node: ast.AST, scope: Scope, comments: dict[int, str], *, alone: bool = False) -> Schema:
+        """The schema of an expression. `alone`: it is the whole value of a key."""
+        match node:
+            case ast.Dict():
+                return self._of_dict(node, scope, comments)
+            case ast.DictComp(value=value):
+                return _with({"type": "object"}, "additionalProperties", self.of_value(value, scope, comments))
+            case ast.ListComp(elt=value):
+                return _with({"type": "array"}, "items", self.of_value(value, scope, comments))
+            case ast.Constant(value=None) if alone:
+                return {}  # it is filled in later
+            case ast.Call(func=ast.Name(id="list"), args=[ast.Call(func=ast.Name(id="map"), args=[function, _])]):
+                return _with({"type": "array"}, "items", self.of_value(ast.Call(function, [], []), scope, comments))
+            case ast.Subscript(value=ast.ListComp() as rows, slice=ast.Slice()):
+                return self.of_value(rows, scope, comments)
+            case ast.IfExp(body=one, orelse=ast.List(elts=[])):
+                return self.of_value(one, scope, comments)
+            case ast.IfExp(body=one, orelse=other):
+                return any_of(self.of_value(one, scope, comments), self.of_value(other, scope, comments))
+            case ast.Call(func=function) if _makes_document(called := scope.called(function)):
+                return any_of(self.reference(called), *[NULL] * (NoneType in members(result(called))))
+            case ast.Call(func=function) if getattr(scope.called(function), "__annotations__", {}).get("return") in {
+                "Any",
+                Any,
+            }:
+                return self.of_type(object)
+            case _:
+                return self.of_type(scope.type_of(node))
+
+    def _of_dict(self, node: ast.Dict, scope: Scope, comments: dict[int, str]) -> Schema:
+        properties, included = {}, []
         for key, value in zip(node.keys, node.values, strict=True):
-            links = [self.link(called) for each in ast.walk(value) if (called := _maker(each, module)) is not None]
-            if key is None and links:
-                yield "", f"all of {', '.join(links)}"
-            if not isinstance(key, ast.Constant):
-                continue  # the text that links here names it
-            path = f"{prefix}{key.value!s}"
-            says = comments.get(key.lineno, "")
-            yield f"`{path}`", " ".join([says, *(f"({each})" for each in links)]).strip()
-            inner = next((each for each in ast.walk(value) if isinstance(each, ast.Dict) and each.keys), None)
-            if inner is not None:
-                yield from self._rows(inner, {**comments, key.lineno: ""}, module, f"{path}.")
+            if isinstance(key, ast.Constant):
+                inner = self.of_value(value, scope, {**comments, key.lineno: ""}, alone=True)
+                properties[str(key.value)] = saying(inner, comments.get(key.lineno, ""))
+            elif key is None and "$ref" in (inner := self.of_value(value, scope, comments)):
+                included.append(inner)
+        schema = _with(_with({"type": "object"}, "allOf", included), "properties", properties)
+        return _with(schema, "required", list(properties))
 
 
-def _maker(node: ast.AST, module: dict[str, Any]) -> FunctionType | None:
-    """The function that a call calls, if it makes a document."""
-    called = _named(ast.unparse(node.func), module) if isinstance(node, ast.Call) else None
-    if isinstance(called, FunctionType) and str(called.__annotations__.get("return")).startswith("dict[str, Any]"):
-        return called
-    return None
+def any_of(*schemas: Schema) -> Schema:
+    """A schema that allows what one of these does."""
+    flat = [one for each in schemas for one in each.get("anyOf", [each])]
+    found = sorted((each for at, each in enumerate(flat) if each not in flat[:at]), key=NULL.__eq__)
+    return {} if {} in found else found[0] if len(found) == 1 else {"anyOf": found}
 
 
-def _named(path: str, module: dict[str, Any]) -> Any:  # noqa: ANN401 - a function, a class or None
+def untyped(part: object) -> Iterator[tuple[Schema, str]]:
+    """Each key in a part of a document whose type is not wholly known, with the properties that hold it."""
+    if isinstance(part, dict):
+        properties = part.get("properties", {})
+        yield from ((properties, name) for name, each in list(properties.items()) if not _is_typed(each))
+    for each in part.values() if isinstance(part, dict) else part if isinstance(part, list) else ():
+        yield from untyped(each)
+
+
+def _is_typed(schema: Schema) -> bool:
+    if "anyOf" in schema:
+        return all(map(_is_typed, schema["anyOf"]))
+    if schema.get("type") == "array":
+        return _is_typed(schema.get("items", {}))
+    if schema.get("type") == "object" and not schema.keys() & {"properties", "allOf"}:
+        return _is_typed(schema.get("additionalProperties", {}))
+    return "type" in schema or "$ref" in schema
+
+
+def saying(schema: Schema, text: str) -> Schema:
+    """A schema with its description, if there is one."""
+    return _with(schema, "description", text)
+
+
+def _with(schema: Schema, key: str, value: object) -> Schema:
+    return {**schema, key: value} if value else schema
+
+
+def _key(title: str) -> str:
+    return title.title().replace(" ", "")
+
+
+def _comments(function: FunctionType) -> dict[int, str]:
+    """By line. One that has a line for itself is of the next one."""
+    return {
+        token.start[0] + token.line.lstrip().startswith("#"): token.string.removeprefix("# ").partition("  # ")[0]
+        for token in tokenize.generate_tokens(io.StringIO(dedent(inspect.getsource(function))).readline)
+        if token.type == tokenize.COMMENT and not token.string.startswith("# noqa")
+    }
+
+
+def _makes_document(called: object) -> bool:
+    return (
+        isinstance(called, FunctionType)
+        and str(called.__annotations__.get("return")).startswith("dict[str, Any]")
+        and any(isinstance(node, ast.Dict) and node.keys for node in ast.walk(parsed(called)))
+    )
+
+
+def named(path: str, module: dict[str, Any]) -> Any:  # noqa: ANN401 - a function, a class or None
     """What a dotted path names."""
     first, *rest = path.split(".")
     found = module.get(first)

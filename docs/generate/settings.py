@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.cli.commands.serve import coordinator
 from coordinator.config import ENV_PREFIX, CoordinatorConfig, HttpTlsConfig, PeerConfig, TlsConfig
-from coordinator.policy import PolicySettings
+from coordinator.policy import FIRST_POLICY, PolicySettings
 from coordinator.retention import DEFAULT
 from docs.generate.text import MADE, described, plain, sections, table
 from participant import Participant
@@ -132,7 +132,7 @@ def _policy() -> str:
     says = described(PolicySettings)
     rows = (
         (f"`{name}`", f"`{value}`", (says.get(name) or says[f"{name.removesuffix('_ms')}_ns"]).replace("_ns`", "_ms`"))
-        for name, value in PolicySettings().document().items()
+        for name, value in FIRST_POLICY.document().items()
     )
     rules = (
         (f"`{name}`", f"`{str(value).lower()}`", "A [rule of retention](../retention.md#rules).")

@@ -7,7 +7,7 @@ from urllib.request import Request, urlopen
 
 import settings
 
-from cleancut import DidNotHappen
+from cleancut import DidNotHappen, report_usage
 
 
 def write_card(occasion: str) -> str:
@@ -19,7 +19,9 @@ def write_card(occasion: str) -> str:
     headers["User-Agent"] = "cleancut-team"  # some firewalls refuse the one of urllib
     request = Request(f"{settings.MODEL_URL.rstrip('/')}/chat/completions", json.dumps(body).encode(), headers)
     with urlopen(request, timeout=120) as answer:
-        choice = json.load(answer)["choices"][0]
+        reply = json.load(answer)
+    choice, used = reply["choices"][0], reply.get("usage") or {}
+    report_usage(input_tokens=used.get("prompt_tokens") or 0, output_tokens=used.get("completion_tokens") or 0)
     # What a step returns is recorded for good. After an error the model is asked again.
     if not choice["message"].get("content"):
         raise RuntimeError(f"the model gave no text; its finish_reason is {choice.get('finish_reason')}")

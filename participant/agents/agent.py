@@ -149,6 +149,8 @@ class Agent:
             since messages and other agents' states name them.
         serializer: ``msgpack``; ``json``, which can be read in the store; or ``cloudpickle`` for state that only Python
             can describe. That is loaded only where the participant allows it and the manifest's signature is valid.
+        history: False: its turns leave no records in the history. A function from text to text takes the secrets out
+            of each text in them.
 
     Args:
         name: Second half of the id. For an agent of a kind that the class had before: the whole id, ``kind/name``.
@@ -171,6 +173,7 @@ class Agent:
     __cleancut_handlers__: ClassVar[Mapping[type, Handler]] = {}
     __cleancut_captures__: ClassVar[bool] = False
     __cleancut_migrations__: ClassVar[Mapping[int, Callable[..., Any]]] = {}
+    __cleancut_history__: ClassVar[bool | Callable[[str], str]] = True
     __cleancut_kinds__: ClassVar[tuple[str, ...]] = ()
     """The class's own kind, and those that it had before."""
 
@@ -186,6 +189,7 @@ class Agent:
         state_version: int | None = None,
         renamed_from: Sequence[str] = (),
         serializer: Serializer | None = None,
+        history: bool | Callable[[str], str] | None = None,
         **rest: Any,  # noqa: ANN401 - for other bases' class arguments
     ) -> None:
         super().__init_subclass__(**rest)
@@ -198,6 +202,10 @@ class Agent:
             cls.serializer = serializer
         if cls.serializer not in SERIALIZERS:
             raise TypeError(f"{cls.__qualname__}: serializer {cls.serializer!r} is none of {', '.join(SERIALIZERS)}")
+        if history is not None:
+            if not (isinstance(history, bool) or callable(history)):
+                raise TypeError(f"{cls.__qualname__}: history is {history!r}; give False, or a function of a text")
+            cls.__cleancut_history__ = history
         cls.__cleancut_kinds__ = (cls.kind, *(check_name("agent kind", old) for old in renamed_from))
         cls.__cleancut_migrations__ = migrations_of(cls)
         policy: object = cls.failure

@@ -5,11 +5,12 @@ Sends, timers and outputs take effect when the turn commits, or not at all. Step
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta, tzinfo
 from functools import wraps
 from random import Random  # noqa: TID251 - seeded by the turn
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol, TypeVar, cast, overload
 from uuid import UUID  # noqa: TID251 - made of the turn
 
@@ -57,6 +58,9 @@ if TYPE_CHECKING:
     from participant.agents.steps.rules import Steps
     from participant.agents.streaming import Streamer, TurnSource
     from participant.state.in_step import HandlerAtRest
+    from protocol.epochs.journal import Position
+    from protocol.headers import Headers
+    from protocol.history.records import Step
 
 SENDS_MAX: Final = 100_000
 """Messages that one turn may send. A handler that sends in an endless loop gets an error before memory runs out."""
@@ -66,6 +70,7 @@ REASON_LENGTH_MAX: Final = 200
 OUTPUTS_MAX: Final = 100_000
 """Outputs that one turn may emit, for the same reason."""
 
+_NO_MESSAGE: Final = Envelope(b"", AgentId(""), AgentId(""), "", 0, b"")
 _1970: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 T = TypeVar("T")
@@ -82,14 +87,7 @@ def child_id(parent: bytes, agent: bytes, ordinal: int) -> MessageId:
         agent: Id of the sending agent, UTF-8.
         ordinal: From 0, counted over the sends and timers of the turn.
     """
-    return child_id_with(blake3(), parent, agent, ordinal)
-
-
-def child_id_with(hasher: blake3, parent: bytes, agent: bytes, ordinal: int) -> MessageId:
-    """`child_id` with the caller's hasher, which is reset first. To make a hasher costs twice as much as to use one."""
-    hasher.reset()
-    hasher.update(parent + agent + ordinal.to_bytes(4, "big"))
-    return hasher.digest(MESSAGE_ID_BYTES)  # type: ignore[return-value]  # `MessageId(...)` is a call, and each send comes here
+    return MessageId(blake3(parent + agent + ordinal.to_bytes(4, "big")).digest(MESSAGE_ID_BYTES))
 
 
 _PLAIN: Final = Schema(Any)
@@ -223,6 +221,10 @@ class TurnRun(Protocol):
         """Number of steps and questions whose tasks were cancelled, and have not noticed yet."""
         ...
 
+    def mishaps(self, *, over: bool) -> dict[Position, Step]:
+        """Those of its trail, with what the handler still waits for. That is cancelled if the turn is `over`, else open."""
+        ...
+
     def write(self) -> None:
         """Bring the trail in the turn's journal up to date."""
         ...
@@ -289,10 +291,12 @@ class Context:
         "_host",
         "_lane",
         "_lanes",
+        "_message",
         "_message_id",
         "_ordinal",
         "attempt",
         "calls",
+        "carried",
         "closed",
         "committed",
         "epoch_requests",
@@ -313,8 +317,17 @@ class Context:
 
     # One context is made for each message, so it must be cheap: positional arguments, and rare lists are made when
     # needed.
-    def __init__(self, host: ContextHost, message_id: bytes, source: AgentId, attempt: int, taken_in: int = 0) -> None:
+    def __init__(
+        self,
+        host: ContextHost,
+        message_id: bytes,
+        source: AgentId,
+        attempt: int,
+        taken_in: int = 0,
+        message: Envelope = _NO_MESSAGE,
+    ) -> None:
         self._host = host
+        self._message = message
         self.taken_in = taken_in
         """See `Envelope.taken_in`."""
         self._message_id = message_id
@@ -322,8 +335,10 @@ class Context:
         """See `Envelope.turn_id`."""
         self.committed = 0
         """How often `commit` has taken effect for this message, in this run of the handler and in earlier ones."""
-        self.input_token = ""
+        self.input_token = message.token
         """Token of the outside input that is handled, or that has begun this chain of calls; "": there is none."""
+        self.carried: Headers = message.headers
+        """For the participant, not for handlers: the headers of what it sends."""
         self.streamed: TurnSource | None = None
         self.source = source
         """The agent that sent it; ``outside/ingest`` for outside input."""
@@ -350,6 +365,16 @@ class Context:
     def message_id(self) -> bytes:
         """Id of the message being handled: the same whenever it is handled again. It prints as hexadecimal digits."""
         return PrintedId(self._message_id)
+
+    @property
+    def headers(self) -> Mapping[str, str]:
+        """The message's headers, by names in lower case. All that this turn sends, calls and sets as timers gets them, too."""
+        return MappingProxyType(dict(self._message.headers))
+
+    @property
+    def origin(self) -> str:
+        """The input that began it all, through any sends, calls and timers: its token, or else its id; "": there is none."""
+        return self._message.origin
 
     @property
     def host(self) -> ContextHost:
@@ -391,17 +416,17 @@ class Context:
             Unsavable: A part of the message cannot be saved.
             LimitExceeded: Too long, or too many in one turn.
         """
-        targets = self._host.targets
-        known = targets.get(target)
+        host = self._host
+        known = host.targets.get(target)
         if known is None:
             known = agent_id(target)
             self.check_open()
-            check = self._host.check_target
-            if check is None or check(self._host.id, known, message):
-                if len(targets) >= TARGETS_REMEMBERED_MAX:
-                    targets.clear()
-                targets[target] = known
-        self.sends.append(self._envelope(known, self._host.registry.encode(message, self._host.id)))
+            check = host.check_target
+            if check is None or check(host.id, known, message):
+                if len(host.targets) >= TARGETS_REMEMBERED_MAX:
+                    host.targets.clear()
+                host.targets[target] = known
+        self.sends.append(self._envelope(known, host.registry.encode(message, host.id)))
 
     @overload
     def call(
@@ -935,10 +960,27 @@ class Context:
         ordinal = self._ordinal
         if ordinal >= SENDS_MAX:
             raise LimitExceeded(f"agent {host.id}: more than {SENDS_MAX} messages in one turn")
-        identity = child_id_with(host.hasher, self.turn_id, host.id_bytes, ordinal)
-        envelope = Envelope(identity, host.id, target, name, version, body, self.taken_in)
-        if timer is not None:
-            envelope = msgspec.structs.replace(envelope, timer=timer)
+        # As `child_id`, with a hasher that is there. To make one costs twice as much as to use one.
+        hasher = host.hasher
+        hasher.reset()
+        hasher.update(self.turn_id + host.id_bytes + (ordinal.to_bytes(4, "big") if ordinal else b"\0\0\0\0"))
+        # The schedule's own turn hands no origin on: see `Envelope.origin`.
+        origin = "" if timer is not None and timer.of_tick else self._message.begun_by or self._message.origin
+        envelope = Envelope(
+            hasher.digest(MESSAGE_ID_BYTES),
+            host.id,
+            target,
+            name,
+            version,
+            body,
+            self.taken_in,
+            0,
+            0,
+            "",
+            timer,
+            origin,
+            self.carried,
+        )
         data = encode_envelope(envelope)
         if len(data) > MESSAGE_BYTES_MAX:
             raise too_long(name, len(data))

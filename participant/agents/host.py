@@ -70,6 +70,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Container, Coroutine, Iterable, Iterator, Mapping, Sequence
 
     from participant.agents.context import Caller
+    from participant.agents.history import Historian
     from participant.agents.message_types import MessageType
     from participant.agents.messages import MessageRegistry
     from participant.agents.migrations import SavedField
@@ -125,11 +126,24 @@ class TurnResult(Plain, frozen=True):
     changes: Sequence[Change] = ()
     """Changes of the agent's state; empty unless turns are logged."""
     steps: Sequence[FinishedStep] = ()
-    """Finished steps, in the order in which they ended; empty unless turns are logged."""
+    """Finished steps, in the order in which they ended; empty unless turns are logged or recorded."""
     past: int = 0
     """The agent's `AgentHost.past` after the turn; 0 unless turns are logged."""
     freed: int = 0
     """Bytes of the messages of cancelled timers that have left the mailbox."""
+    only_sends: bool = False
+    """The turn is not logged, and has at most changed state and sent messages."""
+
+
+class _OnlySends(TurnResult, frozen=True):
+    """Has other defaults, since each argument costs time."""
+
+    timer_due: int | None = None
+    epoch_requests: Sequence[str] = ()
+    only_sends: bool = True
+
+
+_ONLY_STATE: Final = _OnlySends([])
 
 
 @dataclass(slots=True)
@@ -165,6 +179,8 @@ class Turn(msgspec.Struct, eq=False):
     """Attempts that count although a commit came after them (`participant.agents.commits`)."""
     task: Any = None
     """The task in which the driver awaits the handler."""
+    began: int = 0
+    """Driver time."""
 
     @property
     def may_await(self) -> bool:
@@ -189,7 +205,8 @@ class Turn(msgspec.Struct, eq=False):
         if host.whole is not None:
             host.whole.capture_before_turn()
         handler = self._handler
-        result = handler.function(host.agent, self.context, self.message)
+        function = handler.function  # called as an attribute, it would be looked for as a method first
+        result = function(host.agent, self.context, self.message)
         if result is None:
             return None
         if handler.never_awaits:
@@ -215,13 +232,23 @@ class Turn(msgspec.Struct, eq=False):
         host = self._host
         assert host.turn is self, "a turn ends once"
         context = self.context
-        calls = context.calls
+        calls, state = context.calls, host.state
+        if calls is None and not (so_far or state.logged or host.may_step or context.committed or context.timers):
+            # What follows below, without the rare cases.
+            state.commit()
+            context.closed, host.turn = True, None
+            host.mailbox.popleft()
+            if host.undone is not None:
+                host.undone.turn_over(context.turn_id)
+            host.turns += 1
+            if context.outputs or context.epoch_requests or context.forgets:
+                return TurnResult(context.sends, None, context.epoch_requests, context.outputs)
+            return _OnlySends(context.sends) if context.sends else _ONLY_STATE
         if calls is not None:
             run = context.run
             if run is not None and run.too_early:
                 raise LocalProtocolError(f"agent {host.id}: the handler has gone on after ctx.now() had cancelled it")
             calls.check_over(host.id, run.given_up() if run is not None and calls.running else 0)
-        state = host.state
         used = (host.may_step and bool(state.touched)) or so_far or context.committed
         if so_far:
             commit_and_keep(state)
@@ -230,7 +257,7 @@ class Turn(msgspec.Struct, eq=False):
             context.closed = True
         steps: Sequence[FinishedStep] = ()
         if calls is not None:
-            if state.logged:
+            if state.logged or host.history is not None:
                 steps = self.steps_for_log()
             host.end_calls(context, done=True)
         # `on_restored` runs once more after each crash, which must not make the agent another one.
@@ -246,7 +273,7 @@ class Turn(msgspec.Struct, eq=False):
         due = host.timers[0][0] if timers and host.timers else None
         sends, requests, outputs = context.sends, context.epoch_requests, context.outputs
         if not state.logged:
-            return TurnResult(sends, due, requests, outputs, (), (), (), 0, freed)
+            return TurnResult(sends, due, requests, outputs, timers, (), steps, 0, freed)
         return TurnResult(sends, due, requests, outputs, timers, state.changes, steps, host.past, freed)
 
     def steps_for_log(self) -> tuple[FinishedStep, ...]:
@@ -384,6 +411,7 @@ class AgentHost:
         "failure",
         "forgotten",
         "hasher",
+        "history",
         "id",
         "id_bytes",
         "in_thread",
@@ -473,6 +501,8 @@ class AgentHost:
         """Makes the steps of turns; the participant sets it."""
         self.caller: Caller | None = None
         """Makes the calls of turns; the participant sets it."""
+        self.history: Historian | None = None
+        """Keeps a record of each turn; the participant sets it. None: there is no history."""
         self.replies: KeptReplies | None = None
         """Its answers to calls from outside; None: it has had none."""
         self.parked: Parked | None = None
@@ -699,11 +729,10 @@ class AgentHost:
             return self._unhandled(reason, envelope, data, now)
         self.wait_until = 0
         self.state.begin()
-        context = Context(self, envelope.id, envelope.source, envelope.attempts + 1, envelope.taken_in)
-        context.input_token = envelope.token
+        context = Context(self, envelope.id, envelope.source, envelope.attempts + 1, envelope.taken_in, envelope)
         if envelope.commits:
             context.turn_id, context.committed = envelope.turn_id, envelope.commits
-        self.turn = turn = Turn(self, handler, message, envelope, data, context)
+        self.turn = turn = Turn(self, handler, message, envelope, data, context, 0, None, now)
         return turn
 
     def load(
@@ -825,6 +854,8 @@ class AgentHost:
         """End the steps and questions of a turn that is over. `done`: its message will never be handled again."""
         calls = context.calls
         if context.run is not None:
+            if done and self.history is not None:
+                self.history.closing(self, context.run)
             context.run.close()
             if not done:
                 context.run.undone = True

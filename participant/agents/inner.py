@@ -42,8 +42,9 @@ class InnerContext(Context):
     __slots__ = ("_begins", "held", "outer", "step_name", "top", "within")
 
     def __init__(self, outer: Context, step: str, within: str, begins: Callable[[], None]) -> None:
-        super().__init__(outer.host, bytes(outer.message_id), outer.source, outer.attempt, outer.taken_in)
-        self.turn_id, self.committed, self.input_token = outer.turn_id, outer.committed, outer.input_token
+        host, message_id, message = outer._host, outer._message_id, outer._message  # noqa: SLF001 - of this class
+        super().__init__(host, bytes(message_id), outer.source, outer.attempt, outer.taken_in, message)
+        self.turn_id, self.committed, self.carried = outer.turn_id, outer.committed, outer.carried
         self.outer, self.step_name, self.within = outer, step, within
         self.top: Context = top_of(outer)
         self._begins: Callable[[], None] | None = begins

@@ -41,7 +41,7 @@ from protocol.errors import ConfigError, LimitExceeded, UndecodableMessage, Unsa
 from protocol.limits import MESSAGE_BYTES_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from participant.agents.agent import Agent
 
@@ -66,6 +66,10 @@ class MessageRegistry:
     def __init__(self, types: Iterable[type] = ()) -> None:
         self._by_type: dict[Any, MessageType] = {}
         self._by_name: dict[tuple[str, int], MessageType] = {}
+        self._newest: dict[str, int] = {}
+        """The highest version under each name."""
+        self._shortcuts: dict[type, tuple[str, int, Callable[[Any], bool], Callable[[Any], bytes]]] = {}
+        """Name, version and `Schema.shortcut` of those `_encoders` that have one."""
         self._encoders: dict[type, MessageType] = {}
         """Classes that were sent and are not generic. An instance of a generic one does not always tell its arguments."""
         self.sent: dict[tuple[str, int], MessageType] = {}
@@ -99,6 +103,7 @@ class MessageRegistry:
             _warn_of_old_definition(cls)
         self._by_type[cls] = entry
         self._by_name.update(dict.fromkeys(((name, entry.version) for name in names), entry))
+        self._newest.update({name: max(entry.version, self._newest.get(name, 0)) for name in names})
 
     def _demand_free(self, name: str, entry: MessageType) -> None:
         other = self._by_name.get((name, entry.version))
@@ -127,6 +132,13 @@ class MessageRegistry:
             LimitExceeded: Longer than `MESSAGE_BYTES_MAX`.
         """
         cls = type(value)
+        if (known := self._shortcuts.get(cls)) is not None:
+            name, version, sure, encode = known
+            try:
+                if sure(value) and len(body := encode(value)) <= MESSAGE_BYTES_MAX:
+                    return name, version, body
+            except Exception:  # noqa: BLE001, S110 - a value's own code may raise anything; the long way explains
+                pass
         entry = self._encoders.get(cls)
         if entry is None:
             if cls is str:
@@ -136,7 +148,10 @@ class MessageRegistry:
                 if not getattr(cls, "__parameters__", ()):
                     if len(self._encoders) >= _ENCODERS_MAX:
                         self._encoders.clear()
+                        self._shortcuts.clear()
                     self._encoders[cls] = entry
+                    if (shortcut := entry.schema.shortcut()) is not None:
+                        self._shortcuts[cls] = entry.name, entry.version, *shortcut
         body = entry.schema.encode(value, agent, entry.shown)
         return entry.name, entry.version, body if len(body) <= MESSAGE_BYTES_MAX else _too_long(entry, body)
 
@@ -202,7 +217,7 @@ class MessageRegistry:
             UndecodableMessage: Unknown name or version, or JSON that does not fit the registered type.
             LimitExceeded: Longer than `MESSAGE_BYTES_MAX`.
         """
-        known = version or max((number for other, number in self._by_name if other == name), default=1)
+        known = version or self._newest.get(name, 1)
         entry = self.find(name, known)
         if entry is None:
             raise UndecodableMessage(self.why_not(name, version, ""))
@@ -250,18 +265,19 @@ class MessageRegistry:
         self.add(next(iter(found.values())))
         return self._by_name[name, version]
 
-    def spellings(self, name: str, version: int, body: bytes) -> tuple[bytes, ...]:
-        """All encodings under which the same message may have been remembered. New entries use the first.
+    def spellings(self, name: str, version: int, body: bytes, *, old: bool = False) -> tuple[bytes, ...]:
+        """Encodings under which the same message may have been remembered. New entries use the first.
 
-        The first does not depend on how the message was written (`participant.state.encoding.canonical`). Data of older versions
-        has the others: the encoding in which the message was sent.
+        The first does not depend on how the message was written (`participant.state.encoding.canonical`). With `old`, those of
+        older versions follow: the encoding in which the message was sent.
         """
         entry = self._by_name.get((name, version)) or self.sent.get((name, version)) or self.find(name, version)
         try:
             value = None if entry is None else entry.schema.decode(body)
             if value is None:
                 return (body,)
-            return encode(canonical(value)), body, released_encoding(value)
+            first = encode(canonical(value))
+            return (first, body, released_encoding(value)) if old else (first,)
         except Exception:  # noqa: BLE001 - a message class's own code may raise anything; the message is a dead letter then
             return (body,)
 

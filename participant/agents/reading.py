@@ -21,7 +21,7 @@ from participant.state.history import MISSING
 from protocol.errors import LocalProtocolError, Unsavable
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Mapping
 
     from participant.state.cells import WholeCell
 
@@ -30,6 +30,12 @@ class Asked(Protocol):
     """What a read is told of its message. A `Context` has that, too."""
 
     source: Any
+    origin: str
+
+    @property
+    def headers(self) -> Mapping[str, str]:
+        """See `Context.headers`."""
+        ...
 
     @property
     def message_id(self) -> bytes:
@@ -51,6 +57,7 @@ class ReadContext:
         self._reader = reader
         self.self_id, self.source, self.now = agent, asked.source, asked.now
         self.message_id = PrintedId(asked.message_id)
+        self.origin, self.headers = asked.origin, asked.headers
 
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("_") or not hasattr(Context, name):

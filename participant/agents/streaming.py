@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from contextvars import ContextVar
-from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -76,11 +75,13 @@ class Event(NamedTuple):
 class StepSource:
     """One call of a step's function. It is the value of `STEP_SOURCE` in the ``with`` block, and in what that starts."""
 
-    __slots__ = ("_before", "number", "outer", "over")
+    __slots__ = ("_before", "number", "outer", "over", "usage")
 
-    def __init__(self) -> None:
+    def __init__(self, usage: dict[str, Any] | None = None) -> None:
         self.number = 0
         """It gets one with its first item."""
+        self.usage = {} if usage is None else usage
+        """What it has reported (`participant.agents.usage`), with the attempts before."""
         self.over = False
         self.outer = STEP_SOURCE.get()
 
@@ -96,8 +97,7 @@ class StepSource:
 STEP_SOURCE: Final[ContextVar[StepSource | None]] = ContextVar("cleancut streaming step", default=None)
 
 
-@dataclass(slots=True)
-class TurnSource:
+class TurnSource(msgspec.Struct):
     """One attempt of a turn that has streamed."""
 
     turn: bytes
@@ -156,13 +156,12 @@ def encode_item(item: object, agent: str) -> tuple[str, bytes]:
     return name, value if len(value) <= STREAM_ITEM_BYTES_MAX else b""
 
 
-@dataclass(slots=True)
-class _Heard:
+class _Heard(msgspec.Struct):
     """What has come from one turn."""
 
     run: str
     number: int = 0
-    former: list[str] = field(default_factory=list)
+    former: list[str] = msgspec.field(default_factory=list)
 
 
 class Buffer:

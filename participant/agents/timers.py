@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias, cast
 from participant.agents.failures.retries import Fired
 from participant.agents.schedules import next_time, this_time
 from protocol.envelope import Envelope, Timer
+from protocol.headers import without_trace
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable
@@ -145,6 +146,7 @@ def tick(_agent: object, context: Context, _message: None) -> None:
     at = this_time(timer.schedule, timer.at, now)
     following = next_time(timer.schedule, at, now)
     content = due.type, due.version, due.body
+    context.carried = without_trace(due.headers)  # see `Envelope.origin`
     context.set_timer(0, content, Timer(timer.key, at, of_tick=True))
     context.set_timer(0, content, Timer(timer.key, following, timer.schedule, of_tick=True))
 

@@ -10,6 +10,8 @@ Rules:
     * The effect ledger gets a page before anything more happens outside, but only if the turn has seen something that
       could have come otherwise. So a handler that goes straight writes none.
     * A run that cannot come to a sight passes over it. The trail then is what this run saw.
+    * For the history, it also has the *mishaps*: steps, questions and calls that have raised, or whose wait was
+      cancelled. The journal has no end of these. No run goes by them.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from zlib import crc32
 import msgspec
 
 from protocol.epochs.journal import TRAIL, FinishedStep, Position
+from protocol.history.records import Step, followed
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -31,6 +34,8 @@ PAUSE: Final = "pause"
 """The kind of a handler's ``asyncio.sleep``."""
 LIMIT: Final = "limit"
 """The kind of a handler's time limit: ``asyncio.timeout``, ``wait_for``, ``wait`` or ``as_completed``."""
+_ATTEMPTS_WRITTEN_MAX: Final = 20
+"""A step that is tried for hours must not fill the effect ledger with pages."""
 
 
 def past_after(past: int, message: Envelope) -> int:
@@ -98,16 +103,19 @@ class Page(msgspec.Struct, array_like=True, frozen=True):
     calls: list[Made]
     times: list[tuple[Position, int]]
     reads: list[tuple[bytes, bytes]] = []
+    mishaps: list[tuple[Position, Step]] = []
 
 
 class _Written:
     """How much of a trail one place has."""
 
-    __slots__ = ("calls", "reads", "sights", "stale", "times")
+    __slots__ = ("calls", "mishaps", "reads", "sights", "stale", "times")
 
     def __init__(self) -> None:
         self.sights = self.calls = self.times = self.reads = 0
         self.stale = False
+        self.mishaps: dict[Position, Step] = {}
+        """Those that it lacks."""
 
 
 encode: Final = msgspec.msgpack.Encoder().encode
@@ -151,6 +159,7 @@ class Trail:
         self._timed: list[tuple[Position, int]] = []
         self.reads: dict[bytes, bytes] = {}
         """Encoded answers, by the id and the content of their requests."""
+        self.mishaps: dict[Position, Step] = {}
         self._journal, self._ledger = _Written(), _Written()
         self._journal_pages = 0
         self._whole: list[Sight] | None = None
@@ -167,9 +176,11 @@ class Trail:
             calls.update((made.position, made) for made in page.calls)
             self._times.update(page.times)
             self.reads.update(page.reads)
+            self.mishaps.update(page.mishaps)
             self.failures = max(self.failures, page.failures)
         self.pages = in_ledger[-1].number + 1 if newer else known
         self.calls, self._timed = list(calls.values()), list(self._times.items())
+        self._journal.mishaps, self._ledger.mishaps = {**self.mishaps}, {**self.mishaps}
         self.ahead = dict(Counter(sight.of for sight in self.sights))
         self.errors = {sight.of: sight.error for sight in self.sights if sight.error}
         # The journal may know more than the ledger, or the agent may have come to another ledger.
@@ -222,6 +233,13 @@ class Trail:
         if request not in self.reads:
             self.reads[request] = answer
             self.due = True
+
+    def mishap(self, of: Position, step: Step) -> None:
+        """Note what has become of a step, question or call."""
+        step = followed(self.mishaps.get(of), step)
+        self.mishaps[of] = self._journal.mishaps[of] = self._ledger.mishaps[of] = step
+        self._journal.stale = True
+        self.due = self.due or step.attempt <= _ATTEMPTS_WRITTEN_MAX
 
     def has_slept(self) -> bool:
         """Whether a run has begun a ``ctx.sleep``."""
@@ -280,6 +298,7 @@ class Trail:
     def lost(self) -> None:
         """The effect ledger may not have got the last page."""
         self._ledger, self.due = _Written(), True
+        self._ledger.mishaps = {**self.mishaps}
 
     def _lengths(self) -> tuple[int, int, int, int]:
         return len(self.sights), len(self.calls), len(self._timed), len(self.reads)
@@ -289,8 +308,17 @@ class Trail:
         new = self.sights[first:], self.calls[written.calls :], self._timed[written.times :]
         reads = list(self.reads.items())[written.reads :]
         written.sights, written.calls, written.times, written.reads = self._lengths()
-        written.stale = False
-        return encode(Page(self.pages, self.failures, self._past, first, *new, reads))
+        mishaps, written.mishaps, written.stale = list(written.mishaps.items()), {}, False
+        return encode(Page(self.pages, self.failures, self._past, first, *new, reads, mishaps))
+
+
+def mishaps_in(journal: Iterable[FinishedStep]) -> dict[Position, Step]:
+    """Of the trail in a turn's journal."""
+    pages = (each.result for each in journal if each.kind == TRAIL and each.result)
+    try:
+        return {of: step for page in pages for of, step in decode_page(page).mishaps}
+    except msgspec.DecodeError:
+        return {}  # the run that reads this trail has warned
 
 
 def _without(sights: list[Sight], gone: Callable[[Sight], bool]) -> list[Sight]:

@@ -18,10 +18,11 @@ Rules:
       every kept epoch is newer than n. A rollback to epoch b makes entries with n >= b open again.
 """
 
-from __future__ import annotations
+# No postponed annotations here: msgspec would compile each of them at every start.
 
+from collections.abc import Iterable, Iterator
 from enum import IntEnum
-from typing import TYPE_CHECKING, TypeAlias, assert_never
+from typing import TypeAlias, assert_never
 
 import msgspec
 
@@ -29,9 +30,6 @@ from participant.effects.entries import Entry, Kind, Place, State
 from protocol.errors import LimitExceeded, Refused
 from protocol.limits import EFFECTS_MAX
 from protocol.outputs.output import FenceState, FencingToken
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
 
 _WHERE = "the effect ledger"
 

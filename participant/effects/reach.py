@@ -11,6 +11,7 @@ has all that follows from it, however late: when the last of it is over, nobody 
 Names:
     * ``<participant>/<hex>``: a log in a participant's folder; begun anew with each folder.
     * ``shared``: one that all participants have, and that goes on for ever.
+    * ``postgresql:<hex>``: the one of all participants whose logs are in a database; begun anew with each database.
     * ``none``: there was none, so no step was made.
     * ``<participant>@<session>``: no local snapshot says which it was: an older build wrote it, or none was written (session 0). Without a
       participant: another one.
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 SHARED: Final = "shared"
+IN_DATABASE: Final = "postgresql:"
 NONE: Final = "none"
 MANY: Final = "many/others"
 """In place of more than are carried."""
@@ -39,6 +41,11 @@ def unnamed(participant: str, session: int) -> str:
 def is_unnamed(name: str) -> bool:
     """Nobody has written down which it was."""
     return "@" in name
+
+
+def is_shared(name: str) -> bool:
+    """Whether all participants can ask this one."""
+    return name == SHARED or name.startswith(IN_DATABASE)
 
 
 def covered_by_shared(name: str) -> bool:

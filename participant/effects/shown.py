@@ -47,13 +47,14 @@ def standing(entry: Entry, participant: str, running: Container[str], parked: Ma
     return IN_DOUBT if entry.participant == participant else CLAIMED
 
 
-def shown_effect(entry: Entry, stands: str, turn: Parked | None = None) -> dict[str, Any]:
+def shown_effect(entry: Entry, stands: str, turn: Parked | None = None, schema: object = None) -> dict[str, Any]:
     """One step, or a question as an effect.
 
     Args:
         entry: Of the ledger.
         stands: What `standing` said.
         turn: The turn that waits for a decision about it.
+        schema: Of the result that this turn wants.
     """
     found: dict[str, Any] = {
         "cursor": str(cursor(entry)),  # its place in the list
@@ -74,13 +75,17 @@ def shown_effect(entry: Entry, stands: str, turn: Parked | None = None) -> dict[
         "settled": entry.settled,  # whether an operator said so
         "waits": turn is not None,  # whether a turn waits for a decision
         "why": entry.reason if turn is None else turn.reason,  # reason of the doubt, or of the failure
+        # JSON Schema of the result that a waiting turn wants; null if that is not known
+        "result_schema": schema,
     }
     if entry.state is State.DONE:
         found["result"] = _shown(result_for_people(entry.result))
     return found
 
 
-def shown_question(entry: Entry, *, waits: bool, expires_in: float | None, input_token: str = "") -> dict[str, Any]:
+def shown_question(
+    entry: Entry, *, waits: bool, expires_in: float | None, input_token: str = "", schema: object = None
+) -> dict[str, Any]:
     """One question.
 
     Args:
@@ -88,6 +93,7 @@ def shown_question(entry: Entry, *, waits: bool, expires_in: float | None, input
         waits: A turn here waits for its answer now.
         expires_in: Seconds; None: it does not, or that is not known here.
         input_token: Of the turn that waits.
+        schema: Of the answer that this turn wants.
     """
     found: dict[str, Any] = {
         "cursor": str(cursor(entry)),  # its place in the list
@@ -95,6 +101,7 @@ def shown_question(entry: Entry, *, waits: bool, expires_in: float | None, input
         "agent": entry.agent,  # that asks
         "input_token": input_token or None,  # of the input that it belongs to, while a turn waits
         "question": _shown(entry.payload),  # what it asks
+        "answer_schema": schema,  # JSON Schema of an answer; null if that is not known
         "state": entry.state.value,  # claimed, done or expired
         "standing": OPEN if entry.state is State.CLAIMED else "",  # open, or ""
         "claimed_by": entry.participant,  # participant

@@ -41,6 +41,6 @@ def decode_summary(data: bytes | None, log: Extent) -> Summary | None:
         return None
     try:
         found = msgspec.msgpack.decode(data[32:], type=Summary)
-    except msgspec.ValidationError:
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         return None  # another version wrote it
     return found if log.first <= found.through + 1 <= log.next else None

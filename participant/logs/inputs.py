@@ -22,10 +22,10 @@ from __future__ import annotations
 
 import hmac
 from bisect import bisect_left
-from functools import lru_cache
-from itertools import islice, zip_longest
+from functools import lru_cache, partial
+from itertools import chain, count, islice, zip_longest
 from struct import unpack
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
 
 import msgspec
 from blake3 import blake3
@@ -35,7 +35,7 @@ from protocol.errors import LimitExceeded, ObjectCorrupt, RecoveryError, Refused
 from protocol.ids import MESSAGE_ID_BYTES, MessageId
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
     from participant.agents.messages import MessageRegistry
     from protocol.envelope import Envelope
@@ -63,6 +63,7 @@ CAME_OTHERWISE: Final = "this token came before with another target or message; 
 _IDS_AT_ONCE: Final = 64
 _TOKEN_BIT: Final = 0x80
 """This bit in the first byte of an outside message's id says that it came with a token."""
+_WITHOUT_TOKEN_BIT: Final = bytes(byte & ~_TOKEN_BIT for byte in range(256))
 
 TokenPair: TypeAlias = tuple[bytes, bytes]
 """Id of an input's message (in data of older versions: hash of its token), and digest of its target and payload."""
@@ -180,13 +181,14 @@ def input_digest(target: str, type_name: str, version: int, body: bytes) -> byte
 class InputDigests(Protocol):
     """Computes the digests by which a repeated input is recognised. New records use the first."""
 
-    def __call__(self, target: str, type_name: str, version: int, body: bytes) -> tuple[bytes, ...]:
-        """Return at least one digest."""
+    def __call__(self, target: str, type_name: str, version: int, body: bytes, *, old: bool) -> tuple[bytes, ...]:
+        """Return one digest. With `old`, those that earlier versions may have stored follow."""
         ...
 
 
-def digests_as_sent(target: str, type_name: str, version: int, body: bytes) -> tuple[bytes, ...]:
+def digests_as_sent(target: str, type_name: str, version: int, body: bytes, *, old: bool) -> tuple[bytes, ...]:
     """`InputDigests` for places that do not know the message types: an input is the same if its bytes are."""
+    del old
     return (input_digest(target, type_name, version, body),)
 
 
@@ -194,10 +196,10 @@ def digests_with(registry: MessageRegistry) -> InputDigests:
     """`InputDigests` for known message types. The order of fields and sets does not count, nor do written-out defaults."""
 
     @lru_cache(1)  # the input log asks, and right after it the machine
-    def digests(target: str, type_name: str, version: int, body: bytes) -> tuple[bytes, ...]:
+    def digests(target: str, type_name: str, version: int, body: bytes, *, old: bool) -> tuple[bytes, ...]:
         version = abs(version)  # it is the same input, whether it comes as a call or not
-        spellings = registry.spellings(type_name, version, body)
-        return tuple(input_digest(target, type_name, version, spelling) for spelling in spellings)
+        spellings = registry.spellings(type_name, version, body, old=old)
+        return tuple([input_digest(target, type_name, version, spelling) for spelling in spellings])
 
     return digests
 
@@ -211,26 +213,24 @@ def token_message_id(hashed: bytes) -> MessageId:
     return MessageId(bytes((hashed[0] | _TOKEN_BIT,)) + hashed[1:MESSAGE_ID_BYTES])
 
 
-def process_message_id(boot_id: str, number: int) -> MessageId:
-    """Id of the message of an input without a token.
+def process_message_ids(boot_id: str) -> Iterator[MessageId]:
+    """Ids for the messages of inputs without a token, without end.
 
     The position in the log cannot be the id. After a log was lost, or replaced by an older copy, other inputs get the
     same positions. The log saves the id with the input.
 
     Args:
-        boot_id: Boot id of the process that takes the input.
-        number: Number of the input among those that this process has taken.
+        boot_id: Boot id of the process that takes the inputs.
     """
-    return _process_message_ids(boot_id, number // _IDS_AT_ONCE)[number % _IDS_AT_ONCE]
+    return islice(chain.from_iterable(map(partial(_block_of_ids, boot_id), count())), 1, None)
 
 
-@lru_cache(64)
-def _process_message_ids(boot_id: str, block: int) -> list[MessageId]:
+def _block_of_ids(boot_id: str, block: int) -> tuple[MessageId, ...]:
     """One long digest costs much less than many short ones."""
     hasher = blake3(f"cleancut inputs without a token\0{boot_id}\0{block}".encode())
     ids = bytearray(hasher.digest(length=_IDS_AT_ONCE * MESSAGE_ID_BYTES))
-    ids[::MESSAGE_ID_BYTES] = [first & ~_TOKEN_BIT for first in ids[::MESSAGE_ID_BYTES]]
-    return list(unpack(f"{MESSAGE_ID_BYTES}s" * _IDS_AT_ONCE, ids))
+    ids[::MESSAGE_ID_BYTES] = ids[::MESSAGE_ID_BYTES].translate(_WITHOUT_TOKEN_BIT)
+    return unpack(f"{MESSAGE_ID_BYTES}s" * _IDS_AT_ONCE, ids)
 
 
 def came_with_token(source: str, message: bytes) -> bool:
@@ -245,7 +245,7 @@ def came_with_token(source: str, message: bytes) -> bool:
 
 def message_digest(message: Envelope, digests: InputDigests = digests_as_sent) -> bytes:
     """The digest that is remembered for an input's message."""
-    return digests(message.target, message.type, message.version, message.body)[0]
+    return digests(message.target, message.type, message.version, message.body, old=False)[0]
 
 
 def check_same(known: bytes, *digests: bytes) -> None:
@@ -258,8 +258,8 @@ def check_same(known: bytes, *digests: bytes) -> None:
         raise Refused("token-conflict", CAME_OTHERWISE)
 
 
-class Known(NamedTuple):
-    """What is known of a token."""
+class Known(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """What is known of a token. There are many, so the garbage collector does not look at them."""
 
     digest: bytes
     position: int
@@ -493,7 +493,8 @@ class InputIndex:
         These are only the newest ones. Older ones are forgotten.
         """
         self.forget_old_tokens(before)
-        return TokensRecord(tuple((token, *known) for token, known in self._tokens.items() if known.position < before))
+        old = ((token, known.digest, known.position) for token, known in self._tokens.items())
+        return TokensRecord(tuple(each for each in old if each[2] < before))
 
     def forget_old_tokens(self, before: int) -> None:
         """Of the tokens of records below `before`, keep only the newest."""
@@ -571,7 +572,8 @@ class HadInputs:
     def is_same(self, message: Envelope) -> bool:
         """Whether the known input with this message's id asked for the same. True if its digest is not known."""
         known = self._digests.get(message.id)
-        return known in (NO_DIGEST, *self._digests_of(message.target, message.type, message.version, message.body))
+        digests = self._digests_of(message.target, message.type, message.version, message.body, old=True)
+        return known in (NO_DIGEST, *digests)
 
     def add(self, message: Envelope) -> bool:
         """Note that an agent here receives an input.

@@ -7,7 +7,7 @@ share the order: if a record outlives a crash, so do all that were written befor
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol, runtime_checkable
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -55,6 +55,15 @@ class Extent(NamedTuple):
     """Their bytes."""
     damaged: bool = False
     """Some of the newest cannot be read, so `next` is not known for sure."""
+
+
+@runtime_checkable
+class WritesAtOnce(Protocol):
+    """A `LogHome` for which a short write without a sync costs less than the way to a thread and back."""
+
+    def write_at_once(self, runs: Mapping[PartName, Run]) -> bool:
+        """As `LogHome.write` without `sync`, on the event loop. False: that would wait or has failed, so `write` is to follow."""
+        ...
 
 
 class LogHome(Protocol):

@@ -32,7 +32,7 @@ _HEAD_BYTES: Final = LOG_HEADER_BYTES_MAX + 64
 _JOINED_BYTES: Final = 256 * 1024
 """Short runs are joined up to this size when they are read."""
 _NUMBERS: Final = struct.Struct(">QQ")
-_NIL: Final = msgspec.msgpack.encode(None)
+_NO_RUNS: Final = (msgspec.msgpack.encode(None),) * len(PartName)
 
 _Item = tuple[int, int, int, bytes] | None
 """Number of the first record, how many there are, the checksum, and the records."""
@@ -68,7 +68,7 @@ class Contents(NamedTuple):
 
 def encode_runs(runs: Mapping[PartName, Run]) -> list[bytes]:
     """The items of a batch."""
-    items = [_NIL] * len(PartName)
+    items = [*_NO_RUNS]
     for part, (first, count, data, _) in runs.items():
         items[part] = _encode((first, count, _checksum(first, count, data), data))
     return items

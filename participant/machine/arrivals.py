@@ -49,6 +49,10 @@ class Arrivals:
             answer = ResumeReady(session=order.session, ticket=order.ticket, failure=event.failure[:4096])
             out.append(SendControl(message=answer))
 
+    def loaded_before(self, order: Resume, event: SuspendedLoaded) -> None:
+        """An earlier process has answered this order, and this one has loaded its agents again."""
+        self.order, self._loaded = order, event
+
     def enter(self, ticket: str, out: list[Effect]) -> None:
         """Let the loaded agents arrive if a topology has their ticket. Call this before messages are routed by it."""
         order, loaded = self.order, self._loaded

@@ -6,9 +6,10 @@ coordinators. So a firewall that drops packets costs no request a timeout, and a
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from math import inf
 from typing import TYPE_CHECKING, Final
+
+import msgspec
 
 from protocol.control.hosts import is_plain_loopback
 
@@ -22,8 +23,7 @@ AGAIN_SECONDS: Final = 0.25
 PROBE_PAUSE_SECONDS_MAX: Final = 30.0
 
 
-@dataclass(slots=True)
-class _Contact:
+class _Contact(msgspec.Struct):
     reached: bool = False
     was_reached: bool = False
     failures: int = 0

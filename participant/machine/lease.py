@@ -90,6 +90,10 @@ class EffectLease:
         if incarnation > 1:
             self._others_until = now + EFFECT_LEASE_NS + EFFECT_LEASE_MARGIN_NS
 
+    def came(self, now: int) -> None:
+        """Agents have come by a shared log, without a rollback. The lease of that log's former writer is renewed no more."""
+        self._others_until = now + EFFECT_LEASE_NS + EFFECT_LEASE_MARGIN_NS
+
     def others_left_ns(self, now: int, *, moved: bool) -> int:
         """Time until no process of an earlier incarnation can begin a step.
 

@@ -31,6 +31,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, assert_never
 
+from msgspec.structs import replace
+
 from participant.logs.inputs import came_with_token, digests_as_sent
 from participant.machine.arrivals import Arrivals
 from participant.machine.cuts import Cuts
@@ -253,6 +255,11 @@ class ParticipantMachine:
         return self._gate.order is not None and self.topology is None
 
     @property
+    def joining(self) -> bool:
+        """Whether a topology waits until its incarnation is on the disk."""
+        return self._joining is not None
+
+    @property
     def returning(self) -> bool:
         """Whether the agents may repeat work of an earlier process of this participant."""
         order = self._gate.order
@@ -346,6 +353,12 @@ class ParticipantMachine:
         self._streams.resumed = streams
         self.router.wait_first(unrouted)
         self.router.inputs = self.router.inputs.anew(inputs)
+
+    def resume_arrival(self, order: Resume, event: SuspendedLoaded) -> None:
+        """After `resume`: these agents are loaded, too. They arrive if the first topology has their ticket."""
+        assert self._resumption is not None, "it goes on from a log"
+        self._resumption = replace(self._resumption, loaded=order.ticket)
+        self._arrivals.loaded_before(order, event)
 
     def mark_ahead(self, deliveries: Iterable[Delivery]) -> list[LogSent]:
         """Put the markers that must precede these messages. Call this before `route`, and log the markers first."""
@@ -551,9 +564,10 @@ class ParticipantMachine:
                 and self._resumes_in == message.ancestry.identity
             )
             unrouted, inputs, shards = list(self.router.unrouted), self.router.inputs, self.router.shards
-            self.ancestry = message.ancestry
+            self.ancestry, arrivals = message.ancestry, self._arrivals
             self._enter(Incarnation(message.incarnation), message.newest_epoch, out)
             if resumed:
+                self._arrivals = arrivals
                 self.router.wait_first(unrouted)
                 self.router.inputs, self.router.shards = inputs, shards
             elif self._resumption is not None:

@@ -9,6 +9,9 @@ Theory of operation:
     * A local snapshot holds the outputs that were not acknowledged at its cut. After a restore all of them are released
       at once, since their epoch is committed. So an output may be delivered twice. Its sink recognises the second one
       by its token.
+    * While a rule holds outputs back, a commit releases nothing before the `Clearance` has reached its epoch. Restored
+      outputs then wait like new ones, for a cut of this incarnation. So no verdict on an epoch that a rollback has
+      given up can release anything.
     * Acknowledged outputs are forgotten here. No epoch needs them. An epoch that was cut before holds them itself. An
       epoch that is cut afterwards comes after the turn that emitted them, so a restore from it does not emit them
       again.
@@ -38,6 +41,7 @@ from protocol.plain import Plain
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
+    from protocol.control.rules import Clearance
     from protocol.ids import AgentId, Epoch, Instant
 
 Durability = Literal["epoch", "turn"]
@@ -123,6 +127,13 @@ class EpochDropped(Plain, frozen=True, kw_only=True):
     epoch: Epoch
 
 
+class ClearanceChanged(Plain, frozen=True, kw_only=True):
+    """The leader has said how far outputs may leave."""
+
+    clearance: Clearance | None
+    """None: no rule holds them back."""
+
+
 class TurnsLogged(Plain, frozen=True, kw_only=True):
     """The write-ahead log durably holds the turns that emitted the outputs up to this number."""
 
@@ -167,6 +178,7 @@ OutboxEvent: TypeAlias = (
     | CutTaken
     | EpochCommitted
     | EpochDropped
+    | ClearanceChanged
     | TurnsLogged
     | BatchDelivered
     | BatchFailed
@@ -319,6 +331,9 @@ class Outbox:
         """Why nothing leaves until the next restore; "": outputs leave."""
         self._refused_until = 0
         self._cuts: dict[Epoch, int] = {}
+        self._clearance: Clearance | None = None
+        self._uncleared: deque[tuple[Epoch, int]] = deque()
+        """Committed epochs that wait for their clearance, each with the newest number before its cut."""
         self._newest_cut = 0
         self._batches = 0
         self._timer_at = 0
@@ -335,6 +350,27 @@ class Outbox:
     def on_the_way(self) -> int:
         """Number of outputs that were given to a sink and have no answer yet."""
         return sum(queue.on_the_way for queue in self._queues.values())
+
+    @property
+    def holds(self) -> bool:
+        """Whether outputs wait for a rule's verdicts."""
+        return self._clearance is not None
+
+    @property
+    def lacks_epoch(self) -> bool:
+        """Whether outputs wait for a rule, and no committed epoch has all of them."""
+        return self.holds and self._committed < self.newest
+
+    @property
+    def withheld(self) -> bool:
+        """Whether all outputs that are left have their verdicts, and may not leave."""
+        if self._clearance is None or not self._uncleared or self.lacks_epoch:
+            return False
+        return self._uncleared[-1][0] <= self._clearance.judged and self.waiting == self.newest - self.released
+
+    @property
+    def _committed(self) -> int:
+        return self._uncleared[-1][1] if self._uncleared else self.released
 
     def statistics(self) -> dict[str, int]:
         """Counters since the start, and what is held now."""
@@ -360,7 +396,7 @@ class Outbox:
                 self._newest_cut = max(self._newest_cut, event.through)
                 none_held = self.released == self.newest
                 self._take(event.agent, event.outputs, out)
-                if none_held:
+                if none_held and self._clearance is None:
                     self.released = self.newest
                 self._deliver(now, out)
             case OutboxReset():
@@ -370,8 +406,13 @@ class Outbox:
                 self._newest_cut = max(self._newest_cut, event.epoch)
             case EpochCommitted():
                 # An epoch releases nothing if this participant was no member of it, or if a rollback has undone its cut.
-                self._release(self._cuts.pop(event.epoch, 0), now, out)
+                if (through := self._cuts.pop(event.epoch, 0)) > self._committed:
+                    self._uncleared.append((event.epoch, through))
+                self._release_cleared(now, out)
                 self._epoch_wanted = False
+            case ClearanceChanged():
+                self._clearance = event.clearance
+                self._release_cleared(now, out)
             case EpochDropped():
                 self._cuts.pop(event.epoch, None)
                 self._epoch_wanted = False
@@ -444,11 +485,18 @@ class Outbox:
             queue.batch = 0
             queue.retry_at = 0
         self._cuts.clear()
+        self._uncleared.clear()
         self._refused = ""
         self.released = self.newest
         self.waiting_bytes = 0
         self._epoch_wanted = False
         self._let_emit(out)
+
+    def _release_cleared(self, now: Instant, out: list[OutboxEffect]) -> None:
+        through, clearance = 0, self._clearance
+        while self._uncleared and (clearance is None or self._uncleared[0][0] <= clearance.through):
+            _, through = self._uncleared.popleft()
+        self._release(through, now, out)
 
     def _release(self, through: int, now: Instant, out: list[OutboxEffect]) -> None:
         if through > self.released:

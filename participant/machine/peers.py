@@ -12,8 +12,9 @@ log covers everything so far. `logged` opens the gate up to a number.
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
 
 from protocol.channels.fifo import ReceivingEnd, SendingEnd
 from protocol.ids import ChannelId
@@ -30,8 +31,7 @@ if TYPE_CHECKING:
     from protocol.ids import Instant, ParticipantId, Session
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ChannelLimits:
+class ChannelLimits(msgspec.Struct, frozen=True, kw_only=True):
     """Limits of all channels of one participant. The defaults are for production; tests use smaller ones."""
 
     frame_bytes: int = FRAME_TARGET_BYTES

@@ -8,6 +8,7 @@ is dropped, and never ends this participant.
 from __future__ import annotations
 
 from collections import deque
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -43,6 +44,7 @@ _PARKED_OVERHEAD_BYTES: Final = 256
 """Memory that one parked frame needs beside its body."""
 
 _decode_envelope = msgspec.msgpack.Decoder(Envelope).decode
+_source, _target = attrgetter("source"), attrgetter("target")
 
 
 class Receiver:
@@ -159,17 +161,17 @@ class Receiver:
         self._counts["messages_received"] += len(datas)
         numbers: Sequence[int] = range(first, first + len(datas))
         try:
-            deliveries = [(_decode_envelope(data), data) for data in datas]
+            envelopes = list(map(_decode_envelope, datas))
+            deliveries = list(zip(envelopes, datas, strict=True))
         except (msgspec.MsgspecError, UnicodeDecodeError):
             deliveries, numbers = self._well_formed(datas, first)
+            envelopes = [envelope for envelope, _ in deliveries]
         get = self._router.routes.get
-        all_here, outside = True, False
-        for envelope, _ in deliveries:
-            if envelope.source == OUTSIDE:
-                outside = True
-            if get(envelope.target, peer) is not None:
+        all_here = True
+        for target in set(map(_target, envelopes)):
+            if get(target, peer) is not None:
                 all_here = False
-        if outside:
+        if OUTSIDE in map(_source, envelopes):
             deliveries, numbers = self._router.not_had(deliveries, numbers, out, source=peer.id)
         if not deliveries:
             return

@@ -6,8 +6,9 @@ Outside input with a token passes once. An agent that has received it does not g
 from __future__ import annotations
 
 from collections import Counter, deque
-from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
+
+import msgspec
 
 from participant.logs.inputs import CAME_OTHERWISE, HadInputs, came_with_token, digests_as_sent
 from participant.machine.events import AnnounceEarly, AnnounceRepeated, DeadLetter, DeliverToAgents, LogSent
@@ -30,14 +31,32 @@ if TYPE_CHECKING:
 _NOWHERE: Final = object()
 
 
-@dataclass(slots=True)
-class Backlog:
+class Backlog(msgspec.Struct):
     """The messages that wait for one agent without a host."""
 
-    senders: Counter[str] = field(default_factory=Counter)
+    senders: Counter[str] = msgspec.field(default_factory=Counter)
     """How many of them each agent has sent."""
     size: int = 0
     """Bytes."""
+
+
+class _ByShard(dict[str, object]):
+    """Agent -> the route of its shard. One message asks several times, so the last thousand answers are kept.
+
+    Args:
+        tables: Kind -> the route of each shard.
+        named: Agents of these kinds that belong to no shard.
+    """
+
+    def __init__(self, tables: dict[str, list[object]], named: frozenset[str] = frozenset()) -> None:
+        self._tables, self._named = tables, named
+
+    def __missing__(self, agent: str) -> object:
+        if len(self) >= SHARDS:
+            self.clear()
+        table = self._tables.get(agent.partition("/")[0])
+        route = self[agent] = _NOWHERE if table is None or agent in self._named else table[shard_of(agent)]
+        return route
 
 
 class Router:
@@ -66,10 +85,7 @@ class Router:
         self.suspended: frozenset[str] = frozenset()
         self.kinds: set[str] = set()
         self.shards = self.closed = self.moving = NO_SHARDS
-        self._by_shard: dict[str, list[object]] = {}
-        """Kind -> the route of each shard."""
-        self._named: frozenset[str] = frozenset()
-        """Agents of these kinds that belong to no shard."""
+        self._by_shard = _ByShard({})
         self.inputs = HadInputs(digests=digests)
         self.before_sending: Callable[[Peer, list[Effect]], None] | None = None
         """Puts a deferred marker onto the stream to a peer. None: no marker is deferred."""
@@ -105,8 +121,8 @@ class Router:
                 table = by_shard.setdefault(kind, [_NOWHERE] * SHARDS)
                 for number in there.numbers(kind):
                     table[number] = route
-        self._by_shard, self.moving = by_shard, Shards.union(moving)
-        self._named = frozenset(agent for member in topology.members for agent in member.shards.named)
+        named = frozenset(agent for member in topology.members for agent in member.shards.named)
+        self._by_shard, self.moving = _ByShard(by_shard, named), Shards.union(moving)
         if gone := before - self.shards:
             self._drop_sent_by(gone)
 
@@ -114,13 +130,9 @@ class Router:
         """The next host of these shards sends their waiting messages, ahead of their newer ones."""
         self.unrouted = deque(each for each in self.unrouted if each[0].source not in gone)
 
-    def _by_its_shard(self, agent: str) -> object:
-        table = self._by_shard.get(agent.partition("/")[0])
-        return _NOWHERE if table is None or agent in self._named else table[shard_of(agent)]
-
     def _find(self, agent: str) -> object:
         route = self.routes.get(agent, _NOWHERE)
-        return self._by_its_shard(agent) if route is _NOWHERE else route
+        return self._by_shard[agent] if route is _NOWHERE else route
 
     def reaches(self, agent: str) -> bool:
         """Whether a message to this agent would be on its way at once."""
@@ -129,7 +141,7 @@ class Router:
     def is_here(self, agent: str) -> bool:
         """Whether a message to this agent would be delivered here. That may begin it."""
         route = self.routes.get(agent, _NOWHERE)
-        return route is None or (route is _NOWHERE and self._by_its_shard(agent) is None)
+        return route is None or (route is _NOWHERE and self._by_shard[agent] is None)
 
     def is_away(self, agent: str) -> bool:
         """Whether an agent is between two hosts."""
@@ -141,7 +153,7 @@ class Router:
 
     def close(self) -> None:
         """Let no message have a route any more."""
-        self.routes, self._by_shard = {}, {}
+        self.routes, self._by_shard = {}, _ByShard({})
 
     def send_waiting(self, out: list[Effect]) -> None:
         """Send the messages that waited for a topology. Those that still have no host wait again."""
@@ -194,10 +206,19 @@ class Router:
         here: list[Delivery] = []
         routes = self.routes
         total = 0
+        last: Peer | None = None
+        last_target = ""
         for delivery in deliveries:
             envelope, data = delivery
+            if last is not None and envelope.target == last_target and (size := len(data)) <= MESSAGE_BYTES_MAX:
+                # Most messages go where an earlier one has gone, which has done the rest.
+                last.waiting.append(message_header(size) + data)
+                size += ITEM_HEADER_BYTES
+                last.waiting_bytes += size
+                total += size
+                continue
             peer = routes.get(envelope.target, _NOWHERE)
-            if peer is None or (peer is _NOWHERE and (peer := self._by_its_shard(envelope.target)) is None):
+            if peer is None or (peer is _NOWHERE and (peer := self._by_shard[envelope.target]) is None):
                 here.append(delivery)
                 continue
             size = len(data)
@@ -216,6 +237,8 @@ class Router:
                 assert peer.sending is not None, "a route without a channel"
                 number = peer.sending.sent + len(waiting)
                 out.append(LogSent(target=peer.id, number=number, item=waiting[-1], message=envelope.id))
+            else:
+                last, last_target = peer, envelope.target
             size += ITEM_HEADER_BYTES
             peer.waiting_bytes += size
             total += size

@@ -9,7 +9,7 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from participant.agents.message_types import RESERVED_PREFIX
-from protocol.control.alerts import DISK_FULL, FAILED_START, MISSING_AGENT, RETRYING, Alert, Alerts
+from protocol.control.alerts import DATABASE_AWAY, DISK_FULL, FAILED_START, MISSING_AGENT, RETRYING, Alert, Alerts
 from protocol.limits import ALERTS_LISTED_MAX, MISSING_AGENT_NS
 
 if TYPE_CHECKING:
@@ -95,9 +95,9 @@ class MissingAgents:
 
 
 def disk_alerts(space: DiskSpace) -> Iterator[Alert]:
-    """One alert while a write to the participant's own folder waits."""
+    """One alert while a write to the participant's own folder or to its database waits."""
     if why := space.lacking:
-        yield Alert(kind=DISK_FULL, detail=why)
+        yield Alert(kind=DATABASE_AWAY if why.startswith("postgresql://") else DISK_FULL, detail=why)
 
 
 def retry_alerts(hosts: Sequence[AgentHost]) -> Iterator[Alert]:

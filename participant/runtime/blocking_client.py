@@ -7,7 +7,7 @@ import concurrent.futures
 import os
 import threading
 import weakref
-from collections.abc import Callable, Coroutine, Generator, Sequence
+from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, Self, TypeVar, overload
 
@@ -166,12 +166,15 @@ class BlockingClient:
         *,
         token: str = "",
         when_busy: WhenBusy = "wait",
+        headers: Mapping[str, str] | None = None,
         call: bool = False,
         timeout: float | None = 30,
     ) -> Taken:
         """See `Client.ingest`."""
         return self._thread().run(
-            self._client.ingest(agent, message, token=token, when_busy=when_busy, call=call, timeout=timeout)
+            self._client.ingest(
+                agent, message, token=token, when_busy=when_busy, headers=headers, call=call, timeout=timeout
+            )
         )
 
     @overload
@@ -184,6 +187,7 @@ class BlockingClient:
         token: str = "",
         timeout: float | None = 60,
         when_busy: WhenBusy = "wait",
+        headers: Mapping[str, str] | None = None,
     ) -> T: ...
     @overload
     def call(
@@ -195,6 +199,7 @@ class BlockingClient:
         token: str = "",
         timeout: float | None = 60,
         when_busy: WhenBusy = "wait",
+        headers: Mapping[str, str] | None = None,
     ) -> Any: ...  # noqa: ANN401 - the handler's own type
     def call(
         self,
@@ -205,10 +210,13 @@ class BlockingClient:
         token: str = "",
         timeout: float | None = 60,
         when_busy: WhenBusy = "wait",
+        headers: Mapping[str, str] | None = None,
     ) -> Any:
         """See `Client.call`."""
         return self._thread().run(
-            self._client.call(agent, message, answer=answer, token=token, timeout=timeout, when_busy=when_busy)
+            self._client.call(
+                agent, message, answer=answer, token=token, timeout=timeout, when_busy=when_busy, headers=headers
+            )
         )
 
     def stream(
@@ -222,10 +230,19 @@ class BlockingClient:
         after: str = "",
         timeout: float | None = None,
         when_busy: WhenBusy = "wait",
+        headers: Mapping[str, str] | None = None,
     ) -> BlockingStream:
         """See `Client.stream`."""
         stream = self._client.stream(
-            agent, message, answer=answer, item=item, token=token, after=after, timeout=timeout, when_busy=when_busy
+            agent,
+            message,
+            answer=answer,
+            item=item,
+            token=token,
+            after=after,
+            timeout=timeout,
+            when_busy=when_busy,
+            headers=headers,
         )
         return BlockingStream(stream, self._thread)
 
@@ -240,6 +257,10 @@ class BlockingClient:
     def answer(self, token: str, value: object, *, timeout: float | None = 30) -> AnswerResult:
         """See `Client.answer`."""
         return self._thread().run(self._client.answer(token, value, timeout=timeout))
+
+    def wait_quiet(self, *, timers: bool = False, timeout: float | None = 60) -> int:
+        """See `Client.wait_quiet`."""
+        return self._thread().run(self._client.wait_quiet(timers=timers, timeout=timeout))
 
 
 def _close(threads: dict[int, _LoopThread]) -> None:

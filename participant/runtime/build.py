@@ -7,7 +7,7 @@ import os
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from participant.logs.recovery import LogIdentity
 from participant.runtime.base.clock import LoopClock
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from participant.effects.backend import EffectBackend
     from participant.runtime.base.clock import Clock
     from participant.runtime.control.connection import Control
+    from participant.runtime.postgres.folder import DatabaseFolder
     from participant.runtime.transports.handshake import ChannelKeys
     from participant.sinks.base import Sink
     from protocol.ports import ObjectStore, Transport
@@ -61,6 +62,11 @@ class Resources:
     clock: Clock
 
     @property
+    def shared_log(self) -> LocalFolder | None:
+        """The folder, if it is in a database, where other hosts can go on from it."""
+        return self.folder if getattr(self.folder, "in_database", False) else None  # a simulated one need not say
+
+    @property
     def dry_run(self) -> bool:
         """See `Participant.dry_run`."""
         return self.fork is not None and self.fork.dry_run
@@ -75,6 +81,7 @@ async def open_resources(
     clock: Clock | None = None,
     folder: LocalFolder | None = None,
     identity: Callable[[], ClusterIdentity],
+    beside: Resources | None = None,
 ) -> Resources:
     """Open what the settings name, except for what is given here.
 
@@ -86,6 +93,7 @@ async def open_resources(
         clock: In place of the loop's time.
         folder: In place of the folder for local files.
         identity: Returns the cluster's identity, once the participant is a member.
+        beside: For a stand-in: those of its host, whose keys and port it uses.
 
     Raises:
         ConfigError: The store, the secret or a certificate cannot be used.
@@ -97,14 +105,15 @@ async def open_resources(
     if secret is None:
         assert config.secret_file is not None, "the configuration was checked"
         secret = await in_thread(read_secret, config.secret_file)
-    keys = ClusterKeys.from_secret(secret)
+    keys = ClusterKeys.from_secret(secret) if beside is None else beside.keys.lent_to(config.id)
     store, fork = await open_store(config, keys)
     control = control or ControlClient(
         coordinators=config.coordinators,
         token=keys.participant_token(config.participant_id),
         tls=None if config.ca_file is None else trust("ca_file", config.ca_file),
     )
-    wire = _sealed_wire(config, keys, wire) if keys.separate else wire or make_wire(config, keys)
+    port = None if beside is None else getattr(beside.wire, "inner", beside.wire)
+    wire = _sealed_wire(config, keys, wire, port) if keys.separate else wire or make_wire(config, keys, port)
     folder, log, entered = await asyncio.to_thread(_look_into, folder, config, fork)
     if fork is not None and fork.dry_run:
         from participant.sinks.dry_run import dry_run_sinks
@@ -138,6 +147,8 @@ def _look_into(
     """The folder, its log, and the highest incarnation that an earlier process entered. Blocks."""
     if config.log:
         return _look_into_database(config, fork)
+    if (home := getattr(folder, "home", None)) is not None:  # a simulated database
+        return folder, Log(home), getattr(folder, "entered", 0)
     folder = folder or open_folder(config, fork)
     if folder is None:
         return None, None, 0
@@ -226,6 +237,8 @@ def effect_backend(
         identity: Returns the cluster's identity, once the participant is a member.
     """
     cluster, participant = config.cluster, config.participant_id
+    if config.log and config.effects == "":
+        return _ledger_in_database(config, cast("DatabaseFolder", folder), cast("Log", log), fork, identity)
     if fork is not None and fork.dry_run:
         return dry_run_backend(
             config.effects,
@@ -250,16 +263,38 @@ def effect_backend(
     )
 
 
-def _sealed_wire(config: ParticipantConfig, keys: ClusterKeys, given: Transport | None) -> Transport:
+def _ledger_in_database(
+    config: ParticipantConfig,
+    folder: DatabaseFolder,
+    log: Log,
+    fork: Fork | None,
+    identity: Callable[[], ClusterIdentity],
+) -> EffectBackend:
+    from participant.runtime.steps.postgres_ledger import PostgresEffects
+
+    own = PostgresEffects(folder, log, identity=identity, settled=tuple(config.settled_ledgers))
+    if fork is None or not fork.dry_run:
+        return own
+    from participant.sinks.dry_run import DryRunEffects
+
+    origin = ClusterIdentity(fork.origin_identity or fork.origin_cluster)
+    known = PostgresEffects(folder, log, identity=lambda: origin)
+    repeats = fork.do_repeatable is True
+    return DryRunEffects(own, origin=fork.origin_cluster, identity=origin, known=known, do_repeatable=repeats)
+
+
+def _sealed_wire(
+    config: ParticipantConfig, keys: ClusterKeys, given: Transport | None, beside: Transport | None
+) -> Transport:
     from participant.runtime.transports.sealed import PairKeys, SealedTransport, warn_of_secret
 
     warn_of_secret(config.id, keys)
     pairs = PairKeys(config.id)
-    return SealedTransport(given or make_wire(config, pairs), pairs)
+    return SealedTransport(given or make_wire(config, pairs, beside), pairs)
 
 
-def make_wire(config: ParticipantConfig, keys: ChannelKeys) -> Transport:
-    """The transport that the settings name.
+def make_wire(config: ParticipantConfig, keys: ChannelKeys, beside: Transport | None = None) -> Transport:
+    """The transport that the settings name. It shares the port of `beside`, if that has one.
 
     Raises:
         ConfigError: A certificate cannot be used.
@@ -279,6 +314,7 @@ def make_wire(config: ParticipantConfig, keys: ChannelKeys) -> Transport:
             advertise=config.advertise,
             # A process with failpoints stays on loopback.
             coordinators=() if armed() else [read_api_address("coordinators", each)[0] for each in config.coordinators],
+            beside=beside if isinstance(beside, WebSocketTransport) else None,
         )
     from participant.runtime.transports.mqtt import MqttSettings, MqttTransport, client_tls
 

@@ -7,7 +7,7 @@ import math
 import os
 import secrets
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, Final, Self, TypeVar, overload
@@ -22,10 +22,12 @@ from participant.agents.cancelling import WhenBusy, check_when_busy
 from participant.agents.messages import MessageRegistry
 from participant.agents.steps.rules import nanoseconds
 from participant.logs.inputs import check_token
+from participant.runtime.base.trace import input_headers
 from participant.runtime.one_folder.settings import NamedFolder
 from participant.runtime.outside.api_link import NOT_REACHED, UNKNOWN_OUTCOME, ApiLink, Entrance
 from participant.runtime.outside.input_log import Taken
 from participant.runtime.outside.listener import Stream
+from participant.runtime.outside.quiet import QUIET_WANTED, until_quiet
 from participant.runtime.outside.remote import Awaited, Feed, Remote
 from participant.runtime.outside.replies import Outcome
 from participant.runtime.outside.reply_json import model_json
@@ -33,10 +35,12 @@ from participant.runtime.steps.settlement import AnswerResult, Question
 from participant.state.encoding.schema import type_name
 from protocol.calls import CANCELLED, PENDING
 from protocol.errors import ConfigError, Refused, Unsavable, describe
+from protocol.headers import Headers
 from protocol.ids import agent_id
 from protocol.keys import ClusterKeys, read_secret, trust
 from protocol.lazy import import_quickly
 from protocol.limits import CONSULT_ROWS_MAX
+from protocol.offline.work import Work
 from protocol.settings import bare, read_api_address, read_bool, read_list
 from protocol.system.folder import SECRET_NAME
 
@@ -136,6 +140,7 @@ class Client:
         *,
         token: str = "",
         when_busy: WhenBusy = "wait",
+        headers: Mapping[str, str] | None = None,
         call: bool = False,
         timeout: float | None = 30,
     ) -> Taken:
@@ -149,7 +154,9 @@ class Client:
             Overloaded: There was no room within the time.
         """
         async with self._within(timeout, "ingest"):
-            taken = await self._post(agent, message, token, when_busy, seconds=timeout, call=call)
+            taken = await self._post(
+                agent, message, token, when_busy, input_headers(headers), seconds=timeout, call=call
+            )
         if not isinstance(taken, Taken):
             raise Refused("bad-message", f"{agent} only reads for {type_name(message)}, and keeps no reply: use call")
         return taken
@@ -160,6 +167,7 @@ class Client:
         message: object,
         token: str,
         when_busy: WhenBusy,
+        headers: Headers,
         *,
         seconds: float | None,
         call: bool,
@@ -167,7 +175,16 @@ class Client:
     ) -> Taken | Outcome | Awaited:
         check_when_busy(when_busy)
         remote, encoded = Remote(self._link, agent_id(agent)), self._registry.encode(message)
-        post = partial(remote.post, encoded, seconds=seconds, wait=wait, once=not token, call=call, when_busy=when_busy)
+        post = partial(
+            remote.post,
+            encoded,
+            seconds=seconds,
+            wait=wait,
+            once=not token,
+            call=call,
+            when_busy=when_busy,
+            headers=headers,
+        )
         if token:
             return await post(token=check_token(token))
         try:
@@ -188,6 +205,7 @@ class Client:
         token: str = "",
         timeout: float | None = 60,
         when_busy: WhenBusy = "wait",
+        headers: Mapping[str, str] | None = None,
     ) -> T: ...
     @overload
     async def call(
@@ -199,6 +217,7 @@ class Client:
         token: str = "",
         timeout: float | None = 60,
         when_busy: WhenBusy = "wait",
+        headers: Mapping[str, str] | None = None,
     ) -> Any: ...  # noqa: ANN401 - the handler's own type
     async def call(
         self,
@@ -209,9 +228,10 @@ class Client:
         token: str = "",
         timeout: float | None = 60,
         when_busy: WhenBusy = "wait",
+        headers: Mapping[str, str] | None = None,
     ) -> Any:
         """Return what the agent's handler returns, with the arguments and errors of `Participant.call`."""
-        return await self._call(agent, message, answer, token, timeout, when_busy)
+        return await self._call(agent, message, answer, token, timeout, when_busy, input_headers(headers))
 
     async def _call(
         self,
@@ -221,6 +241,7 @@ class Client:
         token: str,
         seconds: float | None,
         when_busy: WhenBusy,
+        headers: Headers,
         feed: Feed | None = None,
         told: Callable[[bytes], None] = lambda _: None,
     ) -> Any:  # noqa: ANN401 - the handler's own type
@@ -232,7 +253,7 @@ class Client:
         try:
             async with asyncio.timeout(seconds):
                 wait = 0 if feed is not None else min(_FIRST_WAIT_SECONDS, (seconds or math.inf) / 2)
-                found = await self._post(agent, message, token, when_busy, seconds=None, call=True, wait=wait)
+                found = await self._post(agent, message, token, when_busy, headers, seconds=None, call=True, wait=wait)
                 if isinstance(found, Outcome):
                     outcome = found
                 else:
@@ -259,10 +280,11 @@ class Client:
         after: str = "",
         timeout: float | None = None,
         when_busy: WhenBusy = "wait",
+        headers: Mapping[str, str] | None = None,
     ) -> Stream:
         """As `call`, with what the agent streams meanwhile. The arguments are those of `Participant.stream`."""
         feed = Feed(Remote(self._link, agent_id(agent)), token)
-        call = partial(self._call, agent, message, answer, token, timeout, when_busy, feed)
+        call = partial(self._call, agent, message, answer, token, timeout, when_busy, input_headers(headers), feed)
         return Stream(agent, message, call=call, read=feed.read, close=feed.close, item=item, after=after)
 
     async def cancel(self, agent: str, token: str | None = None, *, timeout: float | None = 30) -> bool:
@@ -334,6 +356,31 @@ class Client:
                 raise
             return AnswerResult.LATE if error.code == "expired" else AnswerResult.DUPLICATE
         return AnswerResult.DUPLICATE if found["duplicate"] else AnswerResult.TAKEN
+
+    async def wait_quiet(self, *, timers: bool = False, timeout: float | None = 60) -> int:
+        """Wait until a cut shows that the team has nothing left to do, in any mailbox, turn or channel. Returns its epoch.
+
+        This takes epochs, so it needs an operator's token. A turn that waits for the answer to a question is work.
+
+        Args:
+            timers: Also wait until no timer is set. Otherwise only a timer that is due counts as work.
+            timeout: Seconds; None: no limit.
+
+        Raises:
+            TimeoutError: It names the work that is left.
+        """
+        return await until_quiet(partial(self._look_for_work, timers=timers), timeout)
+
+    async def _look_for_work(self, *, timers: bool) -> Work:
+        ask = partial(self._link.ask, seconds=None)
+        try:
+            epoch = (await ask("POST", "epochs", body={"reason": QUIET_WANTED, "wait": True}))["epoch"]
+            found = await ask("GET", f"epochs/{epoch}/work", query={"timers": str(int(timers))})
+        except Refused as error:
+            if error.code not in {"epoch-open", "too-soon", "no-members", "not-ready", "not-committed", "still-open"}:
+                raise
+            return Work(0, [str(error)])
+        return Work(epoch, found["left"], found["inputs"])
 
     @asynccontextmanager
     async def _within(self, seconds: float | None, what: str) -> AsyncIterator[None]:

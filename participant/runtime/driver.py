@@ -65,6 +65,7 @@ from participant.runtime.core import Core
 from participant.runtime.disk.original import Original
 from participant.runtime.epochs.scrubber import Scrubber
 from participant.runtime.epochs.writer import EpochWriter
+from participant.runtime.history import Recorder
 from participant.runtime.hosting.arrival import Arrival
 from participant.runtime.hosting.departure import Departure
 from participant.runtime.hosting.folder_check import FolderCheck
@@ -84,7 +85,7 @@ from participant.runtime.listeners import (
     TurnLogOutcomes,
     TurnOutcomes,
 )
-from participant.runtime.observer import observed
+from participant.runtime.observer import observed, observed_input
 from participant.runtime.operators.agent_list import list_agents
 from participant.runtime.operators.answers import OperatorAnswers
 from participant.runtime.operators.failures import Failures
@@ -162,7 +163,7 @@ class Driver:
         self.config = config
         self.program = program
         self.roster = program.roster
-        self.sinks = resources.sinks
+        self.sinks, self.store = resources.sinks, resources.store
         self.dry_run = resources.dry_run
         self.clock = resources.clock
         self.lifetime = lifetime
@@ -249,6 +250,7 @@ class Driver:
             self.scrubber,
             self.output_delivery,
             self.turn_log,
+            self.history,
             self.checkpoints,
             self.input.log,
             self.failures,  # after the scheduler, which must have an added agent before this starts it again
@@ -273,7 +275,7 @@ class Driver:
     def _make_effects(self, resources: Resources) -> None:
         """The parts through which turns reach the world outside: steps and outputs."""
         core = self.core
-        self.lease = LeaseKeeper(core, control=self.control, store=resources.store)
+        self.lease = LeaseKeeper(core, control=self.control, store=resources.store, shared_log=resources.shared_log)
         self.steps: StepRunner | None = None
         """None: there is no effect ledger."""
         if resources.effects is not None:
@@ -351,6 +353,7 @@ class Driver:
         )
         if self.turn_log is not None:
             self.scheduler.log_turns = lambda turns: turn_log.turns(turns, self.machine)
+        self.history = Recorder(core, resources.store, self.turn_log, self.scheduler.troubled)
         self.targets = TargetCheck(self.program, self.machine.router, self.scheduler.look_at)
         self.input = InputGate(
             core,
@@ -360,11 +363,12 @@ class Driver:
             about=lambda agent, message: self.failures.about(agent, message),
             taken=lambda: self.departure.look(),
             wait_idle=self.wait_idle,
-            deliver_here=self._deliver_here if self.observer is None else None,
+            deliver_here=observed_input(self.observer, self._deliver_here),
             config=config,
             folder=resources.folder,
             log=resources.log,
             boot_id=boot_id,
+            vouched=None if resources.shared_log is None else self.lease.wait_vouched,
         )
         self.epoch_writer = EpochWriter(
             hosts=self.roster.hosts,
@@ -377,6 +381,7 @@ class Driver:
             listener=EpochOutcomes(core, input_log=self.input.log, turn_log=self.turn_log),
             ledger=self._ledger,
             before_report=None if self.steps is None else self.steps.wait_rollbacks_known,
+            history=self.history.of_cut,
         )
 
     def _make_hosting(self, resources: Resources) -> None:
@@ -412,7 +417,13 @@ class Driver:
             core, scheduler=scheduler, sleepers=sleepers, gate=gate, turn_log=turn_log, store=store
         )
         self.forgetting = Forgetting(
-            core, scheduler=scheduler, sleepers=sleepers, replies=self.replies, turn_log=turn_log, observer=observer
+            core,
+            scheduler=scheduler,
+            sleepers=sleepers,
+            replies=self.replies,
+            turn_log=turn_log,
+            history=self.history,
+            observer=observer,
         )
         self.departure: Departure = Departure(
             core,
@@ -467,6 +478,7 @@ class Driver:
             output_delivery=output_delivery,
             steps=steps,
             turn_log=turn_log,
+            shared_log=resources.shared_log,
         )
         self.scrubber = Scrubber(core, scheduler=scheduler, epoch_writer=epoch_writer, sleepers=sleepers, store=store)
         self.checkpoints: OwnCheckpoints | None = None
@@ -528,6 +540,7 @@ class Driver:
             list_agents=partial(list_agents, core, scheduler, self.sleepers),
             clock=self.clock,
         )
+        self.operator_answers.records = self.history.unstored
         self.alerts = AlertCollector(scheduler.troubled, self.machine, self.clock)
         self.heartbeats: Heartbeats = Heartbeats(
             core,
@@ -558,8 +571,10 @@ class Driver:
             requests=requests,
             retention=self.retention,
             activity=self.activity,
+            history=self.history,
             lease=self.lease,
             departure=self.departure,
+            output_delivery=self.output_delivery,
             input_log=gate.log,
             turn_log=turn_log,
             events=self.events,
@@ -622,6 +637,7 @@ class Driver:
         if self.observer is not None:
             self.observer.begins(self)
         await self.membership.recover()
+        await self.arrival.recover()
         if check is not None:
             self.machine.found = check.read()  # now that an older process can add nothing to a log that was replayed
         await self.wire.start(self.peers)
@@ -697,13 +713,11 @@ class Driver:
 
     def _deliver_here(self, delivery: Delivery) -> None:
         """As ``feed(MessageIngested(delivery))`` for input without a token to an agent here, in a third of the time."""
-        if self.lifetime.closed:
-            return
         self.machine.ingested_here()
         try:
             if self.activity.on:
                 self.activity.received((delivery,))
-            self.scheduler.deliver((delivery,))
+            self.scheduler.deliver_one(delivery)
         except Exception as error:  # noqa: BLE001 - as in `feed`
             self._crashed(error)
 
@@ -759,11 +773,11 @@ class Driver:
             held = self._loop_watch.resting() or (self.input.log is not None and self.input.log.orders_ahead)
             more = not held and not self._waits_for_room() and self.scheduler.run()
             machine = self.machine
-            if machine.flush_wanted or self.turn_log is not None:
-                if self.turn_log is not None:
-                    self.turn_log.tick(machine, self.output_delivery)
+            if self.turn_log is not None:
+                self.turn_log.tick(machine, self.output_delivery)
                 if self.checkpoints is not None:
                     self.checkpoints.look()
+            if machine.flush_wanted:
                 self._carry_out(machine.flush(self.clock.now()))
         except Exception as error:  # noqa: BLE001 - a bug of ours: going on would be guessing
             self._crashed(error)

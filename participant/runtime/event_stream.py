@@ -51,9 +51,11 @@ class EventStream:
             self._listeners.remove(listener)
             self._kept = listener
 
-    async def listen(self) -> AsyncGenerator[ParticipantEvent, None]:
-        """Events from now on, until `end`."""
-        listener, self._kept = self._kept or _Listener(), None
+    async def listen(self, *, kept: bool = True) -> AsyncGenerator[ParticipantEvent, None]:
+        """Events from now on, until `end`. Without `kept`, those that were kept stay for the next listener."""
+        listener = _Listener()
+        if kept and self._kept is not None:
+            listener, self._kept = self._kept, None
         self._listeners.append(listener)
         try:
             while True:

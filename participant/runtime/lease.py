@@ -1,6 +1,7 @@
 """Renews a participant's effect lease (`participant.machine.lease`), and lets steps, outputs and clients' requests wait for it.
 
 The lease is renewed only while it is used. The leader is asked first. The store is read only if the leader does not answer.
+So is a log in a database, since others go on from that without a rollback, and so without a fence in the store.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from participant.machine.events import EnterTopology
     from participant.runtime.control.connection import Control
     from participant.runtime.core import Core
+    from participant.runtime.disk.folder import LocalFolder
     from protocol.control.messages import Registered
     from protocol.ports import ObjectStore
 
@@ -44,7 +46,7 @@ _CONFIRM_SECONDS: Final = 2.0
 class LeaseKeeper(Part):
     """See the module."""
 
-    def __init__(self, core: Core, *, control: Control, store: ObjectStore) -> None:
+    def __init__(self, core: Core, *, control: Control, store: ObjectStore, shared_log: LocalFolder | None) -> None:
         self._core = core
         self._control = control
         self._store = store
@@ -54,6 +56,9 @@ class LeaseKeeper(Part):
         """The leader's word on named tokens, which runs out like a lease."""
         self.calls: Sized = ()
         """Calls of steps that are under way. The lease is kept for them, since some may still wait for a thread."""
+        self._shared_log = shared_log
+        self._ticket = ""
+        """Of the agents that have come here last."""
         self._timer: asyncio.TimerHandle | None = None
         self._news = asyncio.Event()
         self._renewing = self._reading = False
@@ -92,6 +97,12 @@ class LeaseKeeper(Part):
         finally:
             self._waiting -= 1
 
+    async def wait_vouched(self) -> None:
+        """Return at a moment at which the leader has not given this session up."""
+        while not self.lease.is_vouched(now := self._now()):
+            self._ask_leader(now)
+            await self._until(lambda: self.lease.is_vouched(self._now()), _LEADER_SECONDS)
+
     async def outwait_others(self, *, moved: bool) -> None:
         """Wait until a former host cannot begin a step any more. See `EffectLease.others_left_ns`."""
         if left_ns := self.lease.others_left_ns(self._now(), moved=moved):
@@ -107,6 +118,8 @@ class LeaseKeeper(Part):
         lease, since, incarnation = self.lease, self._now(), self._core.machine.incarnation
         if not lease.is_vouched(since + lease.vouch_ns // 2):
             self._ask_leader(since)
+        elif not lease.is_superseded(incarnation):
+            return True
         is_current = partial(lease.was_current, since, incarnation)
         if is_current() or await self._until(is_current, ((self._leader_due or since) - since) / 1e9):
             return True
@@ -145,6 +158,10 @@ class LeaseKeeper(Part):
         """See `Part`."""
         if effect.first:
             self.lease.began(self._now(), self._core.machine.incarnation)
+        if self._shared_log is not None and (member := effect.topology.member(self._core.id)) is not None:
+            if member.resumed != self._ticket or (effect.first and effect.resumed):
+                self.lease.came(self._now())
+            self._ticket = member.resumed
 
     def stop(self) -> None:
         """See `Part`."""
@@ -213,13 +230,18 @@ class LeaseKeeper(Part):
     async def _read_fence(self) -> None:
         asked_at, incarnation = self._now(), self._core.machine.incarnation
         try:
-            raised = await in_thread(is_fenced, self._store, incarnation)
+            raised = await in_thread(is_fenced, self._store, incarnation) or await self._is_replaced()
         except (SnapshotError, OSError) as error:
             self._trouble = str(error)
         else:
             self.lease.fence_read(asked_at, incarnation, raised=raised)
         self._reading = False
         self._changed()
+
+    async def _is_replaced(self) -> bool:
+        """Whether a later session writes the shared log. Its agents run nowhere else before that."""
+        writer = None if self._shared_log is None else await in_thread(self._shared_log.highest)
+        return writer is not None and writer.session > self._core.machine.session
 
     def _changed(self) -> None:
         if self._said and self.holds():
@@ -231,6 +253,7 @@ class LeaseKeeper(Part):
     def _say_why(self) -> None:
         if self._is_superseded():
             why = "the store shows that the cluster has gone back since, perhaps without this participant"
+            why += "" if self._shared_log is None else "; or its log shows that another host has gone on from it"
         else:
             why = "the store cannot be read, so its agents may have gone to another participant"
         if why != self._said:

@@ -153,6 +153,9 @@ class CallSurroundings(_Listener, Surroundings):
         """See `Surroundings`."""
         if self._turn_log is not None:
             self._turn_log.signals(agent, signals)
+        host = self._core.roster.by_id.get(agent)
+        if host is not None and host.turn is not None and host.history is not None:
+            host.history.answers(host, signals)
 
     def ended(self, request: bytes) -> None:
         """See `Surroundings`."""

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Protocol
 
+from participant.machine.events import DeliverToAgents, MessageIngested
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from participant.agents.failures.policies import DeadLettered, Stopped
     from participant.agents.host import AgentHost
     from participant.effects.parked import Parked
-    from participant.machine.events import Effect, Event
+    from participant.machine.events import Delivery, Effect, Event
     from participant.runtime.turn_log.base import Recovered, TurnBase
 
 
@@ -102,5 +104,21 @@ def observed(observer: Observer, carry_out: Callable[[Any], None]) -> Callable[[
     def told(effect: Effect) -> None:
         observer.effect_begins(effect)
         carry_out(effect)
+
+    return told
+
+
+def observed_input(observer: Observer | None, deliver: Callable[[Delivery], None]) -> Callable[[Delivery], None]:
+    """Wrap the shortcut that takes input past the machine. The observer sees the event and the effect that it stands for."""
+    if observer is None:
+        return deliver
+
+    def told(delivery: Delivery) -> None:
+        event, effect = MessageIngested(delivery), DeliverToAgents([delivery], "")
+        observer.event_arrives(event)
+        observer.effects_ordered(event, (effect,))
+        observer.effect_begins(effect)
+        deliver(delivery)
+        observer.effects_done()
 
     return told

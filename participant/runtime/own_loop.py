@@ -16,12 +16,23 @@ Method = TypeVar("Method", bound=Callable[..., Coroutine[Any, Any, Any]])
 _WAY_OUT: Final = "Use a Client there, or in a thread a BlockingClient: it takes the same folder"
 
 
+class _ThisThread(threading.local):
+    """Knows the process and thread where a participant was started. Asking asyncio costs Python 3.11 a system call."""
+
+    place = 0, 0
+
+
+_this_thread: Final = _ThisThread()
+os.register_at_fork(after_in_child=lambda: vars(_this_thread).clear())
+
+
 class OwnLoop:
     """Where a participant was started."""
 
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
         self._process, self._thread = os.getpid(), threading.get_ident()
+        _this_thread.place = self._place = self._process, self._thread
 
     @property
     def forked(self) -> bool:
@@ -35,6 +46,8 @@ class OwnLoop:
 
     def runs_this_code(self) -> bool:
         """Whether the caller is on the loop. In a forked child, asyncio knows of no running loop."""
+        if _this_thread.place == self._place:
+            return self.loop.is_running()
         try:
             return asyncio.get_running_loop() is self.loop
         except RuntimeError:

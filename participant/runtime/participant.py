@@ -23,8 +23,10 @@ from participant.effects.entries import Entry, State
 from participant.effects.parked import Parked
 from participant.events import ParticipantEvent
 from participant.hooks import Hook
+from participant.rules.rule import Rule
 from participant.runtime.base.clock import Clock
 from participant.runtime.base.plain_log import keep_logs_plain
+from participant.runtime.base.trace import input_headers
 from participant.runtime.build import open_resources
 from participant.runtime.control.connection import Control
 from participant.runtime.control.durability import clusters_durability
@@ -40,6 +42,8 @@ from participant.runtime.one_folder.settings import NamedFolder
 from participant.runtime.operators.failures import Decided, dead_lettered, stop_reason
 from participant.runtime.outside.input_log import Taken
 from participant.runtime.outside.listener import Stream
+from participant.runtime.outside.measures import measures
+from participant.runtime.outside.quiet import look_from, until_quiet
 from participant.runtime.own_loop import OwnLoop, on_own_loop
 from participant.runtime.program import Program
 from participant.runtime.signals import SIGNALS
@@ -101,6 +105,7 @@ class Participant:
         sinks: Where agents here emit to (`Context.emit`). Each participant whose agents emit to a sink needs it, under
             the same name.
         hooks: Objects with context managers that go around each turn and step here, for traces and metrics: see `Hook`.
+        rules: What must hold over all agents of the cluster: see `rule`. They are asked here about each committed epoch.
         id: Name of this participant.
         cluster: Name of the cluster.
         coordinators: ``host:port`` or ``https://host:port`` of each coordinator's API.
@@ -190,6 +195,7 @@ class Participant:
         hosts: Iterable[type[Agent]] | Mapping[type[Agent], Callable[[str], Agent]] = (),
         sinks: Iterable[Sink] = (),
         hooks: Iterable[Hook] = (),
+        rules: Iterable[Rule] = (),
         control: Control | None = None,
         wire: Transport | None = None,
         clock: Clock | None = None,
@@ -253,8 +259,10 @@ class Participant:
             hosts=hosts,
             sinks=sinks,
             hooks=hooks,
+            rules=rules,
             allow_cloudpickle=self.config.allow_cloudpickle,
         )
+        self._program.check_durability(self.config.durability)
         self._control = control
         self._wire = wire
         self._clock = clock
@@ -326,7 +334,8 @@ class Participant:
             serves = self._serves and folder is None  # a folder's description is a good guess
             told = await clusters_durability(self.config, resources, self._given_up, serves=serves)
             self.config = self.config if told == self.config.durability else replace(self.config, durability=told)
-        self._driver = Driver(
+            self._program.check_durability(told)
+        driver = self._driver = Driver(
             self.config,
             self._program,
             resources,
@@ -335,6 +344,14 @@ class Participant:
             events=self._events,
             observer=self._observer,
         )
+        self._program.hooks.incarnation = lambda: driver.machine.incarnation
+        driver.host_api.measure = lambda: measures(
+            driver.statistics(), driver.roster.hosts, driver.scheduler, driver.steps
+        )
+        if resources.shared_log is not None:
+            from participant.runtime.stand_in import StandIns
+
+            await StandIns(self._driver, resources).begin()
         await self._driver.start(self._given_up)
         if folder is not None:
             await folder.started(self._driver, wait=not self._serves)
@@ -478,6 +495,12 @@ class Participant:
         await self._running().wait_idle()
 
     @on_own_loop
+    async def wait_quiet(self, *, timers: bool = False, timeout: float | None = 60) -> int:
+        """Wait until the whole team has nothing left to do, as `Client.wait_quiet` does."""
+        driver = self._running()
+        return await until_quiet(partial(look_from, driver.core, driver.events, driver.store, timers=timers), timeout)
+
+    @on_own_loop
     async def leave(self, *, timeout: float = LEAVE_SECONDS, drain: bool = True, keep_agents: bool = True) -> None:
         """Leave the cluster in order, as for a deploy. Nobody is rolled back, and nothing is lost.
 
@@ -502,7 +525,15 @@ class Participant:
     # --- input --------------------------------------------------------------------------------------------------------
 
     @on_own_loop
-    async def ingest(self, agent: str, message: object, *, token: str = "", when_busy: WhenBusy = "wait") -> Taken:
+    async def ingest(
+        self,
+        agent: str,
+        message: object,
+        *,
+        token: str = "",
+        when_busy: WhenBusy = "wait",
+        headers: Mapping[str, str] | None = None,
+    ) -> Taken:
         """Give a message from outside to an agent anywhere in the cluster.
 
         With a folder for local files (`local`), the input is durable when this returns. It survives crashes and
@@ -518,18 +549,20 @@ class Participant:
                 input. So give the input again to the same participant, or always use the coordinators' API.
             when_busy: What happens if the agent has other work. ``wait``: this input waits behind it. ``cancel``: the
                 current turn and all inputs that wait are cancelled first. ``refuse``: this input is refused.
+            headers: Texts that this turn and all that come of it read as `Context.headers`: at most 32, of 4 KiB together.
+                The current span of OpenTelemetry is added as ``traceparent``. A repeated input keeps its first headers.
 
         Raises:
             Overloaded: Too much is in flight here, waits for agents that nobody hosts, or has not been committed yet.
                 Try again later.
             Refused: The participant has not started, is leaving, or has no channel to the agent. ``token-conflict``:
                 the token came before with another agent or message. ``agent-busy``: see `when_busy`.
-            LimitExceeded: The message is too long, or the token is not legal.
+            LimitExceeded: The message is too long, or the token or the headers are not legal.
             Unsavable: The message's type is not known here, or a part of it cannot be saved.
             IllegalName: `agent` is no agent id.
             StoreError: The local disk does not work. The participant ends. While the disk is only full, this waits.
         """
-        return await self._running().caller.take(agent, message, token, when_busy)
+        return await self._running().caller.take(agent, message, token, when_busy, headers=input_headers(headers))
 
     @overload
     async def call(
@@ -541,6 +574,7 @@ class Participant:
         token: str = "",
         timeout: float | None = 60,
         when_busy: WhenBusy = "wait",
+        headers: Mapping[str, str] | None = None,
     ) -> T: ...
     @overload
     async def call(
@@ -552,6 +586,7 @@ class Participant:
         token: str = "",
         timeout: float | None = 60,
         when_busy: WhenBusy = "wait",
+        headers: Mapping[str, str] | None = None,
     ) -> Any: ...  # noqa: ANN401 - the handler's own type
     @on_own_loop
     async def call(
@@ -563,6 +598,7 @@ class Participant:
         token: str = "",
         timeout: float | None = 60,
         when_busy: WhenBusy = "wait",
+        headers: Mapping[str, str] | None = None,
     ) -> Any:
         """As `ingest`, and return what the agent's handler returns, once no crash can undo its turn.
 
@@ -575,6 +611,7 @@ class Participant:
             token: As for `ingest`. The same token gets the same reply, also after a timeout or a restart.
             timeout: Seconds; None: no limit.
             when_busy: As for `ingest`.
+            headers: As for `ingest`.
 
         Raises:
             CallCancelled: The message was cancelled.
@@ -584,7 +621,13 @@ class Participant:
             SnapshotError: As for `ingest`, or the participant has ended meanwhile.
         """
         return await self._running().caller.call(
-            agent, message, token=token, seconds=timeout, wanted=answer, when_busy=when_busy
+            agent,
+            message,
+            token=token,
+            seconds=timeout,
+            wanted=answer,
+            when_busy=when_busy,
+            headers=input_headers(headers),
         )
 
     def stream(
@@ -598,6 +641,7 @@ class Participant:
         after: str = "",
         timeout: float | None = None,
         when_busy: WhenBusy = "wait",
+        headers: Mapping[str, str] | None = None,
     ) -> Stream:
         """As `call`, with what the agent streams meanwhile: ``async for item in stream``, and then ``stream.reply``.
 
@@ -610,15 +654,16 @@ class Participant:
             after: `Stream.last_id` of an earlier listener: only what has come since.
             timeout: Seconds for the whole call; None: no limit.
             when_busy: As for `ingest`.
+            headers: As for `ingest`.
         """
         self._demand_own_loop("stream")
         caller = self._running().caller
         call = partial(caller.call, agent, message, token=token, seconds=timeout, wanted=answer, when_busy=when_busy)
-        feed = caller.feed(agent, token)
+        feed, carried = caller.feed(agent, token), input_headers(headers)
         return Stream(
             agent,
             message,
-            call=lambda told: call(told=told, feed=feed),
+            call=lambda told: call(headers=carried, told=told, feed=feed),
             read=partial(caller.read_stream, agent, feed),
             close=feed.close,
             item=item,
@@ -646,18 +691,20 @@ class Participant:
         """
         return await self._running().caller.cancel(agent, token)
 
-    def ingest_nowait(self, agent: str, message: object) -> None:
+    def ingest_nowait(self, agent: str, message: object, *, headers: Mapping[str, str] | None = None) -> None:
         """As `ingest`, but without a wait for the disk. The input is not saved, and is lost when its work is rolled back.
 
         In another thread it only hands the message to the participant's loop. If it is refused there, the log says so.
         """
-        own, gate = self._own_loop, self._running().input
+        own, gate, carried = self._own_loop, self._running().input, input_headers(headers)
         if own is not None and not own.runs_this_code():
             if own.runs_in_another_thread:
-                own.loop.call_soon_threadsafe(gate.take_volatile_or_log, agent, *self._program.registry.encode(message))
+                own.loop.call_soon_threadsafe(
+                    gate.take_volatile_or_log, agent, *self._program.registry.encode(message), carried
+                )
                 return
             own.demand("ingest_nowait")
-        gate.take_volatile(agent, message)
+        gate.take_volatile(agent, message, carried)
 
     # --- steps and questions ------------------------------------------------------------------------------------------
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import logging
 from collections.abc import Iterable, Mapping
 from functools import partial
@@ -12,6 +13,7 @@ from participant.agents.agent import Agent
 from participant.agents.host import AgentHost
 from participant.agents.messages import MessageRegistry
 from participant.agents.unmade import Unmade
+from participant.rules.rule import Rule, listed_rules
 from participant.runtime.roster import Roster
 from participant.runtime.turns.exits import contained
 from participant.runtime.turns.hooks import Hooks
@@ -41,6 +43,7 @@ class Program:
         hosts: Agents that begin on demand: their classes, or class -> such a function.
         sinks: Where its agents emit to.
         hooks: They go around turns and steps.
+        rules: What must hold over all agents.
         allow_cloudpickle: The participant's setting.
 
     Raises:
@@ -56,12 +59,14 @@ class Program:
         sinks: Iterable[Sink],
         hosts: Iterable[type[Agent]] | Mapping[type[Agent], Callable[[str], Agent]] = (),
         hooks: Iterable[Hook] = (),
+        rules: Iterable[Rule] = (),
         allow_cloudpickle: bool,
     ) -> None:
         check_agents(agents, allow_cloudpickle=allow_cloudpickle)
         self.agents = agents
         self.sinks = tuple(sinks)
         self.hooks = Hooks(hooks)
+        self.rules = listed_rules(rules)
         on_demand = hosted_classes(hosts)
         hosted: dict[str, Callable[[str], Agent]] = {}
         for cls, factory in on_demand.items():
@@ -83,6 +88,38 @@ class Program:
         self.registry = MessageRegistry.of_agents((*agents, *classes), self.messages)
         self.cut_clock = CutClock()
         self.roster = Roster(AgentHost(agent, self.registry, self.cut_clock) for agent in agents)
+        self.stands_in = ""
+        """See `protocol.control.messages.Register.stands_in`."""
+
+    def standing_in(self, host: str, agents: Sequence[str], hosted: tuple[str, ...]) -> Program:
+        """The program of a lost participant that had these agents and kinds, made of the code that is here.
+
+        Raises:
+            RecoveryError: An agent cannot be made.
+        """
+        own: dict[str, Agent] = {agent.id: agent for agent in self.agents}
+
+        def make(kind: str, name: str) -> Agent:
+            declared = own.get(f"{kind}/{name}")
+            return self.factories[kind](name) if declared is None else _like(declared)
+
+        other = copy.copy(self)
+        kinds = {*self.factories, *(agent.partition("/")[0] for agent in own)}
+        other.factories = {kind: partial(make, kind) for kind in sorted(kinds)}
+        other.agents = tuple(make_agent(partial(make, agent.partition("/")[0]), agent) for agent in agents)
+        other.stands_in, other.hosted, other.hooks, other.cut_clock = host, hosted, Hooks(), CutClock()
+        other.rules = ()
+        other.roster = Roster(AgentHost(agent, self.registry, other.cut_clock) for agent in other.agents)
+        return other
+
+    def check_durability(self, durability: str) -> None:
+        """Raises `ConfigError` if a rule is to hold outputs that wait for no epoch."""
+        if durability == "turn" and (holding := [rule.name for rule in self.rules if rule.otherwise == "hold"]):
+            raise ConfigError(
+                "rules",
+                f"{holding[0]} has otherwise='hold', and with durability 'turn' outputs do not wait for epochs: "
+                "use durability='epoch', or otherwise='alert'",
+            )
 
     @property
     def declared(self) -> tuple[str, ...]:
@@ -117,6 +154,14 @@ class Program:
             host = AgentHost(Unmade(agent, str(error)), self.registry, self.cut_clock)
         host.on_demand = True
         return host
+
+
+def _like(agent: Agent) -> Agent:
+    """Another object for a declared agent, with a state of its own. The arguments of its ``__init__`` are not known."""
+    other = Agent.__new__(type(agent))
+    vars(other).update({name: each for name, each in vars(agent).items() if not name.startswith("_cc_")})
+    Agent.__init__(other, agent.id)
+    return other
 
 
 def make_agent(factory: Callable[[str], Agent], agent: str) -> Agent:

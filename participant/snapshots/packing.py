@@ -7,8 +7,9 @@ large state still needs few packs and few fsyncs.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+
+import msgspec
 
 from protocol.epochs.digests import digest, pack_key
 from protocol.epochs.manifest import ChunkRef
@@ -33,8 +34,7 @@ PIECE_BYTES: Final = 64 * KIB
 one."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EncodingLimits:
+class EncodingLimits(msgspec.Struct, frozen=True, kw_only=True):
     """Sizes in which state is written. The defaults are for production; tests use smaller ones."""
 
     segment_bytes: int = SEGMENT_TARGET_BYTES

@@ -13,7 +13,7 @@ participants compute the same heir.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Container
 from types import MappingProxyType
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -28,7 +28,7 @@ from protocol.restore.renames import renamed_envelope, renamed_ids
 from protocol.shards import NO_SHARDS, Shards
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Mapping
+    from collections.abc import Iterable, Mapping
 
     from participant.machine.events import Delivery
     from protocol.epochs.manifest import AgentSnapshot, IncomingCut, Manifest
@@ -70,8 +70,7 @@ class Plan(NamedTuple):
         return tuple(sorted({*self.agents, *self.inherits, *self.shards}))
 
 
-@dataclass(frozen=True)
-class Placed:
+class Placed(msgspec.Struct, frozen=True):
     """Agents by their names and by their shards."""
 
     agents: Container[str]

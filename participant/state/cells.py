@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Iterator, MutableMapping
+from collections.abc import Callable, Iterator, MutableMapping
 from itertools import islice, repeat
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
@@ -37,22 +37,21 @@ LIVE_KEPT_IN_TURN: Final = 1_024
 """The same while something reads through all keys."""
 
 
-def _is_just(value: Any, plain: type | None) -> Any:  # noqa: ANN401 - any value; true or false
-    """Whether `Schema.check_plain` has nothing to say: asked first, because its message takes longer than all the rest."""
-    given = type(value)
-    if given is not plain:
-        return False
-    if given is int:
-        return INT_MIN <= value <= INT_MAX
-    if given is str:
-        return value.isascii() and len(value) <= VALUE_BYTES_MAX
-    return given is not bytes or len(value) <= VALUE_BYTES_MAX
+_IS_JUST: Final[dict[type | None, Callable[[Any], bool]]] = {
+    int: lambda value: type(value) is int and INT_MIN <= value <= INT_MAX,
+    str: lambda value: type(value) is str and value.isascii() and len(value) <= VALUE_BYTES_MAX,
+    bytes: lambda value: type(value) is bytes and len(value) <= VALUE_BYTES_MAX,
+    float: lambda value: type(value) is float,
+    bool: lambda value: type(value) is bool,
+    None: lambda _: False,
+}
+"""By `Schema.plain`: whether `Schema.check_plain` has nothing to say. Asked first, because that takes much longer."""
 
 
 class PlainCell(Cell):
     """A `value` of int, str, bool, float or bytes: kept as it is."""
 
-    __slots__ = ("committed", "current", "schema")
+    __slots__ = ("_is_just", "committed", "current", "schema")
 
     shape = "value"
     serializer: Serializer = "msgpack"
@@ -60,13 +59,14 @@ class PlainCell(Cell):
     def __init__(self, spec: Value[Any], state: AgentState) -> None:
         super().__init__(spec, state)
         self.schema = spec.schema
+        self._is_just = _IS_JUST[spec.schema.plain]
         self.current = self.committed = spec.default
 
     def set(self, value: Any) -> None:  # noqa: ANN401 - of the declared type
         """Write inside a turn."""
-        state = self.state
+        state, is_just = self.state, self._is_just
         state.check_write(self)
-        if not _is_just(value, self.schema.plain):
+        if not is_just(value):
             value = self.schema.check_plain(value, state.agent_id, self.name)
         self.current = value
         if not self.touched:
@@ -88,7 +88,8 @@ class PlainCell(Cell):
         """See `Cell`."""
         self.touched = False
         if self.current is not self.committed:
-            self.note(None, self.committed)
+            if self.generation != self.clock.generation or (self.generation and not self.changes):
+                self.note(None, self.committed)  # only the first change after a cut counts
             self.committed = self.current
 
     def drop(self) -> None:
@@ -373,7 +374,7 @@ class KeyedState(Cell, MutableMapping[K, V]):
         state.check_write(self)
         schema = self.key_schema
         checked = key
-        if not _is_just(key, schema.plain):
+        if not _IS_JUST[schema.plain](key):
             if schema.plain:
                 checked = schema.check_plain(key, state.agent_id, f"key {step_into(self.name, key)}")
             else:
@@ -381,13 +382,14 @@ class KeyedState(Cell, MutableMapping[K, V]):
                 checked = key if schema.is_sure(key) else self._own(key)
         if self.form is None:
             plain = self.spec.schema
-            if not _is_just(value, plain.plain):
+            if not _IS_JUST[plain.plain](value):
                 value = plain.check_plain(value, state.agent_id, step_into(self.name, key))
         elif not (self.mutable and self.writes.get(checked, MISSING) is value):
             self.encodings[checked] = self.form.save(value, state.agent_id, step_into(self.name, key))
         self.writes[checked] = value
         if not self.touched:
-            self.touch()
+            self.touched = True
+            state.touched.append(self)
 
     def __delitem__(self, key: K) -> None:
         state = self.state

@@ -67,6 +67,9 @@ TURN_CONTEXT: Final[ContextVar[TurnContext | None]] = ContextVar("cleancut turn"
 is told from the next turn, which may be open by then."""
 
 
+_step_watch: Final = STEP_WATCH.get
+
+
 class AgentState:
     """The fields of one agent and whether a turn is open."""
 
@@ -130,7 +133,13 @@ class AgentState:
             Unsavable: A value grew in place into something that cannot be saved; the turn is still open, nothing changed.
         """
         touched = self.touched
-        if touched:
+        if len(touched) == 1 and not self.logged:
+            # Most turns write one field, and the loops below would cost more than its change.
+            cell = touched[0]
+            cell.prepare()
+            cell.apply()
+            touched.clear()
+        elif touched:
             for cell in touched:
                 cell.prepare()
             if self.logged:
@@ -182,7 +191,7 @@ class AgentState:
                 f"agent {self.agent_id}: {cell.name} was written outside of a turn. State changes only inside a handler, where "
                 f"they take effect together with its sends or not at all; send the agent a message instead"
             )
-        if (watch := STEP_WATCH.get()) is not None:
+        if (watch := _step_watch()) is not None:
             watch.wrote(cell)
 
 

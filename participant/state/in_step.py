@@ -12,17 +12,19 @@ it must not be called within a turn. These and arrays cost more, and are watched
 from __future__ import annotations
 
 import itertools
+from collections.abc import Callable
 from contextvars import ContextVar
-from dataclasses import dataclass
 from functools import lru_cache, partial
 from types import CodeType
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+
+import msgspec
 
 from participant.state.long.watch import NEAR_MAX, Watch, is_sampled, quick_watch
 from participant.state.warn_once import warn_once
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable, Iterator
+    from collections.abc import Awaitable, Iterable, Iterator
 
     from participant.state.fields import AgentState
     from participant.state.history import Cell
@@ -48,8 +50,7 @@ class HandlerAtRest(Protocol):
         ...
 
 
-@dataclass(slots=True)
-class _Seen:
+class _Seen(msgspec.Struct):
     """A working copy, or an attribute that ``capture`` reads."""
 
     name: str

@@ -14,10 +14,14 @@ if TYPE_CHECKING:
         EpochView as EpochView,
         ManualClock as ManualClock,
     )
+    from participant.testing.moment import Moment as Moment
+    from participant.testing.stand_ins import RUN as RUN
 else:
     __getattr__, __dir__, __all__ = lazy_exports(
         __name__,
         {
             "participant.testing.cluster": ("SECRET", "Cluster", "EpochView", "ManualClock"),
+            "participant.testing.moment": ("Moment",),
+            "participant.testing.stand_ins": ("RUN",),
         },
     )

@@ -26,46 +26,49 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from datetime import datetime, timedelta
 from functools import partial
 from heapq import heappop, heappush
+from os import PathLike
 from time import monotonic_ns, time_ns
-from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, cast
 
 from participant.agents.agent import Agent
 from participant.agents.calls.errors import CallTimeout
 from participant.agents.cancelling import WhenBusy
 from participant.agents.failures.policies import DeadLettered
-from participant.agents.message_types import RESERVED_PREFIX
 from participant.agents.messages import MessageRegistry
 from participant.agents.schedules import duration_ns
 from participant.effects.backend import MemoryEffects
 from participant.events import ParticipantEvent
 from participant.hooks import Hook
+from participant.rules.cut import EpochView as EpochView  # noqa: PLC0414 - programs import it from here
+from participant.rules.rule import Rule, Verdict, listed_rules
 from participant.runtime.control.local import LocalControl
 from participant.runtime.operators.failures import Decided
 from participant.runtime.outside.listener import Stream
+from participant.runtime.outside.quiet import QUIET_WANTED
 from participant.runtime.participant import Participant
 from participant.runtime.program import hosted_classes
 from participant.runtime.steps.settlement import AnswerResult, Question, Settlement
 from participant.runtime.transports.memory import Faults, MemoryHub, MemoryTransport
 from participant.runtime.turns.hooks import listed_hooks
 from participant.sinks.base import Sink
+from participant.sinks.memory import MemorySink
 from participant.testing.coordinator import coordinator_in_memory
-from protocol.epochs.contents import decode_value
-from protocol.epochs.journal import FinishedStep
-from protocol.epochs.manifest import Manifest
+from participant.testing.moment import Moment
+from participant.testing.stand_ins import StandIns
+from protocol.epochs.stored import read_outline
 from protocol.errors import ConfigError, LimitExceeded, Refused, UnknownAgent
 from protocol.ids import Instant, cluster_name
 from protocol.keys import ClusterKeys
 from protocol.limits import IDLE_AFTER_SECONDS
-from protocol.offline.reader import EpochReader
+from protocol.offline.work import work_in
 from protocol.ports import ObjectStore
+from protocol.storage import mint_identity
 from protocol.storage.memory import MemoryStore
-from protocol.values.arrays import with_arrays
 
 if TYPE_CHECKING:
     from types import TracebackType
 
     from participant.runtime.driver import Driver
-    from protocol.envelope import Envelope
 
 log = logging.getLogger("cleancut.testing")
 
@@ -146,98 +149,6 @@ class _Call:
             self._callback()
 
 
-class EpochView:
-    """A committed epoch, read back from the store as anybody would.
-
-    Attributes:
-        number: The epoch's.
-    """
-
-    def __init__(self, store: ObjectStore, manifest: Manifest, registry: MessageRegistry) -> None:
-        self.number = manifest.epoch
-        self._reader = EpochReader(store, manifest)
-        self._registry = registry
-
-    @property
-    def manifest(self) -> Manifest:
-        """Its manifest."""
-        return self._reader.manifest
-
-    def agents(self) -> tuple[str, ...]:
-        """Ids of all agents, sorted."""
-        return self._reader.agents()
-
-    def state(self, agent: str) -> dict[str, Any]:
-        """Fields of an agent at the cut, as plain Python."""
-        return {name: with_arrays(each) for name, each in self._reader.state(agent).fields.items()}
-
-    def mailbox(self, agent: str) -> list[Any]:
-        """Messages that the agent had not handled, the next one first."""
-        return self._decoded(self._reader.mailbox(agent))
-
-    def timers(self, agent: str) -> list[tuple[float, Any]]:
-        """The agent's timers: seconds that were left at the cut, and the message that comes then."""
-        return [(left / _NS_PER_SECOND, self._decoded([envelope])[0]) for left, envelope in self._reader.timers(agent)]
-
-    def outputs(self, agent: str) -> list[tuple[str, Any]]:
-        """Outputs that no sink had taken at the cut, in order: sink and payload."""
-        return [
-            (output.sink, decode_value(output.payload, f"output of {agent}")) for output in self._reader.outputs(agent)
-        ]
-
-    def steps(self, agent: str) -> list[FinishedStep]:
-        """Finished steps of the agent's turn that was running at the cut."""
-        return self._reader.journal(agent)
-
-    def questions(self, agent: str) -> list[tuple[str, Any]]:
-        """Questions that nobody had answered at the cut: token and question."""
-        return [
-            (asked.token, decode_value(asked.question, f"question of {agent}"))
-            for asked in self._reader.questions(agent)
-        ]
-
-    def dead_letters(self, agent: str) -> list[Any]:
-        """The messages that the agent kept as dead letters, oldest first."""
-        return self._decoded([letter.message for letter in self._reader.dead_letters(agent)])
-
-    def in_flight(self) -> list[Any]:
-        """Messages on all channels, and messages to agents that no participant hosts."""
-        found = [
-            message
-            for channel in self.manifest.channels
-            for message in self._decoded(self._reader.channel(channel.source, channel.target))
-        ]
-        for member in self.manifest.members:
-            found += self._decoded(self._reader.unrouted(member.participant))
-        return found
-
-    def messages(self) -> list[Any]:
-        """All messages of the epoch: in flight, in mailboxes, in timers."""
-        found = self.in_flight()
-        for agent in self.agents():
-            found += self.mailbox(agent)
-            found += [message for _, message in self.timers(agent)]
-        return found
-
-    def total(self, state: Callable[[str, dict[str, Any]], Any], message: Callable[[Any], Any] | None = None) -> Any:  # noqa: ANN401 - what is summed
-        """A sum over the whole cut. If your agents only move something, such as money, each epoch has the same sum.
-
-        Args:
-            state: (agent id, its fields) -> what it holds.
-            message: Message -> what it carries. Without this, messages do not count.
-        """
-        found = sum(state(agent, self.state(agent)) for agent in self.agents())
-        return found if message is None else found + sum(message(one) for one in self.messages())
-
-    def _decoded(self, envelopes: Iterable[Envelope]) -> list[Any]:
-        # A hook or a migration that had not ended is in the mailbox, too. It is no message of the user's.
-        return [
-            self._registry.decode(envelope.type, abs(envelope.version), envelope.body)
-            for envelope in envelopes
-            if not envelope.type.startswith(RESERVED_PREFIX)
-        ]
-
-
 _T = TypeVar("_T")
 
 
@@ -265,6 +176,7 @@ class Cluster:
         messages: As for `Participant`; not needed.
         sinks: Where agents emit to; `cleancut.sinks.MemorySink` is one for tests. Shared by all participants.
         hooks: As for `Participant`. Shared by all participants.
+        rules: As for `Participant`. All participants have them, and `epoch` waits for their `verdicts`.
         faults: What happens to frames on the network: see `participant.runtime.transports.memory`.
         store: Default: one in memory, gone with the cluster.
         local: Folder for what participants keep on their own disks, such as outside input. Without one, a rollback that
@@ -282,6 +194,7 @@ class Cluster:
         messages: Iterable[type] = (),
         sinks: Iterable[Sink] = (),
         hooks: Iterable[Hook] = (),
+        rules: Iterable[Rule] = (),
         faults: Faults | None = None,
         store: ObjectStore | None = None,
         local: str | None = None,
@@ -294,7 +207,9 @@ class Cluster:
         self._groups = [(group,) if isinstance(group, Agent) else tuple(group) for group in agents or [()]]
         self._messages = tuple(messages)
         self._sinks = tuple(sinks)
-        self._hooks = listed_hooks(hooks)
+        self._hooks: Sequence[Hook] = listed_hooks(hooks)
+        self._rules = listed_rules(rules)
+        self._stand_ins: StandIns | None = None
         self._local = local
         self._idle_after = idle_after
         self._durability = durability
@@ -315,6 +230,45 @@ class Cluster:
         self._registry = MessageRegistry.of_agents(
             [*self._hosted, *(agent for group in self._groups for agent in group)], self._messages
         )
+
+    @classmethod
+    def at(
+        cls,
+        moment: Moment | str | PathLike[str],
+        *agents: Agent | type[Agent] | Sequence[Agent | type[Agent]],
+        stand_ins: Mapping[Any, object] | None = None,
+        hosts: Iterable[type[Agent]] | Mapping[type[Agent], Callable[[str], Agent]] = (),
+        sinks: Iterable[Sink | str] = (),
+        **settings: Any,  # noqa: ANN401 - those of `Cluster`
+    ) -> Self:
+        """A cluster that goes on from a recorded epoch, at its time of day. No step's function is called.
+
+        Args:
+            moment: A `Moment`, or its source.
+            agents: As for `Cluster`. A class stands for all agents of its kind in the epoch.
+            stand_ins: A step's name or function -> a function that takes its arguments, or its result. A step that has
+                neither this nor a recorded result is named in a `ConfigError` of `idle`, or of the cluster's end.
+            hosts: As for `Cluster`.
+            sinks: Or their names. A `MemorySink` takes the place of each other kind: see the attribute `sinks`.
+            settings: Other arguments of `Cluster`, except `store`.
+        """
+        moment = moment if isinstance(moment, Moment) else Moment(moment)
+        groups, hosted = moment.placed(agents, hosts)
+        moment.demand_fit(groups, hosted)
+        given = {each if isinstance(each, str) else each.name: each for each in (*moment.sinks, *sinks)}
+        harmless = [each if isinstance(each, MemorySink) else MemorySink(name) for name, each in given.items()]
+        made = cls(*groups, hosts=hosted, sinks=harmless, store=None, **{"now": moment.time, **settings})
+        keys, identity = ClusterKeys.from_secret(SECRET), moment.identity or mint_identity()
+        fork = moment.fork(made.store, made._name, keys, identity)
+        made.coordinator = coordinator_in_memory(made._name, made.store, keys, made.clock.now, identity, fork)
+        made._stand_ins = StandIns(stand_ins or {}, moment)
+        made._hooks = [*made._hooks, cast("Hook", made._stand_ins)]
+        return made
+
+    @property
+    def sinks(self) -> dict[str, Any]:
+        """The sinks, by name."""
+        return {sink.name: sink for sink in self._sinks}
 
     async def __aenter__(self) -> Self:
         """Start the participants. On return all are members, and each agent's `on_start` has run."""
@@ -352,6 +306,7 @@ class Cluster:
             idle_after=self._idle_after,
             sinks=self._sinks,
             hooks=self._hooks,
+            rules=self._rules,
             allow_cloudpickle=True,
             effects=self.effects,
             control=LocalControl(self.coordinator),
@@ -389,6 +344,8 @@ class Cluster:
         await self.coordinator.close()
         if failed is not None and error is None:
             raise failed
+        if self._stand_ins is not None and not isinstance(error, ConfigError):
+            self._stand_ins.demand_all()
 
     def __getitem__(self, agent: str) -> Agent:
         """An agent. Look at its state between turns. Of a sleeping one you get a copy."""
@@ -419,9 +376,17 @@ class Cluster:
             raise UnknownAgent(f"this cluster has no agent {agent!a}{why}")
         return found
 
-    async def send(self, agent: str, message: object, *, token: str = "", when_busy: WhenBusy = "wait") -> None:
+    async def send(
+        self,
+        agent: str,
+        message: object,
+        *,
+        token: str = "",
+        when_busy: WhenBusy = "wait",
+        headers: Mapping[str, str] | None = None,
+    ) -> None:
         """Send a message from outside to an agent, as `Participant.ingest`. `idle` waits until it is handled."""
-        await self.participant_of(agent).ingest(agent, message, token=token, when_busy=when_busy)
+        await self.participant_of(agent).ingest(agent, message, token=token, when_busy=when_busy, headers=headers)
 
     async def cancel(self, agent: str, token: str | None = None) -> bool:
         """Cancel a turn or a message, as `Participant.cancel`. `idle` waits until the turn has ended."""
@@ -436,13 +401,14 @@ class Cluster:
         token: str = "",
         timeout: float | None = 60,
         when_busy: WhenBusy = "wait",
+        headers: Mapping[str, str] | None = None,
     ) -> Any:  # noqa: ANN401 - the handler's own type
         """Call an agent from outside, as `Participant.call`. With durability ``epoch``, an epoch is taken for the reply.
 
         The cluster's clock moves on while the call waits, so retries and timeouts happen. `timeout` is on that clock.
         """
         call = self.participant_of(agent).call(
-            agent, message, answer=answer, token=token, timeout=None, when_busy=when_busy
+            agent, message, answer=answer, token=token, timeout=None, when_busy=when_busy, headers=headers
         )
         return await self._answered(agent, timeout, call)
 
@@ -492,6 +458,8 @@ class Cluster:
             LimitExceeded: Messages never stop: agents send them in a circle, or the network loses everything.
         """
         await self._idle()
+        if self._stand_ins is not None:
+            self._stand_ins.demand_all()
         for each in (each for participant in self.participants.values() for each in participant.retrying):
             wait = (each.at - self.clock.now()) / _NS_PER_SECOND
             log.warning(
@@ -515,6 +483,20 @@ class Cluster:
             at, most = self.clock.next_at, self.clock.now() + _STEP_NS
             self.clock.move_to(most if at is None else min(at, most))
         raise LimitExceeded("messages still travel after all this time: do agents send each other in a circle?")
+
+    async def wait_quiet(self, *, timers: bool = False, timeout: float = 60) -> int:
+        """As `Client.wait_quiet`. The cluster's clock moves on meanwhile, and `timeout` is on that clock."""
+        passed = 0.0
+        while True:
+            await self._idle()
+            number = (await self.epoch(QUIET_WANTED)).number
+            if not (work := work_in(self.store, read_outline(self.store, number), timers=timers).left):
+                return number
+            if passed >= timeout:
+                raise TimeoutError(f"the team is not quiet after {timeout} s: {'; '.join(work)}")
+            step = min(max(passed, 0.1), timeout - passed)
+            await self.advance(step)
+            passed += step
 
     async def advance(self, seconds: float | str | timedelta) -> None:
         """Move the clock on: by seconds, a `timedelta`, or a text such as ``"2h"``.
@@ -548,7 +530,20 @@ class Cluster:
             Refused: It was aborted; the sentence says why.
         """
         manifest = await self._while_time_passes(self.coordinator.wait_epoch(number))
+        if self._rules:
+            await self.coordinator.wait_judged(number)
         return EpochView(self.store, manifest, self._registry)
+
+    @property
+    def verdicts(self) -> dict[str, Verdict]:
+        """The newest verdict of each rule, by name."""
+        found = self.coordinator.verdicts().items()
+        return {name: Verdict(name, epoch, state, says) for name, (state, epoch, says) in found}
+
+    async def release_outputs(self, rule: str) -> None:
+        """Let the outputs go that a rule holds back, as ``cleancut rules release`` does."""
+        self.coordinator.let_go(rule)
+        await self.idle()
 
     async def _while_time_passes(self, work: Awaitable[_T]) -> _T:
         outcome = asyncio.ensure_future(work)

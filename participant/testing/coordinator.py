@@ -11,10 +11,12 @@ from protocol.lazy import import_quickly
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    from protocol.control.rules import VerdictState
     from protocol.epochs.manifest import Manifest
     from protocol.ids import ClusterName
     from protocol.keys import ClusterKeys
     from protocol.ports import ObjectStore
+    from protocol.restore.forks import Fork
 
 
 class Coordinator(LocalCoordinator, Protocol):
@@ -42,6 +44,15 @@ class Coordinator(LocalCoordinator, Protocol):
     async def wait_epoch(self, number: int) -> Manifest:
         """Wait until this epoch is committed."""
 
+    def verdicts(self) -> dict[str, tuple[VerdictState, int, str]]:
+        """How each rule stands, in which epoch, and what it says."""
+
+    async def wait_judged(self, number: int) -> None:
+        """Wait until the rules have their verdicts on this epoch."""
+
+    def let_go(self, rule: str) -> None:
+        """Let the outputs go that a rule holds back."""
+
     async def roll_back(
         self,
         epoch: int,
@@ -57,11 +68,16 @@ class Coordinator(LocalCoordinator, Protocol):
 
 
 def coordinator_in_memory(
-    cluster: ClusterName, store: ObjectStore, keys: ClusterKeys, now: Callable[[], int]
+    cluster: ClusterName,
+    store: ObjectStore,
+    keys: ClusterKeys,
+    now: Callable[[], int],
+    identity: str = "",
+    fork: Fork | None = None,
 ) -> Coordinator:
     """A new coordinator with an empty ledger. Its time of day moves with `now`."""
     demand_package("coordinator", "certificate_ends")
     module = import_quickly("coordinator.runtime.embedded.in_memory")
-    made = module.InMemoryCoordinator(cluster=cluster, store=store, keys=keys)
+    made = module.InMemoryCoordinator(cluster=cluster, store=store, keys=keys, identity=identity, fork=fork)
     made.follow(now)
     return cast("Coordinator", made)

@@ -33,9 +33,9 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import deque
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+import msgspec
 from blake3 import blake3
 
 from protocol.channels.items import KIND_END, split_items
@@ -60,8 +60,7 @@ _ITEM_OVERHEAD_BYTES: Final = 64
 """What one kept item costs beyond its bytes: an object, and a slot in a list. It counts, so that tiny items are bounded, too."""
 
 
-@dataclass(slots=True)
-class OutFrame:
+class OutFrame(msgspec.Struct):
     """A batch as it leaves, each time with the same bytes. Not frozen: one is made for each batch."""
 
     first_seq: int

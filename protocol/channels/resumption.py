@@ -34,6 +34,8 @@ class Resumption(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Agents in the log, in order; None: those that the participant declares."""
     resumed: str = ""
     """The log's `protocol.members.Member.resumed`."""
+    loaded: str = ""
+    """Ticket of a later order whose agents it has loaded again. They may have been placed here before the log had them."""
 
 
 def line_of(member: Member) -> int:

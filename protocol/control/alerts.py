@@ -16,6 +16,8 @@ if TYPE_CHECKING:
 
 DISK_FULL: Final = "disk-full"
 """A write to the participant's own folder waits for room."""
+DATABASE_AWAY: Final = "database-away"
+"""The database with the participant's log takes no commit."""
 BLOCKED_LOOP: Final = "blocked-loop"
 """Code holds the participant's event loop."""
 UNREACHABLE_PEER: Final = "unreachable-peer"
@@ -42,11 +44,18 @@ RETRYING: Final = "retrying"
 """Messages have failed, and wait for their next attempt."""
 SUSPENDED: Final = "suspended"
 """Agents wait for a host, since theirs has left in order. The leader knows this itself."""
+RULE_BROKEN: Final = "rule-broken"
+"""One of the users' rules does not hold in the newest epoch that it was asked about. The leader knows this itself."""
+RULE_UNKNOWN: Final = "rule-unknown"
+"""Such a rule has raised, hangs, or has no host."""
 
 KINDS: Final = (
     DISK_FULL,
+    DATABASE_AWAY,
     BLOCKED_LOOP,
     UNREACHABLE_PEER,
+    RULE_BROKEN,
+    RULE_UNKNOWN,
     FAILED_START,
     CANNOT_WAKE,
     STOPPED,

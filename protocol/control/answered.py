@@ -7,7 +7,9 @@ through its API or that a host tells it of, and speaks for processes that are go
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
+
+import msgspec
 
 from protocol.control.alerts import UNDONE_CALLS, Alert, one_line
 from protocol.limits import ANSWERED_CALLS_MAX, UNDONE_CALLS_ALERT_NS
@@ -18,8 +20,8 @@ if TYPE_CHECKING:
     from protocol.restore.ancestry import Ancestry
 
 
-class AnsweredCall(NamedTuple):
-    """One call whose reply has left."""
+class AnsweredCall(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """One call whose reply has left. There are many, so the garbage collector does not look at them."""
 
     participant: str
     session: int

@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from protocol.errors import SnapshotError
+    from protocol.measures import Measures
 
 
 class ApiPort(NamedTuple):
@@ -60,6 +61,10 @@ class RunningFolder(LocalCoordinator, Protocol):
     """The agents that the last process has declared."""
     http_address: str
     """``host:port`` of its `ApiPort`; "": it has none."""
+
+    def add_metrics(self, measure: Callable[[], Measures]) -> None:
+        """Have ``/metrics`` show these, too. The function is called on the caller's event loop."""
+        ...
 
     async def close(self) -> None:
         """End."""

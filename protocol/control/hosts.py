@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from protocol.control.messages import Ingest, Ingested
     from protocol.control.operator_requests import Listener, ReadReply
     from protocol.keys import ClusterKeys
+    from protocol.measures import Measures
     from protocol.members import Member
 
 HOST_HEADER: Final = "Cleancut-Host"
@@ -158,6 +159,10 @@ class Hosting(Protocol):
 
     async def revoked(self) -> Mapping[str, int] | None:
         """See `protocol.control.messages.Revoked`. None: no leader has said it within the last seconds."""
+        ...
+
+    def measure(self) -> Measures:
+        """For its metrics."""
         ...
 
     def refused(self, entry: Entry) -> None:

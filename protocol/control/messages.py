@@ -9,9 +9,11 @@ it has seen, and ignores orders for another session (R1).
 Source of the handshake: `Register` -> `Registered` -> `TopologyChanged` -> `TopologyAccepted` -> member.
 """
 
-from __future__ import annotations
+# No postponed annotations here: msgspec would compile each of them at every start.
 
-from typing import Annotated, Final, Literal, TypeAlias, TypeVar
+from collections.abc import Callable
+from functools import cache
+from typing import Annotated, Any, Final, Literal, TypeAlias
 
 import msgspec
 
@@ -22,6 +24,7 @@ from protocol.control.answered import AnsweredCall
 from protocol.control.lease import LeaseRule
 from protocol.control.operator_requests import ConsultRequest, ReadReply, ReadStreams
 from protocol.control.restarts import Restart
+from protocol.control.rules import Clearance, VerdictState
 from protocol.control.same_version import PROTOCOL_VERSION
 from protocol.control.triggers import Triggers
 from protocol.control.written import NOTHING_WRITTEN, Written
@@ -32,9 +35,6 @@ from protocol.members import Member
 from protocol.restore.ancestry import Ancestry
 from protocol.restore.plan import AgentCode, Outside
 from protocol.shards import NO_SHARDS, Shards, Stay
-
-_T = TypeVar("_T")
-
 
 # --- participant to coordinator -------------------------------------------------------------------------------------
 
@@ -76,6 +76,12 @@ class Register(Control, frozen=True, kw_only=True, tag="register"):
     """Kinds whose agents it begins on demand."""
     written: Written = NOTHING_WRITTEN
     """What its folder held when the process started."""
+    shared_log: bool = False
+    """Its log is in a database, where other hosts can go on from it."""
+    stands_in: str = ""
+    """The host in whose process it runs, and whose token it may have (`StandIn`); "": it is the participant itself."""
+    rules: dict[str, bool] = {}
+    """The rules of its program -> whether they hold outputs back."""
 
 
 class WaitingAgent(msgspec.Struct, frozen=True, kw_only=True):
@@ -334,6 +340,27 @@ class ResumeReady(Control, frozen=True, kw_only=True, tag="resume-ready"):
     """Why the agents cannot be loaded; "": they are loaded."""
 
 
+class StandInFailed(Control, frozen=True, kw_only=True, tag="stand-in-failed"):
+    """Answer to `StandIn`, if the stand-in has ended without a session."""
+
+    session: int
+    participant: str
+    lost: int
+    cause: str
+    final: bool
+    """It would fail again at this host."""
+
+
+class RuleAnswered(Control, frozen=True, kw_only=True, tag="rule-answered"):
+    """Answer to `AskRule`."""
+
+    session: int
+    rule: str
+    epoch: int
+    state: VerdictState
+    says: str = ""
+
+
 class StreamBroken(Control, frozen=True, kw_only=True, tag="stream-broken"):
     """A peer that continued from its log lacks something that it had acknowledged: its disk has lost what was synced.
 
@@ -376,6 +403,30 @@ class Registered(Control, frozen=True, kw_only=True, tag="registered"):
     triggers: Triggers | None = None
     """None: the leader wants no `Activity`."""
     lease_rule: LeaseRule = "none"
+    history: bool = False
+    """Whether the cluster keeps a history."""
+    clearance: Clearance | None = None
+    """As in `OutputsCleared`."""
+
+
+class OutputsCleared(Control, frozen=True, kw_only=True, tag="outputs-cleared"):
+    """The clearance has changed. It is told ahead of each commit that it concerns."""
+
+    term: int
+    session: int
+    clearance: Clearance | None
+    """None: no rule holds outputs back."""
+
+
+class AskRule(Control, frozen=True, kw_only=True, tag="ask-rule"):
+    """Ask a rule about a committed epoch. Answered by `RuleAnswered`."""
+
+    term: int
+    session: int
+    rule: str
+    epoch: int
+    manifest: str
+    """Its digest."""
 
 
 class LeaseRenewed(Control, frozen=True, kw_only=True, tag="lease-renewed"):
@@ -472,6 +523,20 @@ class Resume(Control, frozen=True, kw_only=True, tag="resume"):
     ancestry: Ancestry
 
 
+class StandIn(Control, frozen=True, kw_only=True, tag="stand-in"):
+    """Go on from a lost participant's log under its id, and leave in order (`coordinator.leader.stand_ins`). Idempotent."""
+
+    term: int
+    session: int
+    participant: str
+    lost: int
+    """Its last session."""
+    agents: tuple[str, ...]
+    hosts: tuple[str, ...]
+    targets: tuple[str, ...] | None
+    """What to register with."""
+
+
 class Ingest(Control, frozen=True, kw_only=True, tag="ingest"):
     """Outside input that came to the coordinators' API; answered by `Ingested`. Not one of `ToParticipant`: it is no order."""
 
@@ -495,6 +560,7 @@ class Ingest(Control, frozen=True, kw_only=True, tag="ingest"):
     """The body is msgpack, as a participant has encoded it."""
     read: bool = False
     """Refuse it with ``not-a-read`` unless its handler is read-only."""
+    headers: tuple[tuple[str, str], ...] = ()
 
 
 class Inspect(Control, frozen=True, kw_only=True, tag="inspect"):
@@ -508,6 +574,8 @@ class Inspect(Control, frozen=True, kw_only=True, tag="inspect"):
     """Of the epoch: those whose states this participant is to decode, since it hosts them or would take them."""
     shards: Shards = NO_SHARDS
     """The same for agents on demand."""
+    samples: bool = False
+    """Of the agents in sleeper files, only samples are decoded."""
 
 
 class Consult(Control, frozen=True, kw_only=True, tag="consult"):
@@ -532,6 +600,8 @@ class StartEpoch(Control, frozen=True, kw_only=True, tag="start-epoch"):
     """`Manifest.started_at`."""
     triggers: Triggers | None = None
     """As in `Registered`. A change of the policy comes with the next epoch."""
+    history: bool = False
+    """As in `Registered`."""
     defer_markers: bool = False
     """Idle channels need no marker, because this leader will send `AwaitMarkers` (`protocol.snapshot.idle_channels`)."""
 
@@ -625,7 +695,9 @@ ToCoordinator: TypeAlias = (
     | Suspend
     | Release
     | ResumeReady
+    | StandInFailed
     | StreamBroken
+    | RuleAnswered
 )
 ToParticipant: TypeAlias = (
     Registered
@@ -646,16 +718,14 @@ ToParticipant: TypeAlias = (
 
 FromParticipant: TypeAlias = ToCoordinator | Ingested | Inspected | Consulted | CallsAnswered | AskRevoked
 """All that a participant says on its connection."""
-FromCoordinator: TypeAlias = ToParticipant | Ingest | Inspect | Consult | Revoked | Coordinators
+FromLeader: TypeAlias = ToParticipant | StandIn | AskRule | OutputsCleared
+"""What the leader's machine sends. A participant's machine gets only `ToParticipant`."""
+FromCoordinator: TypeAlias = FromLeader | Ingest | Inspect | Consult | Revoked | Coordinators
 """All that a participant is sent."""
 
 _encoder = msgspec.msgpack.Encoder()
-_to_coordinator: msgspec.msgpack.Decoder[ToCoordinator] = msgspec.msgpack.Decoder(ToCoordinator)
-_to_participant: msgspec.msgpack.Decoder[ToParticipant] = msgspec.msgpack.Decoder(ToParticipant)
-
-
-_from_participant: msgspec.msgpack.Decoder[FromParticipant] = msgspec.msgpack.Decoder(FromParticipant)
-_from_coordinator: msgspec.msgpack.Decoder[FromCoordinator] = msgspec.msgpack.Decoder(FromCoordinator)
+_decoder: Callable[[object], msgspec.msgpack.Decoder[Any]] = cache(msgspec.msgpack.Decoder)
+"""Each takes a millisecond to make, and a process needs one or two of the four."""
 
 
 def encode_control(message: FromParticipant | FromCoordinator) -> bytes:
@@ -669,7 +739,8 @@ def decode_to_coordinator(data: bytes) -> ToCoordinator:
     Raises:
         MalformedFrame: Anything but one of `ToCoordinator` within `CONTROL_BYTES_MAX`.
     """
-    return _decode(_to_coordinator, data)
+    message: ToCoordinator = _decode(ToCoordinator, data)
+    return message
 
 
 def decode_to_participant(data: bytes) -> ToParticipant:
@@ -678,7 +749,8 @@ def decode_to_participant(data: bytes) -> ToParticipant:
     Raises:
         MalformedFrame: Anything but one of `ToParticipant` within `CONTROL_BYTES_MAX`.
     """
-    return _decode(_to_participant, data)
+    message: ToParticipant = _decode(ToParticipant, data)
+    return message
 
 
 def decode_from_participant(data: bytes) -> FromParticipant:
@@ -687,7 +759,8 @@ def decode_from_participant(data: bytes) -> FromParticipant:
     Raises:
         MalformedFrame: Anything but one of `FromParticipant` within `CONTROL_BYTES_MAX`.
     """
-    return _decode(_from_participant, data)
+    message: FromParticipant = _decode(FromParticipant, data)
+    return message
 
 
 def decode_from_coordinator(data: bytes) -> FromCoordinator:
@@ -696,13 +769,14 @@ def decode_from_coordinator(data: bytes) -> FromCoordinator:
     Raises:
         MalformedFrame: Anything but one of `FromCoordinator` within `CONTROL_BYTES_MAX`.
     """
-    return _decode(_from_coordinator, data)
+    message: FromCoordinator = _decode(FromCoordinator, data)
+    return message
 
 
-def _decode(decoder: msgspec.msgpack.Decoder[_T], data: bytes) -> _T:
+def _decode(kinds: object, data: bytes) -> Any:  # noqa: ANN401 - one of these kinds
     _check_size(data)
     try:
-        return decoder.decode(data)
+        return _decoder(kinds).decode(data)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise MalformedFrame(f"control message of {len(data)} bytes: {printable(error)}") from None
 

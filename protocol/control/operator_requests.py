@@ -5,17 +5,15 @@ of bounded size, as the API hands it on. Rows of effects and questions come newe
 all participants is its *cursor*, so pages of several participants can be put together without losing one.
 """
 
-from __future__ import annotations
+# No postponed annotations here: msgspec would compile each of them at every start.
 
 import json
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from collections.abc import Iterable, Sequence
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
 from protocol.limits import CONSULT_BYTES_MAX, CONSULT_ROW_BYTES_MAX, CONSULT_ROWS_MAX
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
 
 HAPPENED: Final = "happened"
 DID_NOT_HAPPEN: Final = "did-not-happen"
@@ -74,6 +72,8 @@ class AnswerQuestion(msgspec.Struct, frozen=True, kw_only=True, tag="answer-ques
     token: str
     answer: bytes
     """JSON."""
+    by: str = ""
+    """The name of the caller's token, or else its role."""
 
 
 class ReadHistory(msgspec.Struct, frozen=True, kw_only=True, tag="read-history"):
@@ -83,6 +83,16 @@ class ReadHistory(msgspec.Struct, frozen=True, kw_only=True, tag="read-history")
     before: int = 0
     """Number of a record: only older ones; 0: up to the newest."""
     limit: int = 50
+
+
+class ReadRecords(msgspec.Struct, frozen=True, kw_only=True, tag="read-records"):
+    """Records of the history that the store lacks: an agent's newest, or an origin's oldest. With neither, only their edges."""
+
+    agent: str = ""
+    origin: str = ""
+    before: int = 0
+    """As in `ReadHistory`."""
+    limit: int = 2_000
 
 
 class ListLetters(msgspec.Struct, frozen=True, kw_only=True, tag="list-letters"):
@@ -127,6 +137,10 @@ class ListAgents(msgspec.Struct, frozen=True, kw_only=True, tag="list-agents"):
     limit: int = AGENTS_LISTED
     declared: bool = False
     """In their place: the declared agents that are in a turn."""
+    busy: bool = False
+    """In their place: all agents that are in a turn, declared or not."""
+    search: str = ""
+    """A part of the id, in lower case."""
 
     def wants(self, agent: str, *, asleep: bool) -> bool:
         """Whether an agent belongs into this page or a later one."""
@@ -134,7 +148,18 @@ class ListAgents(msgspec.Struct, frozen=True, kw_only=True, tag="list-agents"):
             agent > self.after
             and (self.asleep is None or self.asleep == asleep)
             and (not self.kind or agent.startswith(f"{self.kind}/"))
+            and (not self.search or self.search in agent.lower())
         )
+
+
+class ReadAgent(msgspec.Struct, frozen=True, kw_only=True, tag="read-agent"):
+    """One page of an agent as it is now. The rest is as in `protocol.offline.state_pages.Page`."""
+
+    agent: str
+    field: str | None = None
+    key: str | None = None
+    offset: int = 0
+    limit: int = 100
 
 
 class ReadReply(msgspec.Struct, frozen=True, kw_only=True, tag="read-reply"):
@@ -175,7 +200,15 @@ class ReadStreams(msgspec.Struct, frozen=True, kw_only=True, tag="read-streams")
 
 FailureRequest: TypeAlias = ListLetters | DecideLetters | ResumeAgent | ForgetAgent
 ConsultRequest: TypeAlias = (
-    ListEffects | SettleEffect | ListQuestions | AnswerQuestion | ReadHistory | ListAgents | FailureRequest
+    ListEffects
+    | SettleEffect
+    | ListQuestions
+    | AnswerQuestion
+    | ReadHistory
+    | ReadRecords
+    | ListAgents
+    | ReadAgent
+    | FailureRequest
 )
 
 

@@ -29,6 +29,7 @@ FENCES_PREFIX: Final = "fences/"
 EPOCHS_PREFIX: Final = "epochs/"
 SNAPSHOTS_PREFIX: Final = "snapshots/"
 PACKS_PREFIX: Final = "packs/"
+HISTORY_PREFIX: Final = "history/"
 EPOCH_MAX: Final = 2**63 - 1
 KEYS_REMEMBERED_MAX: Final = 4096
 """Keys of packs and local snapshots, of each: the same few are asked for again and again while an epoch is made or read."""

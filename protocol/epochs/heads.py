@@ -1,6 +1,6 @@
 """Decodes the heads of one epoch after another. A mesh has many channels and few of them move, so a row that was there before is kept."""
 
-from __future__ import annotations
+# No postponed annotations here: msgspec would compile each of them at every start.
 
 from typing import Final, Generic, TypeVar
 

@@ -20,9 +20,15 @@ TRAIL: Final = "trail"
 """The kind of entries that are no steps: their results are pages of the turn's trail (`participant.agents.trail`)."""
 CANCEL: Final = "cancel"
 """The kind of the entry which says that the message is cancelled (`participant.agents.cancelling`)."""
+ROUND: Final = "round of "
+"""The kind of a failed entry begins so once it is to be done anew (`participant.agents.failures.failed_steps`)."""
+USED: Final = "used "
+INCLUDES: Final = "with the steps in step "
+ANSWERED_BY: Final = "answered by "
+"""How some of the notes begin that a step or question has in place of a reason once it is done, each on a line."""
 
 
-class FinishedStep(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class FinishedStep(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):
     """One step or question with its end, in the order in which they ended. Append-only: old readers skip the rest."""
 
     message_id: bytes
@@ -42,8 +48,11 @@ class FinishedStep(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Digest of the declared arguments."""
     shown: str
     """The declared arguments, for people."""
-    key: bytes = b""
+    key: bytes = msgspec.field(default_factory=bytes)  # with a factory it is always written, as the releases did
     """That the author gave, encoded; empty: it is known by its ordinal."""
+    began: int = 0
+    """Wall clock, nanoseconds, for the history; 0: none is kept."""
+    ended: int = 0
 
     @property
     def position(self) -> Position:
@@ -63,6 +72,11 @@ class OpenQuestion(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """msgpack of the question."""
     left_ns: int
     """Nanoseconds until it expires; -1: it does not."""
+
+
+def note_in(notes: str, beginning: str) -> str:
+    """The rest of the note that begins so; "": there is none."""
+    return next((line.removeprefix(beginning) for line in notes.split("\n") if line.startswith(beginning)), "")
 
 
 def result_for_people(result: bytes) -> bytes:

@@ -14,7 +14,7 @@ Layout of the store; keys are relative to ``<root>/<cluster>/``::
 Their bytes, signature and the checks of their form are in `protocol.epochs.documents`.
 """
 
-from __future__ import annotations
+# No postponed annotations here: msgspec would compile each of them at every start.
 
 from typing import Annotated, TypeAlias
 

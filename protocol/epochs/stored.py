@@ -15,7 +15,7 @@ from protocol.epochs import documents, layers
 from protocol.epochs.digests import manifest_key, snapshot_key
 from protocol.epochs.outlines import decode_rows
 from protocol.epochs.packs import ChunkReader
-from protocol.epochs.sleeper_files import with_sleepers
+from protocol.epochs.sleeper_files import entries, is_tombstone, stored_view, with_sleepers
 from protocol.errors import ObjectCorrupt, printable
 from protocol.limits import MANIFEST_BYTES_MAX, SNAPSHOT_OBJECT_BYTES_MAX
 from protocol.ports import side_by_side
@@ -24,7 +24,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from protocol.epochs.heads import HeadDecoder
-    from protocol.epochs.manifest import LocalSnapshot, Manifest, ManifestMember
+    from protocol.epochs.manifest import AgentSnapshot, LocalSnapshot, Manifest, ManifestMember
+    from protocol.epochs.sleeper_files import Entry, View
     from protocol.ports import ObjectStore
 
 
@@ -195,6 +196,23 @@ class StoredEpoch:
             found = snapshot_of(self._read(participant))
             self._bare[participant] = found if self.rows[participant].left else at_cut(found, self.outline)
         return self._bare[participant]
+
+    def unfiled(self, participant: str) -> Iterator[AgentSnapshot]:
+        """A member's agents that are in no sleeper file. All for whom something waits are among them."""
+        row, found = self.rows[participant], self.without_sleepers(participant).agents
+        return (each for each in found if not is_tombstone(each) and (not row.left or row.holds(each.id)))
+
+    def views(self, participant: str) -> tuple[View, ...]:
+        """A member's sleeper files, the oldest first."""
+        sleepers, chunks = self.without_sleepers(participant).sleepers, ChunkReader(self._store)
+        return tuple(stored_view(chunks, ref) for ref in sleepers.files) if sleepers else ()
+
+    def filed(self, participant: str, after: str, *, records: bool = False) -> Iterator[Entry]:
+        """A member's other agents behind an id, in order. Without `records`, one is read only when it is asked for."""
+        row, newer = self.rows[participant], {each.id for each in self.without_sleepers(participant).agents}
+        for each in entries(self.views(participant), after=after, records=records):
+            if each.due is not False and each.agent not in newer and (not row.left or row.holds(each.agent)):
+                yield each
 
     def placement(self, participant: str, likely: Sequence[str] = ()) -> ManifestMember:
         """A row with its agents. No record is decoded for that, and if they are the `likely` ones, only the head is read."""

@@ -36,7 +36,9 @@ _END: Final = bytes(2 * _BLOCK)
 _OBJECT_BYTES_MAX: Final = max(MANIFEST_BYTES_MAX, PACK_OBJECT_BYTES_MAX, SNAPSHOT_OBJECT_BYTES_MAX)
 
 
-def write_archive(store: ObjectStore, epoch: int, keys: ClusterKeys | None, file: BinaryIO) -> None:
+def write_archive(
+    store: ObjectStore, epoch: int, keys: ClusterKeys | None, file: BinaryIO, more: dict[str, bytes] | None = None
+) -> None:
     """Write an epoch. One object at a time is in memory.
 
     Args:
@@ -44,11 +46,12 @@ def write_archive(store: ObjectStore, epoch: int, keys: ClusterKeys | None, file
         epoch: Its number.
         keys: Sign a manifest that has only its MAC or is from before the move to separate keys, if it is genuine.
         file: Takes the archive.
+        more: Further objects. With them it is no export that `Archive.verify` accepts.
 
     Raises:
         StoreError: The epoch is damaged, or the store failed.
     """
-    more = {}
+    more = dict(more or {})
     data = store.get(manifest_key(epoch), size_max=MANIFEST_BYTES_MAX)
     if keys is not None and (
         keys.vouches_for(data)

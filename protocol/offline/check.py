@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
 
 import msgspec
 
 from protocol.epochs.digests import FORMAT_KEY, manifest_key
 from protocol.epochs.tombstones import is_forsaken
 from protocol.epochs.walk import Seen, walk_epoch
-from protocol.errors import StoreError, UnsupportedVersion
+from protocol.errors import ObjectMissing, StoreError, UnsupportedVersion
+from protocol.history.names import Listed, segments_in
+from protocol.history.segments import Segment
 from protocol.keys import ClusterKeys
-from protocol.offline.findings import Finding
+from protocol.offline.findings import Finding, Findings
 from protocol.offline.kept import CONTENT_PREFIXES, CachingReader, Progress, each_epoch, is_removed
 from protocol.offline.verify import Verifier
 from protocol.ports import ObjectStore
@@ -36,7 +40,7 @@ def check_store(
     sealed: Mapping[int, str],
     progress: Progress,
 ) -> StoreCheck:
-    """Check all epochs. What several share is read once.
+    """Check all epochs, and the history. What several share is read once.
 
     Args:
         store: Only read.
@@ -80,8 +84,17 @@ def check_store(
             named.update(each.key for each in walk_epoch(cached, epoch, seen=seen))
         except (StoreError, UnsupportedVersion):
             complete = False
+    for segment in segments_in(sizes.items()):
+        into = Findings(stop_at_first=False)
+        into.attempt(partial(_check_segment, store, segment, deep=deep), key=segment.key)
+        result.findings.update({each: [] for each in into.findings})
     if complete:
         result.orphans = {
             key: size for key, size in sizes.items() if key.startswith(CONTENT_PREFIXES) and key not in named
         }
     return result
+
+
+def _check_segment(store: ObjectStore, segment: Listed, *, deep: bool) -> None:
+    with suppress(ObjectMissing):  # it was merged into another one meanwhile
+        Segment(store, segment, whole=deep)

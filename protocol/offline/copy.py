@@ -3,7 +3,7 @@
 Rules:
     * An object is checked against its name before it is written, so damage is not copied.
     * A manifest is written after all that it names. So a copy that ends early has only whole epochs, and the next one goes on.
-    * Nothing is deleted. An object of the target is replaced only by one that has all that it had.
+    * No epoch is deleted. An object of the target is replaced only by one that has all that it had.
 """
 
 from __future__ import annotations
@@ -14,12 +14,22 @@ from typing import Final
 
 import msgspec
 
-from protocol.epochs.digests import EPOCHS_PREFIX, FORMAT_KEY, LEDGER_KEY, PACKS_PREFIX, digest, manifest_key
+from protocol.epochs.digests import (
+    EPOCHS_PREFIX,
+    FORMAT_KEY,
+    HISTORY_PREFIX,
+    LEDGER_KEY,
+    PACKS_PREFIX,
+    digest,
+    manifest_key,
+)
 from protocol.epochs.ledger_copy import read_copy
 from protocol.epochs.packs import PackReader, is_pack
 from protocol.epochs.tombstones import is_forsaken
 from protocol.epochs.walk import walk_epoch
 from protocol.errors import ObjectConflict, ObjectCorrupt, ObjectMissing, StoreError
+from protocol.history.names import segments_in
+from protocol.history.segments import read_whole
 from protocol.keys import ClusterKeys
 from protocol.limits import MANIFEST_BYTES_MAX, PACK_OBJECT_BYTES_MAX
 from protocol.offline.kept import CONTENT_PREFIXES, CachingReader, Progress, each_epoch, is_removed
@@ -40,6 +50,8 @@ class Copied(msgspec.Struct):
     bytes: int = 0
     damaged: dict[int, str] = {}
     """Epochs that were not copied, and why."""
+    damaged_history: list[str] = []
+    """Keys of the segments that were not copied."""
 
 
 class Copier:
@@ -50,9 +62,13 @@ class Copier:
         target: Has its ``format.json``.
         keys: To check signatures; None: they are not checked.
         repair: Also read the epochs that the target has already, and write anew what is damaged or missing.
+        mirror: Delete the segments of the history that the source has merged, purged or expired since the last copy.
     """
 
-    def __init__(self, source: ObjectStore, target: ObjectStore, keys: ClusterKeys | None, *, repair: bool) -> None:
+    def __init__(
+        self, source: ObjectStore, target: ObjectStore, keys: ClusterKeys | None, *, repair: bool, mirror: bool = False
+    ) -> None:
+        self._plain, self._mirror = source, mirror
         self._source = CachingReader(source, pack_sizes=True)
         self._target, self._keys, self._repair = target, keys, repair
         self._there = set(target.list(""))
@@ -69,7 +85,9 @@ class Copier:
         """
         result = self._result
         for key in sizes:
-            if not key.startswith((*CONTENT_PREFIXES, EPOCHS_PREFIX, FORMAT_KEY, LEDGER_KEY, "probes/")):
+            if not key.startswith(
+                (*CONTENT_PREFIXES, EPOCHS_PREFIX, HISTORY_PREFIX, FORMAT_KEY, LEDGER_KEY, "probes/")
+            ):
                 self._copy_record(key)
         with ThreadPoolExecutor(_THREADS) as threads:
             for epoch in each_epoch(sizes, progress):
@@ -78,8 +96,32 @@ class Copier:
                 except (ObjectMissing, ObjectCorrupt) as error:
                     if not is_removed(self._source, epoch):
                         result.damaged[epoch] = f"{error.key}: {error.reason}"
+        self._copy_history()
         self._copy_ledger()
         return result
+
+    def _copy_history(self) -> None:
+        """It is listed now, so that it has the turns of all these epochs; and again if segments were merged meanwhile."""
+        done: set[str] = set() if self._repair else {*self._there}
+        listed: list[str] = []
+        again = True
+        while again:
+            again = False
+            listed = [each.key for each in segments_in((key, 0) for key in self._source.list(HISTORY_PREFIX))]
+            for key in [key for key in listed if key not in done]:
+                done.add(key)
+                try:
+                    data = read_whole(self._plain, key)
+                except ObjectMissing:
+                    again = True
+                except ObjectCorrupt:
+                    self._result.damaged_history.append(key)
+                else:
+                    if key not in self._there or _read(self._target, key) != data:
+                        self._count(self._write(key, data))
+        if self._mirror and listed and not self._result.damaged_history:
+            for old in segments_in((key, 0) for key in self._there.difference(listed)):
+                self._target.delete(old.key)
 
     def _copy_ledger(self) -> None:
         """The later of the two copies stays. Of two that have come equally far, the source's may have new savepoints."""

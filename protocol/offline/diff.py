@@ -9,6 +9,7 @@ import msgspec
 
 from protocol.epochs.contents import decode_value
 from protocol.errors import UnknownAgent
+from protocol.offline.reader import shown
 from protocol.offline.rows import entries_of, facts_of, lists_of, under_way, value_of
 
 if TYPE_CHECKING:
@@ -49,29 +50,52 @@ def changes_between(old: EpochReader, new: EpochReader, only: Collection[str] = 
     for agent in sorted(set(only) or known):
         for found in _differences((), sides[0].facts(agent), sides[1].facts(agent)):
             yield Change(agent, "agent", *found)
-        before, after = (side.fields(agent) for side in sides)
-        for name in sorted({*before, *after}):
-            for found in _of_field(agent, name, (old, before.get(name)), (new, after.get(name))):
-                yield Change(agent, "state", *found)
-        had, has = (side.listed(agent) for side in sides)
-        yield from (Change(agent, key[0], (), each, ABSENT) for key, each in had.items() if key not in has)
-        yield from (Change(agent, key[0], (), ABSENT, each) for key, each in has.items() if key not in had)
+        yield from _of_agent(agent, *sides)
+
+
+def changes_of(old: EpochReader, new: EpochReader, agent: str) -> Iterator[Change]:
+    """The differences in one agent's state and lists. No other agent is read, so messages in flight are left out."""
+    sides = _Side(old, agent), _Side(new, agent)
+    if not any(side.agents for side in sides):
+        raise UnknownAgent(f"neither epoch holds an agent {agent!a}")
+    return _of_agent(agent, *sides)
+
+
+def shown_change(change: Change) -> dict[str, Any]:
+    """A difference as a JSON document: ``change`` (added, removed or changed), ``agent``, ``kind``, ``path``, ``before`` and ``after``."""
+    how = "added" if change.before is ABSENT else "removed" if change.after is ABSENT else "changed"
+    return {"change": how, **{name: shown(value) for name, value in change._asdict().items() if value is not ABSENT}}
+
+
+def _of_agent(agent: str, old: _Side, new: _Side) -> Iterator[Change]:
+    before, after = old.fields(agent), new.fields(agent)
+    for name in sorted({*before, *after}):
+        for found in _of_field(agent, name, (old.reader, before.get(name)), (new.reader, after.get(name))):
+            yield Change(agent, "state", *found)
+    had, has = old.listed(agent), new.listed(agent)
+    yield from (Change(agent, key[0], (), each, ABSENT) for key, each in had.items() if key not in has)
+    yield from (Change(agent, key[0], (), ABSENT, each) for key, each in has.items() if key not in had)
 
 
 class _Side:
-    def __init__(self, reader: EpochReader) -> None:
-        self._reader = reader
-        self.agents = frozenset(reader.agents())
-        self.under_way = under_way(reader)
+    def __init__(self, reader: EpochReader, alone: str = "") -> None:
+        self.reader = reader
+        self.agents = frozenset([alone] if alone else reader.agents())
+        self.under_way = {} if alone else under_way(reader)
+        if alone:
+            try:
+                reader.host_of(alone)
+            except UnknownAgent:
+                self.agents = frozenset()
 
     def facts(self, agent: str) -> object:
-        return facts_of(self._reader, agent) if agent in self.agents else ABSENT
+        return facts_of(self.reader, agent) if agent in self.agents else ABSENT
 
     def fields(self, agent: str) -> dict[str, FieldRef]:
-        return {each.name: each for each in self._reader.agent_snapshot(agent).fields} if agent in self.agents else {}
+        return {each.name: each for each in self.reader.agent_snapshot(agent).fields} if agent in self.agents else {}
 
     def listed(self, agent: str) -> dict[tuple[str, bytes], dict[str, Any]]:
-        lists = (lists_of(self._reader, agent) if agent in self.agents else {}) | self.under_way.get(agent, {})
+        lists = (lists_of(self.reader, agent) if agent in self.agents else {}) | self.under_way.get(agent, {})
         return {
             (kind, msgspec.json.encode([value for name, value in each.items() if name not in _COUNTDOWNS])): each
             for kind, documents in lists.items()

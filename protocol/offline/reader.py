@@ -12,7 +12,8 @@ import contextlib
 import datetime
 import math
 from bisect import bisect_left
-from collections.abc import Callable, Iterable
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
 import msgspec
@@ -37,9 +38,9 @@ from protocol.epochs.contents import (
 from protocol.epochs.dead_letters import Letter
 from protocol.epochs.digests import snapshot_key
 from protocol.epochs.journal import TRAIL, FinishedStep, OpenQuestion
-from protocol.epochs.manifest import AgentSnapshot, ChunkRef, FieldRef, LocalSnapshot, Manifest
+from protocol.epochs.manifest import AgentSnapshot, ChunkRef, FieldRef, IncomingCut, LocalSnapshot, Manifest
 from protocol.epochs.packs import ChunkReader
-from protocol.epochs.sleeper_files import record_in
+from protocol.epochs.sleeper_files import find, is_tombstone, record_in
 from protocol.epochs.stored import StoredEpoch, read_outline
 from protocol.epochs.suspension import kept_with
 from protocol.errors import ObjectCorrupt, StoreError, UnknownAgent
@@ -50,7 +51,7 @@ from protocol.limits import (
 )
 from protocol.outputs.output import Output
 from protocol.ports import ObjectStore
-from protocol.shards import NO_SHARDS
+from protocol.shards import NO_SHARDS, Shards
 from protocol.values import arrays
 
 _INTEGER_MAX: Final = 2**53
@@ -90,16 +91,21 @@ class EpochReader:
     `StoreError` of the store.
     """
 
-    def __init__(self, store: ObjectStore, manifest: Manifest, *, chunks: ChunkReader | None = None) -> None:
+    def __init__(
+        self, store: ObjectStore, manifest: Manifest, *, chunks: ChunkReader | None = None, samples: bool = False
+    ) -> None:
         """A reader.
 
         Args:
             store: Where the epoch is.
             manifest: Its manifest.
             chunks: Shared by the readers of several epochs, which have most packs in common; default: one of its own.
+            samples: Of the agents in sleeper files, the epoch seems to have only some of each form, and those to which a
+                message is in flight. `unread` counts the others.
         """
         self._store = store
-        self._stored = StoredEpoch(store, manifest)
+        self._samples = samples
+        self._stored = StoredEpoch(store, manifest, sleepers=not samples)
         self._manifest = manifest = self._stored.outline
         self._chunks = ChunkReader(store) if chunks is None else chunks
         self._snapshots: dict[str, LocalSnapshot] = {}
@@ -112,14 +118,19 @@ class EpochReader:
         self._waits: dict[str, Callable[[Envelope], bool]] = {}
 
     @classmethod
-    def open(cls, store: ObjectStore, epoch: int) -> EpochReader:
+    def open(cls, store: ObjectStore, epoch: int, *, samples: bool = False) -> EpochReader:
         """The reader of one committed epoch. Raises `ObjectMissing` if it is not in the store."""
-        return cls(store, read_outline(store, epoch))
+        return cls(store, read_outline(store, epoch), samples=samples)
 
     @property
     def manifest(self) -> Manifest:
         """The epoch's manifest."""
         return self._stored.manifest
+
+    @property
+    def members(self) -> tuple[str, ...]:
+        """The participants that have a part in the epoch."""
+        return tuple(self._digests)
 
     def agents(self) -> tuple[str, ...]:
         """Every agent of the epoch, sorted."""
@@ -168,6 +179,8 @@ class EpochReader:
         if participant not in self._digests:
             raise UnknownAgent(f"epoch {self._manifest.epoch} has no member {ascii(participant)[:150]}")
         found = self._stored.snapshot(participant)
+        if self._samples and found.sleepers:
+            found = self._with_samples(participant, found)
         suspended = self._suspended.get(participant)
         if suspended is not None:
             named, shards = frozenset(suspended.agents), suspended.shards or NO_SHARDS
@@ -176,6 +189,42 @@ class EpochReader:
             found = msgspec.structs.replace(found, agents=agents, incoming=(), outgoing=())
         self._snapshots[participant] = found
         return found
+
+    def _with_samples(self, participant: str, part: LocalSnapshot) -> LocalSnapshot:
+        views = self._stored.views(participant)
+        wanted = {agent for view in views for agent in view.file.summary().samples}
+        for each in () if participant in self._suspended else part.incoming:
+            wanted.update(
+                envelope.target for envelope in (self.channel(each.source, participant) if each.chunks else ())
+            )
+        found = (find(views, agent) for agent in sorted(wanted.difference(each.id for each in part.agents)))
+        agents = [*(each.record() for each in found if each), *(each for each in part.agents if not is_tombstone(each))]
+        return msgspec.structs.replace(part, agents=tuple(sorted(agents, key=lambda each: each.id)))
+
+    def unread(self, without: Shards = NO_SHARDS) -> dict[str, int]:
+        """How many agents of each kind `samples` leaves out. Those in the shards `without` are not counted."""
+        counts = Counter[str]()
+        for name, row in self._stored.rows.items() if self._samples else ():
+            part, shards = self._stored.without_sleepers(name), (row.shards or NO_SHARDS) - without
+            views = self._stored.views(name)
+            for view in views:
+                bits = (view.ref.shards & shards).bits
+                for kind, growth in view.file.summary().shards.items():
+                    counts[kind] += sum(each[1] for shard, each in growth.items() if bits.get(kind, 0) >> shard & 1)
+            seen = sorted({each.id for each in (*part.agents, *self.snapshot(name).agents)}) if views else ()
+            counts.subtract(agent.partition("/")[0] for agent in seen if agent in shards and find(views, agent))
+        return dict(+counts)
+
+    def unread_packs(self) -> Iterator[str]:
+        """The packs that the agents may name which `samples` leaves out."""
+        for name in self._digests if self._samples else ():
+            for view in reversed(self._stored.views(name)):
+                yield from view.file.packs()
+
+    def unread_records(self) -> Iterator[AgentSnapshot]:
+        """The records of those agents, and of the samples. This takes as long as a reader without `samples`."""
+        for name in self._digests if self._samples else ():
+            yield from (each.record() for each in self._stored.filed(name, "", records=True))
 
     def agent_snapshot(self, agent: str) -> AgentSnapshot:
         """An agent's part of its host's local snapshot: references, not yet values."""
@@ -200,7 +249,7 @@ class EpochReader:
             running=found.running,
             dead=found.dead,
             fields={
-                field.name: self._field(agent, field)
+                field.name: self.field(agent, field)
                 for field in found.fields
                 if field.segments or field.shape == "keyed"
             },
@@ -254,9 +303,15 @@ class EpochReader:
             found += decode_tokens(self._join((ref,)), name)
         return found
 
+    def incoming(self, target: str) -> tuple[IncomingCut, ...]:
+        """The channels to a member. Its sleeping agents are not read for that."""
+        if target in self._digests and target not in self._suspended:
+            return self._stored.without_sleepers(target).incoming
+        return self.snapshot(target).incoming
+
     def channel(self, source: str, target: str) -> list[Envelope]:
         """Messages in flight on a channel, in order. Raises `UnknownAgent` for a channel that is not there."""
-        for incoming in self.snapshot(target).incoming:
+        for incoming in self.incoming(target):
             if incoming.source == source:
                 name = f"channel {source}->{target}"
                 return messages_of(decode_channel(self._join(incoming.chunks), incoming.items, name), name)
@@ -294,7 +349,12 @@ class EpochReader:
             "dead_letters_count": len(letters),  # all of them
         }
 
-    def _field(self, agent: str, field: FieldRef) -> Any:  # noqa: ANN401 - any value
+    def expect(self, refs: Iterable[ChunkRef]) -> None:
+        """See `ChunkReader.expect`."""
+        self._chunks.expect(refs)
+
+    def field(self, agent: str, field: FieldRef) -> Any:  # noqa: ANN401 - any value
+        """One field of `state`."""
         if field.serializer not in {"msgpack", "json"}:
             return Opaque(field.serializer, sum(ref.bytes for segment in field.segments for ref in segment))
         name = f"field {field.name} of {agent}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from heapq import nsmallest
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
@@ -30,14 +31,49 @@ class Page(msgspec.Struct, frozen=True, kw_only=True):
     limit: int | None = None
 
 
+def is_key(wanted: str, key: object) -> bool:
+    """Whether `Page.key` names this key."""
+    return wanted in (key, json.dumps(shown(key), ensure_ascii=False))
+
+
+class Pager:
+    """Cuts one page out of maps and lists, and counts what they have."""
+
+    def __init__(self, page: Page) -> None:
+        self._page = page
+        self.more = False
+        self.counts: dict[str, int] = {}
+
+    def of_field(self, name: str, value: Any) -> Any:  # noqa: ANN401 - plain data
+        """The page's part of a field."""
+        if not isinstance(value, list | dict):
+            return value
+        self.counts[name] = len(value)
+        if isinstance(value, list):
+            return self.part(value)
+        if (wanted := self._page.key) is not None:
+            return {key: value[key] for key in value if is_key(wanted, key)}
+        if self._page.limit is None and not self._page.offset:
+            return value
+        numbers = all(isinstance(key, int | float) for key in value)
+        # To sort a million keys for one page would hold Python's lock, and with it the agents, for a second.
+        wanted_keys = len(value) if self._page.limit is None else self._page.offset + self._page.limit + 1
+        return {key: value[key] for key in self.part(nsmallest(wanted_keys, value, key=None if numbers else str))}
+
+    def part(self, entries: list[T]) -> list[T]:
+        """The page's part of a list."""
+        end = len(entries) if self._page.limit is None else self._page.offset + self._page.limit
+        self.more |= end < len(entries)
+        return entries[self._page.offset : end]
+
+
 class PageReader(EpochReader):
     """Reads one page of one agent. It decodes all of the agent for that."""
 
     def __init__(self, store: ObjectStore, manifest: Manifest, page: Page) -> None:
         super().__init__(store, manifest)
         self._page = page
-        self._more = False
-        self._counts: dict[str, int] = {}
+        self._pager = Pager(page)
         self._fields: dict[str, Any] = {}
 
     def state_page(self, agent: str) -> dict[str, Any]:
@@ -47,16 +83,16 @@ class PageReader(EpochReader):
             timer["in_ms"] = timer["in_ns"] // 1_000_000
         for question in document["questions"]:
             question["left_ms"] = None if question["left_ns"] is None else question["left_ns"] // 1_000_000
-        keyed = [each.name for each in found.fields if each.shape == "keyed" and each.name in self._counts]
+        keyed = [each.name for each in found.fields if each.shape == "keyed" and each.name in self._pager.counts]
         return {
             **document,
             # keyed field -> list of [key, value], whatever the keys are, and also if it is empty
             "keyed": {name: shown(list(self._fields[name].items())) for name in keyed},
-            "counts": self._counts,  # field that is a map or list -> its entries, on all pages
+            "counts": self._pager.counts,  # field that is a map or list -> its entries, on all pages
             "mailbox_count": found.mailbox_count,  # on all pages
             "timers_count": found.timers_count,  # on all pages
             "dead_letters_count": found.letters_count,  # on all pages
-            "more": self._more,  # whether there is a next page
+            "more": self._pager.more,  # whether there is a next page
         }
 
     def state(self, agent: str) -> AgentState:
@@ -67,36 +103,18 @@ class PageReader(EpochReader):
                 "field", f"{agent} has no saved field {wanted[:80]!r}; it has {', '.join(whole.fields) or 'none'}"
             )
         self._fields = {
-            name: self._of_field(name, value) for name, value in whole.fields.items() if wanted in {None, name}
+            name: self._pager.of_field(name, value) for name, value in whole.fields.items() if wanted in {None, name}
         }
         return msgspec.structs.replace(whole, fields=self._fields)
 
     def mailbox(self, agent: str) -> list[Envelope]:
         """The page's part."""
-        return [] if self._page.field else self._part(super().mailbox(agent))
+        return [] if self._page.field else self._pager.part(super().mailbox(agent))
 
     def timers(self, agent: str) -> list[tuple[int, Envelope]]:
         """The page's part."""
-        return [] if self._page.field else self._part(super().timers(agent))
+        return [] if self._page.field else self._pager.part(super().timers(agent))
 
     def dead_letters(self, agent: str) -> list[Letter]:
         """The page's part."""
-        return [] if self._page.field else self._part(super().dead_letters(agent))
-
-    def _of_field(self, name: str, value: object) -> object:
-        if not isinstance(value, list | dict):
-            return value
-        self._counts[name] = len(value)
-        if isinstance(value, list):
-            return self._part(value)
-        if (wanted := self._page.key) is not None:
-            return {key: value[key] for key in value if wanted in (key, json.dumps(shown(key), ensure_ascii=False))}
-        if self._page.limit is None and not self._page.offset:
-            return value
-        numbers = all(isinstance(key, int | float) for key in value)
-        return {key: value[key] for key in self._part(sorted(value) if numbers else sorted(value, key=str))}
-
-    def _part(self, entries: list[T]) -> list[T]:
-        end = len(entries) if self._page.limit is None else self._page.offset + self._page.limit
-        self._more |= end < len(entries)
-        return entries[self._page.offset : end]
+        return [] if self._page.field else self._pager.part(super().dead_letters(agent))

@@ -12,6 +12,7 @@ from protocol.epochs.packs import PackReader
 from protocol.epochs.tombstones import is_forsaken
 from protocol.epochs.walk import Named, walk_epoch
 from protocol.errors import ObjectCorrupt, ObjectMissing, UnsupportedVersion
+from protocol.history.names import segments_in
 from protocol.offline.kept import CONTENT_PREFIXES, CachingReader, Progress, each_epoch, is_removed
 from protocol.ports import ObjectStore
 
@@ -31,13 +32,14 @@ class Share(msgspec.Struct, Generic[Name]):
 
 
 class Usage(msgspec.Struct, kw_only=True):
-    """The result of `measure_usage`. `bytes` is the sum of the three counts after it."""
+    """The result of `measure_usage`. `bytes` is the sum of the four counts after it."""
 
     objects: int
     bytes: int
     named_bytes: int
     orphan_bytes: int
     """Objects that no epoch names."""
+    history_bytes: int
     other_bytes: int
     """Indexes and unused chunks of packs, and the store's own records."""
     epochs: list[Share[int]]
@@ -112,12 +114,14 @@ def measure_usage(store: ObjectStore, sizes: Mapping[str, int], *, only: int | N
     keys = {key for key, _ in named}
     total, used = sum(sizes.values()), sum(named.values())
     orphans = sum(size for key, size in sizes.items() if key.startswith(CONTENT_PREFIXES) and key not in keys)
+    history = sum(each.size for each in segments_in(sizes.items()))
     return Usage(
         objects=len(sizes),
         bytes=total,
         named_bytes=used,
         orphan_bytes=orphans,
-        other_bytes=total - used - orphans,
+        history_bytes=history,
+        other_bytes=total - used - orphans - history,
         epochs=epochs.shares()[::-1],
         participants=_largest_first(participants),
         agents=_largest_first(agents),

@@ -55,6 +55,14 @@ class Ancestry(msgspec.Struct, frozen=True, kw_only=True):
             return False
         return next((until for each, until in self.through if each == incarnation), 0) <= epoch
 
+    def links(self) -> dict[int, tuple[int, int]]:
+        """`through` in the form in which the history keeps it (`protocol.history.records.Links`)."""
+        line = [self.incarnation, *(incarnation for incarnation, _ in self.through)]
+        links = dict(zip(line, self.through, strict=False))
+        if self.known_from == 1 < line[-1]:
+            links[line[-1]] = (0, 0)
+        return links
+
     def first_name(self, agent: str) -> str:
         """The name that an agent had when it began for the first time. The positions of its steps and messages are derived from it.
 

@@ -127,11 +127,14 @@ def check_epoch(store: ObjectStore, reader: EpochReader, has_time: Callable[[], 
     """
     members = reader.manifest.members
     agents = [agent for member in members for agent in reader.snapshot(member.participant).agents]
-    damage = find_damage(store, agents, [member.snapshot for member in members], has_time)
+    named = [member.snapshot for member in members]
+    damage = find_damage(
+        store, agents, named, has_time, filed=reader.unread_records(), filed_packs=reader.unread_packs()
+    )
     if damage.agents:
         shards = Shards.union(member.shards for member in members if member.shards)
         older = epoch_without(store, damage, reader.manifest.epoch)
-        if older or any(agent not in shards or reader.agent_snapshot(agent).mailbox_count for agent in damage.agents):
+        if older or any(each.id in damage.agents for each in agents if each.id not in shards or each.mailbox_count):
             raise damage.error(older)
     return damage
 

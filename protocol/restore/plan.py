@@ -118,6 +118,8 @@ class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
     """What could not be found out."""
     damaged: tuple[str, ...] = ()
     """Sleeping agents that could not wake afterwards; at most `LISTED_MAX`."""
+    unread: dict[str, int] = {}
+    """Kind -> sleeping agents that have no line, because only samples of them were read."""
 
     def with_damage(self, damage: Damage) -> RestorePlan:
         """The plan with what a check of the epoch's packs has found."""
@@ -150,11 +152,17 @@ class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
             more = f"; and {len(problems) - 5} more" if len(problems) > 5 else ""
             raise RecoveryError(f"epoch {self.epoch} cannot be restored: {'; '.join(problems[:5])}{more}")
 
-    def document(self, *, allow_unclaimed: bool = False) -> dict[str, Any]:
-        """As JSON has it."""
-        built: dict[str, Any] = msgspec.to_builtins(self)
-        problems = list(self.problems(allow_unclaimed=allow_unclaimed))
+    def document(self, *, allow_unclaimed: bool = False, brief: bool = False) -> dict[str, Any]:
+        """As JSON has it. `brief` lists only the first agents and problems, and no agent that simply comes back."""
+        most = 100 if brief else None
+        listed = tuple(each for each in self.agents if not brief or each.fate != "matched" or each.unhandled)
+        # What nobody takes is a whole kind, so a sample tells it for all.
+        lost = {line.agent.partition("/")[0] for line in self.of("unclaimed")}
+        unread = {kind: count for kind, count in self.unread.items() if kind not in lost}
+        built: dict[str, Any] = msgspec.to_builtins(msgspec.structs.replace(self, agents=listed[:most], unread=unread))
+        problems = list(self.problems(allow_unclaimed=allow_unclaimed))[:most]
         counts = {fate: len(self.of(fate)) for fate in ("matched", "migrated", "missing", "unclaimed", "refused")}
+        counts["unclaimed"] += sum(self.unread.get(kind, 0) for kind in lost)
         return {**built, "counts": counts, "problems": problems, "ok": not problems}
 
 

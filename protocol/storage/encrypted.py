@@ -1,4 +1,4 @@
-"""A store that encrypts packs and local snapshots on their way into another one. `docs/design/objects.md` has the bytes.
+"""A store that encrypts packs, local snapshots and the history on their way into another one. `docs/design/objects.md` has the bytes.
 
 Its users see plain bytes under the same keys. So an object can be encrypted anew with another key, and no manifest changes.
 
@@ -22,7 +22,7 @@ from blake3 import blake3
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from protocol.epochs.digests import FORMAT_KEY, LEDGER_KEY, PACKS_PREFIX, SNAPSHOTS_PREFIX
+from protocol.epochs.digests import FORMAT_KEY, HISTORY_PREFIX, LEDGER_KEY, PACKS_PREFIX, SNAPSHOTS_PREFIX
 from protocol.epochs.documents import ENCRYPTED
 from protocol.errors import ConfigError, ObjectConflict, ObjectCorrupt, ObjectTooLarge, StoreError, printable
 from protocol.limits import KIB
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
     from protocol.ports import ObjectStore, PutResult
 
-PREFIXES: Final = (PACKS_PREFIX, SNAPSHOTS_PREFIX, LEDGER_KEY)
+PREFIXES: Final = (PACKS_PREFIX, SNAPSHOTS_PREFIX, LEDGER_KEY, HISTORY_PREFIX)
 BLOCK_BYTES: Final = 16 * KIB
 _TAG_BYTES: Final = 16
 _STORED_BLOCK_BYTES: Final = BLOCK_BYTES + _TAG_BYTES

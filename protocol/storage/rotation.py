@@ -77,8 +77,8 @@ def _rewrite(store: EncryptedStore, key: str, done: Rewritten) -> None:
         done.unchanged += 1
         return
     data = store.get(key, size_max=max(PACK_OBJECT_BYTES_MAX, SNAPSHOT_OBJECT_BYTES_MAX))
-    # One bad read must not become the object. A local snapshot is named by its digest, as a pack is.
-    if key != LEDGER_KEY and not is_pack(data, DIGEST_PREFIX + key.rpartition("/")[2]):
+    # One bad read must not become the object. The keys of the others end with their digests, as that of a pack does.
+    if key != LEDGER_KEY and not is_pack(data, DIGEST_PREFIX + key.replace("-", "/").rpartition("/")[2]):
         raise ObjectCorrupt("get", key, "its bytes are not those of its name")
     store.replace(key, data)
     done.rewritten += 1

@@ -26,6 +26,8 @@ log = logging.getLogger("cleancut.disk")
 T = TypeVar("T")
 
 WAY_OUT: Final = "free some space or inodes there, or mend the disk; it then goes on by itself"
+SERVER_AWAY: Final = "EHOSTDOWN"
+"""The `StoreError.errno_name` of a database that may come back."""
 _FULL: Final = frozenset({"ENOSPC", "EDQUOT"})
 _MAY_PASS: Final = _FULL | {"EIO", "EROFS", "EACCES"}
 _START_RETRY_SECONDS: Final = 1.0
@@ -60,11 +62,16 @@ class DiskSpace:
         """Make attempts until the disk works. None may rely on what a failed one wrote. Blocks, and raises as the attempt does."""
         return self._repeat(folder, attempt, _MAY_PASS)
 
-    def write(self, folder: Path, descriptor: int, data: bytes) -> None:
-        """Write all of `data`. After a wait it goes on with the first byte that the file has not taken."""
-        view = memoryview(data)
-        while view:
-            view = view[self.call(folder, partial(os.write, descriptor, view)) :]
+    def write(self, folder: Path, descriptor: int, data: bytes, at: int | None = None) -> None:
+        """Write all of `data`, at this offset if there is one. After a wait it goes on with the first byte that the file has not taken."""
+        done = 0
+        while done < len(data):
+            rest = memoryview(data)[done:] if done else data
+            if at is None:
+                write = partial(os.write, descriptor, rest)
+            else:
+                write = partial(os.pwrite, descriptor, rest, at + done)
+            done += self._repeat(folder, write, _FULL)
 
     def _repeat(self, folder: Path | str, attempt: Callable[[], T], faults: frozenset[str]) -> T:
         try:
@@ -88,11 +95,12 @@ class DiskSpace:
                         raise
                     self._before_retry()
                 else:
-                    if attempt in self._waiting:
+                    if self._waiting and attempt in self._waiting:
                         log.warning("%s can be written again", folder)
                     return result
         finally:
-            self._waiting.pop(attempt, None)
+            if self._waiting:
+                self._waiting.pop(attempt, None)
 
     def _still_waits(self, folder: Path | str) -> bool:
         if self.given_up is not None and self.given_up():
@@ -109,7 +117,7 @@ async def start_with_room(
     *,
     meanwhile: tuple[type[Exception], ...] = (),
 ) -> T:
-    """Repeat a part of a process's start while a disk is full. Other faults are errors: most are wrong settings.
+    """Repeat a part of a process's start while a disk is full or its database is away. Other faults are errors: most are wrong settings.
 
     Args:
         sleep: That of the event loop.
@@ -122,10 +130,16 @@ async def start_with_room(
         try:
             return await attempt()
         except (SnapshotError, OSError) as error:
-            if given_up() or not (lacks_room(error) or (waits and isinstance(error, meanwhile))):
+            away = isinstance(error, StoreError) and error.errno_name == SERVER_AWAY
+            if given_up() or not (away or lacks_room(error) or (waits and isinstance(error, meanwhile))):
                 raise
             if not waits:
-                log.warning("the disk is full, and the start waits until there is room: %s", error)
+                what = (
+                    "database is away, and the start waits for it"
+                    if away
+                    else "disk is full, and the start waits until there is room"
+                )
+                log.warning("the %s: %s", what, error)
             waits = True
         await sleep(_START_RETRY_SECONDS)
 

@@ -29,8 +29,7 @@ import itertools
 import os
 import re
 import time  # noqa: TID251 - the one action that takes time; never for a decision
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from protocol.errors import ConfigError, StoreError
 from protocol.system.loopback import is_loopback
@@ -139,8 +138,7 @@ _SETTING: Final = re.compile(
 )
 
 
-@dataclass(slots=True)
-class _Armed:
+class _Armed(NamedTuple):
     """One armed point."""
 
     action: str

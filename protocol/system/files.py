@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import fcntl
 import os
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol, Self
@@ -23,6 +24,12 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 _NO_LINKS: Final = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK})
+_ZEROS_BYTES: Final = 32 << 10
+"""A file that may have zeros at its end grows by so many at once, if it is written in small pieces."""
+_ZEROS_FROM_BYTES: Final = 2 * _ZEROS_BYTES
+"""Shorter files get none."""
+_SMALL_BYTES: Final = 1 << 10
+"""Pieces are small if their mean is below this. Zeros double the bytes that are written, which only small pieces can afford."""
 
 
 class Files(Protocol):
@@ -61,8 +68,10 @@ class Files(Protocol):
         """Put a file in the place of another one. That is not durable before the next `remove`, which may name no file."""
         ...
 
-    def append(self, name: str, data: bytes) -> None:
+    def append(self, name: str, data: bytes, at: int | None = None) -> None:
         """Write all of `data` at the end of a file. It is not durable before `sync`.
+
+        With `at`, the caller says where that end is, and allows zeros behind it. A sync is quicker if the file has not grown.
 
         It never creates the file. If somebody has deleted a log, that is an error: a new file would have no header.
         """
@@ -100,6 +109,9 @@ class FolderFiles:
         self._folder = folder
         self.space = space or DiskSpace()
         self._open: dict[str, int] = {}
+        self._zeros_until: dict[str, int] = {}
+        self._end = self._mean_bytes = 0
+        """Where the last piece has ended, and by how much the file has lately grown from one to the next. Others may write, too."""
         self.where = str(folder)
 
     @classmethod
@@ -143,9 +155,22 @@ class FolderFiles:
         """See `Files.rename`."""
         os.rename(self._folder / name, self._folder / to)
 
-    def append(self, name: str, data: bytes) -> None:
+    def append(self, name: str, data: bytes, at: int | None = None) -> None:
         """See `Files.append`."""
-        self.space.write(self._folder, self._handle(name), data)
+        handle = self._handle(name)
+        if at is None or at < _ZEROS_FROM_BYTES:
+            self.space.write(self._folder, handle, data)
+            return
+        if name not in self._zeros_until:
+            fcntl.fcntl(handle, fcntl.F_SETFL, 0)  # with O_APPEND, Linux ignores the offset
+            self._zeros_until[name] = 0
+        grown, self._end = at + len(data) - self._end, at + len(data)
+        if 0 < grown < _ZEROS_FROM_BYTES:  # otherwise it is the first piece of a file
+            self._mean_bytes += (grown - self._mean_bytes) // 64
+        if at + len(data) > self._zeros_until[name] and self._mean_bytes < _SMALL_BYTES:
+            data += bytes(_ZEROS_BYTES)
+            self._zeros_until[name] = at + len(data)
+        self.space.write(self._folder, handle, data, at)
 
     def sync(self, name: str) -> None:
         """See `Files.sync`."""
@@ -185,6 +210,7 @@ class FolderFiles:
         return handle
 
     def _forget(self, name: str) -> None:
+        self._zeros_until.pop(name, None)
         handle = self._open.pop(name, None)
         if handle is not None:
             with contextlib.suppress(OSError):

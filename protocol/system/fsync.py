@@ -36,7 +36,7 @@ def sync(path: str | os.PathLike[str]) -> None:
 
 def sync_data(descriptor: int) -> None:
     """As `sync_file`, but the file's times may be lost. That saves a write where the system can do it."""
-    if hasattr(os, "fdatasync") and not hasattr(fcntl, "F_FULLFSYNC"):
+    if hasattr(os, "fdatasync") and "F_FULLFSYNC" not in vars(fcntl):  # a `hasattr` that fails makes an exception
         os.fdatasync(descriptor)
     else:
         sync_file(descriptor)

@@ -7,13 +7,16 @@ another machine's, only the two wall clocks are left to tell.
 
 from __future__ import annotations
 
+import sys
 import time  # noqa: TID251 - for drivers; machines are given what was read
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
-_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+_BOOTTIME = 7
+"""Linux's `CLOCK_BOOTTIME`. A Python that was built for old systems, as conda's is, lacks the name."""
+_CLOCK = _BOOTTIME if sys.platform == "linux" else time.CLOCK_MONOTONIC
 """Linux's monotonic clock stands still while the machine sleeps. That of macOS goes on, unlike `time.monotonic` there."""
 
 

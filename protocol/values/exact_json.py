@@ -31,6 +31,13 @@ def loads(text: str | bytes) -> Any:  # noqa: ANN401 - JSON
         ValueError: It is none; ``NaN`` and ``Infinity`` are none either.
         RecursionError: It is nested too deeply.
     """
+    try:
+        return _decode_strictly(text)
+    except (
+        ValueError,
+        RecursionError,
+    ):  # the standard decoder takes UTF-16 and halves of pairs, and says more of errors
+        pass
     return _decode(text if isinstance(text, str) else text.decode(json.detect_encoding(text), "surrogatepass"))
 
 
@@ -63,4 +70,5 @@ def _written(value: object) -> decimal.Decimal:
 
 
 _decode: Final = json.JSONDecoder(parse_float=_number, parse_constant=_refuse).decode
+_decode_strictly: Final = msgspec.json.Decoder(float_hook=_number).decode
 _encode: Final = msgspec.json.Encoder(enc_hook=_written, decimal_format="number").encode

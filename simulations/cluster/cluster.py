@@ -14,12 +14,14 @@ from participant.agents.host import AgentHost
 from protocol.channels.frames import FrameCodec
 from protocol.control.messages import Registered, Restore, StartEpoch, TopologyChanged
 from protocol.epochs.digests import manifest_key, snapshot_key
+from protocol.epochs.walk import walk_epoch
 from protocol.ids import ClusterIdentity, ClusterName
 from protocol.keys import ClusterKeys
 from protocol.system.failpoints import disarm_failpoints, watch_failpoints
 from protocol.system.uptime import Clocks
 from simulations.cluster.bad_clients import BadClient
 from simulations.cluster.coordinator import CoordinatorLife
+from simulations.cluster.fleet import Fleet
 from simulations.cluster.limits import Limits
 from simulations.cluster.lines import ControlLine
 from simulations.cluster.loop import Killed
@@ -32,6 +34,7 @@ from simulations.oracles.judges import Oracles
 from simulations.oracles.recovery.handovers import Handovers
 from simulations.oracles.recovery.placement import Placements
 from simulations.oracles.stored.durability import check_all_committed
+from simulations.storage.database import DatabaseLog
 from simulations.storage.local_disk import LocalDisk
 from simulations.storage.object_store import SimulatedStore
 from simulations.workloads.catalog import workload_of
@@ -82,7 +85,9 @@ class SimulatedCluster:
         self, options: Options, trace: Trace, make_workload: MakeWorkload = workload_of, forked: Forked | None = None
     ) -> None:
         self.options = options
-        self.forked = forked
+        chosen = targets_of(options)
+        self.workload = make_workload(options, chosen)
+        self.forked = forked = forked or self.workload.begins_with
         """The origin of this cluster if it is a fork; None: it is none."""
         self.forks: list[Forked] = []
         """Forks of this cluster."""
@@ -95,14 +100,14 @@ class SimulatedCluster:
         self.codec = FrameCodec(self.name, self.keys)
         self.spares = spares_of(options)
         self.participants = [*names_of(options), *self.spares]
-        chosen = targets_of(options)
         everyone = options.topology == "mesh"
         self.targets: dict[str, tuple[str, ...] | None] = {
             name: None if everyone else chosen[name] for name in self.participants
         }
-        self.workload = make_workload(options, chosen)
         self.store = SimulatedStore(self.world, options, self.name, self.probes)
-        self.identity = ClusterIdentity(self.store.identity)
+        self.recorded = forked.fork if forked is not None and forked.identity else None
+        """Set if it goes on from a moment that was recorded elsewhere."""
+        self.identity = ClusterIdentity((forked and forked.identity) or self.store.identity)
         if forked is not None:
             self.store.preload(forked.objects)
         self.network = Network(self.world, options, self.probes)
@@ -120,7 +125,7 @@ class SimulatedCluster:
             forked.plant(self)
         self.store.put_seen = self.oracles.object_visible
         self.store.crash = self._crash_in_put
-        own_sinks = self.workload.outside_world and forked is None
+        own_sinks = self.workload.outside_world and (forked is None or not forked.fork.dry_run)
         self.fences = ("store", "receipts") if own_sinks else ("store",)
         """Names of the stores and sinks that must acknowledge an incarnation before agents are restored."""
         self.answers: dict[str, dict[str, Any]] = {}
@@ -144,6 +149,7 @@ class SimulatedCluster:
         """Epochs of which an assembler was given wrong bytes, so it may refuse them."""
         self.entered: dict[str, int] = {}
         """Participant -> highest incarnation on its disk."""
+        self.wall_at_start = WALL_NS
         self._wall_jump: dict[str, int] = {}
         self.ages: dict[str, dict[str, int]] = {}
         """Coordinator -> its notes of when things happened (`coordinator.leader.ages`)."""
@@ -174,6 +180,7 @@ class SimulatedCluster:
         self._parked: list[tuple[str, Callable[[], None]]] = []
         self._bad_clients = 0
         self._park_random = stream(options.seed, "hang")
+        self.fleet = Fleet(self)
 
     def boot(self) -> None:
         """Start everything, each process at another moment."""
@@ -196,7 +203,7 @@ class SimulatedCluster:
 
     def _clocks(self) -> Clocks:
         """The clocks of the machine whose code runs."""
-        return self.clocks("" if self.acting is None else self.acting.name)
+        return self.clocks("" if self.acting is None else self.acting.place)
 
     def _passed(self, point: str) -> None:
         """A driver passes a point of the protocol. The process may be killed there."""
@@ -221,6 +228,8 @@ class SimulatedCluster:
                 logger.propagate = False
                 logger.addHandler(handler)
             self.limits.apply(stack, self._clocks)
+            if self.options.database:
+                self.fleet.apply(stack)
             if isinstance(forms := self.workload.forms, AwaitingForms):
                 self._watch_turns(stack, forms)
             stack.callback(self.unwind)
@@ -245,7 +254,7 @@ class SimulatedCluster:
         """Clean up after the run, so that the interpreter does not complain about tasks that were left."""
         self.acting = None
         self.over = True
-        for life in [*self.lives.values(), *self.log.lives.values()]:
+        for life in [*self.lives.values(), *self.fleet.beside, *self.log.lives.values()]:
             life.die()
         for loop in self.loops:
             loop.close()
@@ -255,11 +264,22 @@ class SimulatedCluster:
     def start_participant(self, name: str) -> None:
         """The next life of a participant."""
         life = self.lives.get(name)
-        if name in self.absent or (life is not None and life.alive):
+        if name in self.absent or (life is not None and life.alive and life.host is None) or self.fleet.waits(name):
             return
-        number = self._life_numbers[name] = self._life_numbers.get(name, 0) + 1
-        life = self.lives[name] = ParticipantLife(self, name, number, self._agents_of(name))
-        self.trace.note(self.world.now, name, "Started", f"life {number}")
+        self.begin(ParticipantLife(self, name, self.next_life(name), self._agents_of(name)))
+
+    def next_life(self, name: str) -> int:
+        """The number of a participant's next process."""
+        self._life_numbers[name] = self._life_numbers.get(name, 0) + 1
+        return self._life_numbers[name]
+
+    def begin(self, life: ParticipantLife) -> None:
+        """Start a process. Beside another one of its name, it counts as that participant once it has a session."""
+        if life.host is None and self.participant(life.name) is None:
+            self.lives[life.name] = life
+        else:
+            self.fleet.beside.append(life)
+        self.trace.note(self.world.now, life.name, "Started", f"life {life.number}")
         life.start()
 
     def _agents_of(self, name: str) -> list[Agent]:
@@ -298,6 +318,10 @@ class SimulatedCluster:
             self.probes.hit("twin.ended")
             self._over(life, "closed")
             return
+        if life.host is not None or life in self.fleet.beside:
+            self._over(life, "closed")
+            self.world.after(20 * MS + self._random.below(500 * MS), self._random, self.start_participant, life.name)
+            return
         if life.ended == "left" and not self.options.deploys:
             self.have_left[life.name] = None
         self._gone(life, "closed")
@@ -315,6 +339,7 @@ class SimulatedCluster:
         life.die()
         life.scheduler.stop()
         self.network.died(life)
+        self.fleet.died(life)
         line = life.dialer.line
         if line is not None:
             self.world.after(self.options.latency_ns, self._random, line.cut, reason)
@@ -326,7 +351,7 @@ class SimulatedCluster:
             The frozen one; None: there is nobody to freeze.
         """
         life = self.lives.get(name)
-        if life is None or not life.alive or life.asleep is not None or not life.ghost.session:
+        if life is None or not life.alive or life.asleep is not None or not life.ghost.session or life.host:
             return None
         life.suspend()
         self.frozen.append(life)
@@ -402,6 +427,10 @@ class SimulatedCluster:
         for record in reversed(life.ledger.epochs.open()):
             if record.state == "sealed":
                 key = snapshot_key(record.members[random.pick(sorted(record.members))].snapshot)
+                # A rollback needs an epoch that stays whole, and an idle member names its last snapshot again.
+                needs = ({each.key for each in walk_epoch(self.store.meant, epoch)} for epoch in self.operator.there())
+                if self.options.recovery and all(key in keys for keys in needs):
+                    return ""
                 stored = self.store.visible(manifest_key(record.epoch)) is not None
                 return "" if stored or history.states.get(record.epoch) != "sealed" else key
         return ""
@@ -430,8 +459,14 @@ class SimulatedCluster:
         """A participant's own disk, which survives its processes."""
         disk = self._disks.get(name)
         if disk is None:
-            disk = self._disks[name] = LocalDisk(name, stream(self.options.seed, f"disk:{name}"), self._taken_over)
+            kind = DatabaseLog if self.options.database else LocalDisk
+            disk = self._disks[name] = kind(name, stream(self.options.seed, f"disk:{name}"), self._taken_over)
         return disk
+
+    def disk_faults_to_come(self) -> int:
+        """How many writes and syncs are still to fail. Each waits for its disk's next use, also in a healed world."""
+        logs = [files for disk in self._disks.values() for files in disk.logs.values()]
+        return sum(bool(files.fail_next_sync) + bool(files.fail_next_append) for files in logs)
 
     def _taken_over(self, name: str, incarnation: int) -> None:
         self.entered[name] = max(self.entered.get(name, 0), incarnation)
@@ -486,7 +521,7 @@ class SimulatedCluster:
         if not self._control_blocks[key]:
             del self._control_blocks[key]
         for line in self.lines:
-            if line.open and not self.control_blocked(line.client.life.name, line.coordinator.name):
+            if line.open and not self.control_blocked(line.client.life.place, line.coordinator.name):
                 line.unblocked()
 
     # --- faults of drivers --------------------------------------------------------------------------------------------
@@ -518,7 +553,8 @@ class SimulatedCluster:
         """Whether a thread hangs for ever, as with a mount that is gone. Only a few do, and only in worlds where drivers soon give up."""
         lives = [self.participant(who), *self.coordinators()]
         life = next((each for each in lives if each is not None and each.name == who), None)
-        if (self.workload.outside_world or self.options.recovery) and isinstance(life, ParticipantLife):
+        own_disk = self.workload.outside_world or self.options.recovery
+        if isinstance(life, ParticipantLife) and (own_disk or life.driver is None):  # a start looks for a folder
             return False  # these threads also write to the process's own disk, and a disk must not hang for ever
         limits = self.limits
         if life is None or limits.store_seconds > 4 or limits.store_threads < 6:
@@ -560,7 +596,7 @@ class SimulatedCluster:
     def deploy(self, name: str, back_ns: int) -> bool:
         """Tell a participant to hand its agents over, and start it again later; returns whether it could be told."""
         life = self.participant(name)
-        if life is None or not life.ghost.session or life.deploying or not self.options.deploys:
+        if life is None or not life.ghost.session or life.deploying or life.host or not self.options.deploys:
             return False
         self.back_after[name], life.deploying = back_ns, True
         life.enter(life.leave)
@@ -583,7 +619,10 @@ class SimulatedCluster:
 
     def wall(self, name: str) -> int:
         """A machine's wall clock, ns; it may jump."""
-        return WALL_NS + self.world.now + self._wall_jump.get(name, 0)
+        if self.recorded is not None and not self.ghost.rollbacks.count:
+            # A moment's time stands still while the cluster starts. Otherwise its timers would lose that time.
+            self.wall_at_start = self.recorded.started_at - self.world.now
+        return self.wall_at_start + self.world.now + self._wall_jump.get(name, 0)
 
     def clocks(self, name: str) -> Clocks:
         """All clocks of a machine: each process has its own, which is up for the whole run."""
@@ -605,7 +644,8 @@ class SimulatedCluster:
         self.operator.heal()
         for name in list(self.absent):
             if name in self.lasting:
-                self.lives.pop(name, None)
+                if self.participant(name) is None:  # else it has a stand-in
+                    self.lives.pop(name, None)
             elif self.operator.gives_up(name):
                 self.world.after(GIVEN_UP_NS, self._random, self.comes_back, name)
             else:
@@ -615,6 +655,7 @@ class SimulatedCluster:
             while key in self._control_blocks:
                 self.unblock_control(*key)
         self.network.heal()
+        self.fleet.heal()
         self.store.heal()
         for name in self.log.names:
             life = self.log.lives.get(name)
@@ -664,7 +705,7 @@ class SimulatedCluster:
         here = len(self.participants) - len(self.absent)
         if len(topology.members) != here or leader.ledger.participants.topology_is_stale:
             return False
-        if not leader.ledger.state.incarnation_begun:
+        if not leader.ledger.state.incarnation_begun or self.fleet.unfinished(leader.ledger.state):
             return False
         if self.options.deploys and self._deploy_goes_on(leader.ledger.state):
             return False

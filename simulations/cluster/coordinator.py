@@ -33,6 +33,7 @@ from coordinator.ledger import Ledger
 from coordinator.policy import PolicySettings
 from coordinator.runtime.driver import REQUEST_SECONDS_MAX, Clock, Driver
 from coordinator.runtime.http.errors import ApiError
+from protocol.epochs.digests import digest, snapshot_key
 from protocol.errors import Refused, Unreachable
 from protocol.ids import Instant
 from simulations.cluster.demands import check_one_connection
@@ -63,8 +64,8 @@ if TYPE_CHECKING:
 
 COMPACTED_EVERY: Final = 32
 """Entries between two compactions."""
-PACE = Pace(epochs=1, pause_ns=100_000_000, retry_ns=500_000_000, period_ns=1_000_000_000)
-"""A run lasts seconds, so the collector hardly rests."""
+PACE = Pace(epochs=1, pause_ns=100_000_000, retry_ns=500_000_000, period_ns=1_000_000_000, vain_rounds=8)
+"""A run lasts seconds, so the collector hardly rests. A put may be five of its periods late."""
 
 
 class ProcessClock(Clock):
@@ -145,7 +146,9 @@ class WatchedDriver(Driver):
             cluster.rotten_reads.add(order.epoch)
             cluster.probes.hit("rot.noticed_by_assembler")
         if isinstance(found, CutAssembled):
-            check_noticed(cluster, order.epoch, list(rotten))
+            # A member table that was read wrong is noticed, too: it is put again.
+            again = snapshot_key(digest(found.table)) if found.table else ""
+            check_noticed(cluster, order.epoch, [key for key in rotten if key != again])
             if cluster.options.bucket:
                 self.heads.passed(order.request, self.life.store.got, at_rest=order is self._at_rest)
         return found
@@ -228,12 +231,13 @@ class CoordinatorLife(Process):
                 durability="turn" if options.turns else "epoch",
                 takeover_after_ns=options.takeover_ns,
                 max_rollbacks=0,
+                keep_history_ns=options.history << 61,
                 fallback="refuse" if options.refuse and not on("policy-ignored") else "newest-good",
             ),
             lease_ns=options.lease_ns,
             fences=cluster.fences,
             fork=None if cluster.forked is None else cluster.forked.fork,
-            identity=cluster.store.identity,
+            identity=cluster.identity,
             ages=Ages(cluster.ages.get(name)),
             collects=PACE if options.collects else None,
             effect_leases=options.leases,
@@ -406,7 +410,7 @@ class CoordinatorLife(Process):
             return
         self.lines[line.number] = line
         socket = self.sockets[line.number] = ServerSocket(line, self.loop)
-        bound_to = line.client.life.name
+        bound_to = line.client.life.place  # a stand-in has the token of its host
         task = self.loop.create_task(self.driver.hub.converse(socket, bound_to=bound_to), name="conversation")
         task.add_done_callback(self._conversed)
 

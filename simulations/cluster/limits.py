@@ -6,9 +6,11 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING
 
+import coordinator.leader.collector as collector
 import coordinator.ledger.records as records
 import coordinator.runtime.driver as driver
 import coordinator.runtime.participants.connections as connections
+import participant.effects.backend as backend
 import participant.runtime.base.backoff as backoff
 import participant.runtime.build as parts
 import participant.runtime.control.retention as retention
@@ -17,18 +19,22 @@ import participant.runtime.disk.log_files as log_files
 import participant.runtime.driver as participant_driver
 import participant.runtime.epochs.scrubber as scrubber
 import participant.runtime.epochs.writer as writer
+import participant.runtime.history as history
 import participant.runtime.listeners as listeners
 import participant.runtime.operators.failures as failures
+import participant.runtime.steps.ledger_client as ledger_client
 import participant.runtime.steps.local_ledger as local_ledger
 import participant.runtime.turn_log.file as turn_logger
 import participant.runtime.turn_log.log as turn_keeper
 import participant.runtime.turn_log.own_checkpoints as own_checkpoints
+import protocol.history.segments as segments
+import protocol.history.tidy as tidy
 from coordinator.retention import Retention
 from coordinator.runtime.logs import refusals
 from participant.machine.machine import ParticipantMachine
 from participant.machine.peers import ChannelLimits
 from participant.snapshots.packing import PACK_BYTES_MIN, EncodingLimits
-from protocol.limits import LOG_BATCH_TARGET_BYTES, MIB, SCRUB_NS, SLEEPERS_FILED_AT
+from protocol.limits import LOG_BATCH_TARGET_BYTES, MIB, SCRUB_AT_REST, SCRUB_NS, SLEEPERS_FILED_AT
 from simulations.world.event_queue import MS
 from simulations.world.prng import stream
 
@@ -94,11 +100,28 @@ class Limits:
             (turn_logger, "read_clocks", clocks),
         )
 
+    def _of_history(self, stack: ExitStack, clocks: Callable[[], Clocks]) -> None:
+        """Blocks and waits are short, and segments are merged often. Records have the times of steps."""
+        random = stream(self._options.seed, "knobs of the history")
+        self._put(
+            stack,
+            (history, "read_clocks", clocks),
+            (history, "FIRST_WAIT_NS", random.pick((100 * MS, history.FIRST_WAIT_NS))),
+            (history, "SEGMENT_BYTES", random.pick((20_000, history.SEGMENT_BYTES))),
+            (segments, "BLOCK_TURNS", random.pick((16, segments.BLOCK_TURNS))),
+            (collector, "TIDIED_EVERY", 2),
+            (collector, "TIDY_PAUSE_NS", 0),
+            (tidy, "MERGED_AT", 3),
+            *((module, "time_ns", lambda: clocks().wall) for module in (backend, ledger_client, local_ledger)),
+        )
+
     def apply(self, stack: ExitStack, clocks: Callable[[], Clocks]) -> None:
         """Set the limits, the jitter, and the time of day of calls, until the stack is closed."""
         self._of_options(stack)
         if self._options.turns:
             self._of_logs(stack, clocks)
+        if self._options.history:
+            self._of_history(stack, clocks)
         self._put(
             stack,
             (backoff, "random", self._jitter),
@@ -107,6 +130,7 @@ class Limits:
             (records, "DEFAULT", self._rules),
             (retention, "EXPIRY_PAUSE_NS", 0),
             (scrubber, "SCRUB_NS", 300_000_000 if self.quick_scrub else SCRUB_NS),
+            (scrubber, "SCRUB_AT_REST_ON_BUCKET", SCRUB_AT_REST),
             (scrubber, "STORE_SECONDS_MAX", 2 * self.store_seconds),
             (listeners, "read_clocks", clocks),
             (failures, "read_clocks", clocks),

@@ -108,7 +108,7 @@ class ControlLine:
     def blocked(self) -> bool:
         """Whether nothing gets through now."""
         life = self.client.life
-        return self.dead or life.cluster.control_blocked(life.name, self.coordinator.name)
+        return self.dead or life.cluster.control_blocked(life.place, self.coordinator.name)
 
     def unblocked(self) -> None:
         """A partition is over. Messages that were held back arrive, in order."""
@@ -169,7 +169,7 @@ class SimulatedDialer:
         coordinator = cluster.log.lives.get(name)
         if coordinator is None or not coordinator.alive:
             raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
-        if cluster.control_blocked(life.name, name) or coordinator.asleep is not None:
+        if cluster.control_blocked(life.place, name) or coordinator.asleep is not None:
             await life.loop.create_future()
         line = cluster.new_line(self, coordinator)
         coordinator.enter(coordinator.connected, line)

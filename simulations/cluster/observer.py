@@ -57,12 +57,14 @@ class ParticipantObserver:
 
     def __init__(self, life: ParticipantLife) -> None:
         self._life = life
+        self._history = life.cluster.oracles.turns
         self.frame = b""
         """The frame that the participant has been given last."""
         self._found: TurnBase | None = None
         """What the disk had as the base of a log of turns."""
         self._checkpoint: tuple[int, int] | None = None
         self._restoring: Restore | None = None
+        self._goes_on = False
         self._events: dict[type[Any], Callable[[Any], None]] = {
             ControlArrived: self._control_arrives,
             FrameArrived: self._frame_arrives,
@@ -102,6 +104,8 @@ class ParticipantObserver:
         """See `Observer`."""
         life = self._life
         life.has_begun(driver)
+        if life.cluster.options.history:
+            self._history.watch(life, driver)
         if life.cluster.options.turns:
             self._checkpoint = life.cluster.disk_of(life.name).checkpoint
             try:
@@ -133,6 +137,8 @@ class ParticipantObserver:
             life.cluster.trace.note(life.now, life.name, type(what).__name__, detail, mark + b"%d" % len(effects))
         if isinstance(event, ControlArrived):
             self._judged(life.ghost.ordered, event.message, effects)
+            if life.cluster.fleet.beside and life.ghost.session:
+                life.cluster.fleet.registered(life)
 
     def _control_arrives(self, event: ControlArrived) -> None:
         self._life.cluster.orders_seen(self._life, event.message)
@@ -185,6 +191,7 @@ class ParticipantObserver:
     def _recorded(self, effect: RecordLocal) -> None:
         life = self._life
         self._judged(life.ghost.cut, effect)
+        self._history.cut(life, effect.epoch)
         self._judged(life.ghost.sleep.cut, life.driver)
         life.cluster.trace.note(life.now, life.name, "RecordLocal", effect.epoch, b"%d" % effect.epoch)
         life.probe_cut()
@@ -199,14 +206,17 @@ class ParticipantObserver:
 
     def _topology_entered(self, effect: EnterTopology) -> None:
         life = self._life
-        if effect.first and life.cluster.options.turns:
+        if effect.first and life.cluster.options.turns and not self._goes_on:
             self._judged(life.ghost.goes_on if effect.resumed else life.ghost.will_begin)
         self._judged(life.ghost.entered, effect.topology)
         life.parked.enters()
         if effect.first:
-            life.member = True
+            life.member, self._goes_on = True, False
+            if life.cluster.options.history:
+                self._history.begins(life, resumed=effect.resumed)
             self._judged(life.restored_begins, effect.restored)
-            life.cluster.workload.begin(life)
+            if life.host is None:
+                life.cluster.workload.begin(life)
 
     def _halted(self, effect: HaltAgents) -> None:
         del effect
@@ -217,6 +227,12 @@ class ParticipantObserver:
         life = self._life
         assert life.driver is not None, "it has loaded agents"
         arrival = life.driver.arrival
+        if life.cluster.fleet.next_arrival:
+            life.cluster.fleet.next_arrival.pop()(life)
+        if not life.member:  # with the first topology of a process that goes on from a log
+            self._goes_on = True
+            self._judged(life.ghost.goes_on)
+            life.cluster.probes.hit("turns.arrived_again")
         hosts = [host for host in arrival.loaded if not host.forgotten] + life.ghost.sleep.adopted(
             (*arrival.asleep.values(), *arrival.filed.records())
         )
@@ -246,6 +262,7 @@ class ParticipantObserver:
     def forgotten(self, agent: str) -> None:
         """See `Observer`."""
         self._life.ghost.sleep.forgotten(agent)
+        self._history.note(self._life, agent, b"")
 
     def _turn_failed(self, outcome: DeadLettered | Stopped | Parked) -> None:
         cluster = self._life.cluster
@@ -259,6 +276,7 @@ class ParticipantObserver:
     def log_recovered(self, recovered: Recovered | None, hosts: Iterable[AgentHost], number: int) -> None:
         """See `TurnLogObserver`."""
         self._life.ghost.sleep.asleep.clear()
+        self._history.replayed(self._life, number)
         if recovered is None:
             told: tuple[Any, ...] = None, number, {}, (), hosts
         else:
@@ -286,6 +304,7 @@ class ParticipantObserver:
     def log_flushed(self, number: int) -> None:
         """See `TurnLogObserver`."""
         self._judged(self._life.ghost.flushed, number)
+        self._history.flushed(self._life, number)
 
     def log_cut(self, epoch: int, number: int) -> None:
         """See `TurnLogObserver`."""

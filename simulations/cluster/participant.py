@@ -22,9 +22,11 @@ from simulations.cluster.lines import SimulatedDialer
 from simulations.cluster.loop import DriverLoop, Killed
 from simulations.cluster.observer import ParticipantObserver
 from simulations.cluster.stores import ProcessStore
+from simulations.cluster.straight import give_straight
 from simulations.cluster.threads import SimulatedThreads
 from simulations.cluster.transport import SimulatedTransport
 from simulations.oracles.recovery.parked import EarlyFrames
+from simulations.storage.database import DatabaseOfLife
 from simulations.storage.local_disk import ROOT, FolderOfLife, SimulatedFolder
 from simulations.world.event_queue import Process
 from simulations.world.prng import stream
@@ -64,6 +66,8 @@ class ProcessClock:
     def __init__(self, life: ParticipantLife) -> None:
         self._life = life
         self._turn_ns = life.cluster.options.turn_ns
+        if life.cluster.recorded is not None:
+            self.wall = lambda: life.cluster.wall_at_start + life.now
 
     def now(self) -> Instant:
         """See `participant.runtime.base.clock.Clock`."""
@@ -107,6 +111,8 @@ class ParticipantLife(Process):
     """The task of the user's program; None: it has not started yet."""
     driver: Driver | None = None
     """The participant's driver; None: it has not started yet."""
+    host: ParticipantLife | None = None
+    """The process in which this one stands in (`simulations.cluster.fleet`); None: it is the participant itself."""
 
     def __init__(self, cluster: SimulatedCluster, name: str, number: int, agents: Sequence[Agent]) -> None:
         """Start.
@@ -149,9 +155,9 @@ class ParticipantLife(Process):
         control = client(coordinators=[f"{each}:1" for each in names], token="", dialer=dialer)
         self.takes = cluster.workload.kinds if options.takeover_ns else ()
         needed = options.recovery or cluster.workload.outside_world
-        kind = FolderOfLife if options.turns else SimulatedFolder
+        kind = DatabaseOfLife if options.database else FolderOfLife if options.turns else SimulatedFolder
         self.folder: SimulatedFolder | None = kind(cluster.disk_of(name)) if needed else None
-        if self.folder is not None and cluster.forked is not None:
+        if self.folder is not None and cluster.forked is not None and cluster.forked.fork.dry_run:
             self.folder.path = None  # outputs of a dry run are kept in memory
         sinks = cluster.workload.sinks(self)
         cluster.workload.connect(self, sinks)
@@ -182,6 +188,7 @@ class ParticipantLife(Process):
             boot_id=self.boot_id,
             observer=self.observer,
             durability="turn" if options.turns else "epoch",
+            **cluster.workload.settings,
         )
         self.machine = ParticipantMachine(ParticipantId(name))
         self.hosts: Sequence[AgentHost] = []
@@ -316,8 +323,10 @@ class ParticipantLife(Process):
             self.loop.fail(error)
 
     async def give(self, agent: str, message: object, token: str) -> Taken:
-        """As `Participant.ingest`."""
-        return await self.participant.ingest(agent, message, token=token)
+        """As `Participant.ingest`, or as a client that goes straight to this host."""
+        return await give_straight(self, agent, message, token) or await self.participant.ingest(
+            agent, message, token=token
+        )
 
     async def say(self, token: str, value: object) -> str:
         """As `Participant.answer`."""

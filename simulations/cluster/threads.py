@@ -16,6 +16,7 @@ from participant.runtime.turn_log.base import write_base
 from participant.runtime.turn_log.checkpoint_files import CheckpointFiles
 from protocol.errors import StoreError
 from simulations.cluster.loop import Killed
+from simulations.storage.database import Rows
 from simulations.storage.local_disk import SimulatedFolder
 from simulations.storage.log_disk import ProcessDied
 from simulations.world.event_queue import MS, SECOND
@@ -61,17 +62,29 @@ class SimulatedThreads(Executor):
             if future.set_running_or_notify_cancel():
                 self._free -= 1
                 at = self._process.now + self._cluster.store.delay()
-                if self._cluster.options.turns and _on_disk(work):
+                in_database = self._cluster.options.database and _on_disk(work)
+                if in_database or (self._cluster.options.turns and _on_disk(work)):
                     self._number += 1
                     self._writing[self._number] = work
                     work = partial(self._written, self._number)
-                self._cluster.world.at(at, self._random, self.due, future, work)
+                elif _on_disk(work):
+                    work = partial(self._unless_too_late, self._cluster.disk_of(self._process.name).stops, work)
+                self._cluster.world.at(at, self._random, self.due, future, work, in_database)
         if self._waiting:
             self._cluster.probes.hit("driver.threads_all_busy")
 
     def _written(self, number: int) -> Any:  # noqa: ANN401 - the work's own
         work = self._writing.pop(number, None)
         if work is None:
+            raise ProcessDied
+        return work()
+
+    def _unless_too_late(self, stops: int, work: Callable[[], Any]) -> Any:  # noqa: ANN401 - the work's own
+        """A dead process's last write may reach its disk, but not after a power loss or the start of the next process."""
+        cluster, process = self._cluster, self._process
+        if not process.alive and (
+            cluster.disk_of(process.name).stops != stops or cluster.lives.get(process.name) is not process
+        ):
             raise ProcessDied
         return work()
 
@@ -87,25 +100,27 @@ class SimulatedThreads(Executor):
             for files in disk.logs.values():
                 files.die_at = None
 
-    def due(self, future: Future[Any], work: Callable[[], Any]) -> None:
+    def due(self, future: Future[Any], work: Callable[[], Any], in_database: bool) -> None:  # noqa: FBT001 - an event
         """The request reaches the store, unless the store hangs."""
         cluster, process = self._cluster, self._process
         if cluster.hangs(process.name):
             cluster.probes.hit("store.hung")
-            cluster.park(process.name, partial(self.due, future, work))
+            cluster.park(process.name, partial(self.due, future, work, in_database))
+        elif process.alive and in_database and cluster.fleet.is_down(process):
+            cluster.fleet.parked.append(partial(self.due, future, work, in_database))
         elif process.alive:
-            process.enter(self._run, future, work)
+            process.enter(self._run, future, work, in_database)
         elif not cluster.options.disk and self._random.chance(1, 2):
             # A request to a remote store is already on its way, even if the process dies.
             cluster.probes.hit("store.put_of_the_dead")
             self._outcome(work)
 
-    def _run(self, future: Future[Any], work: Callable[[], Any]) -> None:
+    def _run(self, future: Future[Any], work: Callable[[], Any], in_database: bool) -> None:  # noqa: FBT001 - an event
         with self._cluster.acts(self._process):
             result, error = self._outcome(work)
         if self._process.is_gone():
             return
-        late = 0
+        late = self._cluster.fleet.answer_delay() if in_database else 0
         if isinstance(error, StoreError) and error.errno_name == "ETIMEDOUT":
             late = SECOND + self._random.below(500 * MS)
         self._cluster.world.at(
@@ -137,5 +152,5 @@ def _on_disk(work: Callable[[], Any]) -> bool:
         # `asyncio.to_thread` wraps what it is given into a context.
         called = called.args[0] if called.args and callable(called.args[0]) else called.func
     return called is write_base or isinstance(
-        getattr(called, "__self__", None), LogFiles | SimulatedFolder | CheckpointFiles
+        getattr(called, "__self__", None), LogFiles | Rows | SimulatedFolder | CheckpointFiles
     )

@@ -28,7 +28,8 @@ class SimulatedTransport:
     async def start(self, sink: FrameSink) -> None:
         """See `Transport`."""
         self._sink = sink
-        self._cluster.network.lives[self._life.name] = self._life
+        if self._life not in self._cluster.fleet.beside:
+            self._cluster.network.lives[self._life.name] = self._life
         self._life.entered()
 
     def set_peers(self, peers: dict[str, str]) -> None:
@@ -41,7 +42,8 @@ class SimulatedTransport:
         """See `Transport`."""
         if not self._life.alive or peer not in self._life.peers:
             return False
-        self._cluster.network.send(self._life, peer, frame)
+        if self._life.place not in self._cluster.fleet.cut_off:
+            self._cluster.network.send(self._life, peer, frame)
         return True
 
     async def close(self) -> None:
@@ -53,7 +55,7 @@ class SimulatedTransport:
 
     def frame_received(self, frame: bytes) -> None:
         """A frame is here."""
-        if self._sink is not None:
+        if self._sink is not None and self._life.place not in self._cluster.fleet.cut_off:
             self._life.observer.frame = frame
             try:
                 self._cluster.codec.verify_and_open(frame)

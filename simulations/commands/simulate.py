@@ -38,7 +38,19 @@ def simulate() -> None:
 @click.option(
     "--workload",
     type=click.Choice(
-        ["bank", "ring", "pipeline", "conversation", "growth", "hot-spot", "same-way", "long-turns", "cancels"]
+        [
+            "bank",
+            "ring",
+            "pipeline",
+            "conversation",
+            "growth",
+            "hot-spot",
+            "same-way",
+            "long-turns",
+            "cancels",
+            "fleet",
+            "rules",
+        ]
     ),
     help="What the agents do.",
 )
@@ -98,7 +110,7 @@ def run_command(
     if swept is not None and faults is None and seconds is None:
         what = swept
     else:
-        what = Run(options=options, faults=draw_faults(options, _kinds(faults)))
+        what = Run(options=options, faults=draw_faults(options, fault_kinds(faults)))
     try:
         check_run(what)
     except ValueError as error:
@@ -140,7 +152,8 @@ def replay_command(file: Path, trace: Path | None, as_json: bool) -> None:  # no
     _end(outcome, f"cleancut simulate replay {shlex.quote(str(file))}", as_json=as_json)
 
 
-def _kinds(faults: str | None) -> list[str] | None:
+def fault_kinds(faults: str | None) -> list[str] | None:
+    """The value of ``--faults``."""
     from simulations.faults.injection import KINDS
 
     if faults is None:
@@ -205,11 +218,13 @@ def _register() -> None:
     """Commands that live in files of their own."""
     from simulations.commands.explain import explain_command
     from simulations.commands.judge import mutants_command, shrink_command
+    from simulations.commands.moment import from_command
     from simulations.commands.sweep import sweep_command
     from simulations.small.strategies.command import literature_command, strategies_command
 
     for command in (
         sweep_command,
+        from_command,
         mutants_command,
         shrink_command,
         explain_command,

@@ -54,7 +54,7 @@ class SeedRange(click.ParamType[range]):
 @click.option("--mutant", default="", help="Plant this bug in every run (`cleancut simulate mutants` lists them).")
 @click.option(
     "--workload",
-    type=click.Choice(["same-way", "long-turns", "cancels"]),
+    type=click.Choice(["same-way", "long-turns", "cancels", "fleet", "rules"]),
     help="Run only worlds with this workload. No seed has it otherwise.",
 )
 @click.option("--runtimes", is_flag=True, expose_value=False, help="Has no effect: the real drivers always run.")

@@ -45,5 +45,6 @@ def _lose(cluster: SimulatedCluster, fault: Fault) -> bool:
     if not cluster.crash_participant(fault.who, fault.for_ns):
         return False
     cluster.stop_machine(fault.who)
+    cluster.operator.disk_lost_in = max(cluster.oracles.history.states, default=0)
     cluster.workload.disk_lost(fault.who)
     return cluster.disk_of(fault.who).lose_all()

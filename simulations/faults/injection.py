@@ -16,6 +16,7 @@ from protocol.system.folder import LOG_NAME
 from simulations.faults.blocked_loops import block_loop
 from simulations.faults.deploys import deploy
 from simulations.faults.disks import lose_disk
+from simulations.faults.hosts import FLEET_KINDS
 from simulations.faults.operators.forking import take_fork
 from simulations.faults.operators.operator import REASON
 from simulations.faults.operators.requests import Wish
@@ -558,11 +559,8 @@ def _rot_sealed(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> 
 
     def strike(who: str) -> None:
         key = cluster.unstored_part(who, injector._random)  # noqa: SLF001 - one module
-        # Its manifest may be on its way. Then the epoch commits, and a rollback needs another epoch to go to.
-        alone = cluster.options.recovery and not cluster.operator.there()
         if (
             cluster.healing
-            or alone
             or not key
             or not cluster.store.spoil(key)
             or not cluster.crash_coordinator(who, fault.for_ns)
@@ -896,6 +894,7 @@ KINDS: Final[dict[str, tuple[_Begin, _End | None]]] = {
     "store-stuck": (_stuck, _end_stuck),
     "half-open-control": (_half_open_control, None),
     "stranger": (_bad_client, None),
+    **FLEET_KINDS,
 }
 """Kind -> function that begins it and says whether it did anything, and function that ends it after its length."""
 

@@ -17,6 +17,7 @@ from protocol.limits import KIB, PACK_TARGET_BYTES, SEGMENT_TARGET_BYTES
 from simulations.faults.blocked_loops import BLOCKED_ONE_OF, add_blocked_loop
 from simulations.faults.checkpoints import add_checkpoints
 from simulations.faults.deploys import with_deploys
+from simulations.faults.hosts import FLEET_KINDS
 from simulations.faults.injection import (
     DRIVERS_ONLY,
     KINDS,
@@ -183,6 +184,8 @@ def draw_options(seed: int, workload: str | None = None) -> Options:
     options.markers = "in-use" if markers.chance(3, 4) else "mixed" if markers.chance(2, 3) else "all"
     _draw_limits(options, stream(seed, "knobs"))
     _draw_size(options, stream(seed, "size"))
+    # A slow request takes up to 30 times as long. With a shorter deadline, ten epochs in a row may abort by chance.
+    options.deadline_ns = max(options.deadline_ns, 30 * options.store_ns)
     options.workload = workload or options.workload
     fit_workload(options)
     slow_down(options)
@@ -265,6 +268,9 @@ def fit_workload(options: Options) -> None:
     elif options.workload in {"failing", "calls", "customers", "guests"}:
         if options.workload != "failing":
             options.topology = "mesh"  # an answer needs a channel back
+        if options.workload in {"customers", "guests"} and options.piece_bytes < 64:
+            # Sleeper files are cut into pieces, too. With a pack for each byte, no epoch would meet its deadline.
+            options.pack_bytes = max(options.pack_bytes, 200)
         options.nodes, options.coordinators = min(options.nodes, 3), min(options.coordinators, 3)
         options.interval_ns = max(options.interval_ns, 300 * MS)
         options.faults_ns = min(options.faults_ns, 8 * SECOND)
@@ -404,6 +410,7 @@ def _exists(kind: str, options: Options) -> bool:
         or (not options.turns and kind in TURNS_ONLY)
         or (not options.losses and kind in LOSSES_ONLY)
         or (not options.deploys and kind == "deploy")
+        or kind in FLEET_KINDS  # `simulations.faults.fleet` draws them
         or (options.workload in {"orders", "failing", "calls"} and kind == "leave")
         or (kind in ELSEWHERE_ONLY and not options.elsewhere)
         or (kind in TAKING_ONLY and not options.takeover_ns)

@@ -30,3 +30,17 @@ def always_lenient(patcher: Patcher) -> None:
 def not_outwaited(patcher: Patcher) -> None:
     """A new host asks its resolvers at once."""
     patcher.method(EffectLease, "others_left_ns", lambda _: lambda self, now, *, moved: 0)
+
+
+def vouched_for_ever(patcher: Patcher) -> None:
+    """The leader's word to a host never runs out."""
+    patcher.method(EffectLease, "is_vouched", lambda _: lambda self, now: True)
+
+
+def old_read_counts(patcher: Patcher) -> None:
+    """One read of the fence confirms all later requests of clients."""
+
+    def was_current(self: EffectLease, at: int, incarnation: int) -> bool:
+        return not self.is_superseded(incarnation) and (self.is_vouched(at) or self._read_at >= 0)
+
+    patcher.method(EffectLease, "was_current", lambda _: was_current)

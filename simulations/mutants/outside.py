@@ -78,12 +78,12 @@ def ledger_rolls_back(patcher: Patcher) -> None:
 
 def input_by_its_place(patcher: Patcher) -> None:
     """An input's message is named after its place in the log."""
-    from participant.logs.inputs import process_message_id
+    from participant.logs.inputs import process_message_ids
     from participant.runtime.outside.input_gate import InputGate
 
     def make(mint: Any) -> Any:  # noqa: ANN401 - the patched method
         del mint
-        return lambda self: process_message_id(self._core.id, self.log._log.next)  # noqa: SLF001 - as the method
+        return lambda self: next(process_message_ids(f"{self._core.id} {self.log._log.next}"))  # noqa: SLF001 - as the method
 
     patcher.method(InputGate, "_mint", make)
 

@@ -22,6 +22,7 @@ from simulations.mutants import checkpoints as at_checkpoints
 from simulations.mutants import dead_letters as at_letters
 from simulations.mutants import drivers as at_drivers
 from simulations.mutants import handovers as at_handovers
+from simulations.mutants import history as at_history
 from simulations.mutants import layers as at_layers
 from simulations.mutants import leases as at_leases
 from simulations.mutants import long_turns as at_long_turns
@@ -33,9 +34,11 @@ from simulations.mutants import policies as at_policies
 from simulations.mutants import reports as at_reports
 from simulations.mutants import retention as at_retention
 from simulations.mutants import rollbacks as at_recovery
+from simulations.mutants import rules as at_rules
 from simulations.mutants import same_way as at_same_way
 from simulations.mutants import shards as at_shards
 from simulations.mutants import sleep as at_sleep
+from simulations.mutants import stand_ins as at_stand_ins
 from simulations.mutants import stores as at_store
 from simulations.mutants import turns as at_turns
 from simulations.options import PATIENT_NS, Fault
@@ -555,7 +558,10 @@ _ELSEWHERE: Final[dict[str, Any]] = {"blind": False, "recovery": True, "elsewher
 _LONG_TURNS: Final[dict[str, Any]] = {"blind": False, "workload": "long-turns"}
 _SAME_WAY: Final[dict[str, Any]] = {"blind": False, "workload": "same-way"}
 _CANCELS: Final[dict[str, Any]] = {"blind": False, "workload": "cancels"}
+_FLEET: Final[dict[str, Any]] = {"blind": False, "workload": "fleet"}
+_RULES: Final[dict[str, Any]] = {"blind": False, "workload": "rules"}
 _CUT_OFF: Final[dict[str, Any]] = {"blind": False, "cut_off": True}
+_STRAIGHT: Final[dict[str, Any]] = {**_CUT_OFF, "world": {"straight": True}}
 _CALLS: Final[dict[str, Any]] = {"blind": False, "recovery": True, "workload": "calls"}
 _SHARDS: Final[dict[str, Any]] = {**_CALLS, "deploys": True, "workload": "customers"}
 _SLEEP: Final[dict[str, Any]] = {**_SHARDS, "workload": "guests"}
@@ -1372,6 +1378,19 @@ MUTANTS: Final[dict[str, Mutant]] = {
         blind=False,
         collects=True,
     ),
+    "history-not-replayed": Mutant(
+        what="a restart from the log loses the records of its turns",
+        patch=at_history.log_not_read,
+        recovery=True,
+        turns=True,
+        world={"history": True},
+    ),
+    "undone-unmarked": Mutant(
+        what="the history takes turns after a cut for part of its epoch",
+        patch=at_history.cut_not_noted,
+        recovery=True,
+        world={"history": True},
+    ),
     "steps-expire-at-once": Mutant(
         what="steps are forgotten that a kept epoch brings back",
         patch=at_retention.steps_expire_at_once,
@@ -1531,6 +1550,14 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "lease-not-outwaited": Mutant(
         what="a new host does not wait for the old one's lease", patch=at_leases.not_outwaited, **_CUT_OFF
     ),
+    "vouched-for-ever": Mutant(
+        what="the leader's word to a host that clients reach never runs out",
+        patch=at_leases.vouched_for_ever,
+        **_STRAIGHT,
+    ),
+    "old-read-counts": Mutant(
+        what="a read of the fence confirms requests that came after it", patch=at_leases.old_read_counts, **_STRAIGHT
+    ),
     "caught-error-forgotten": Mutant(
         what="a step whose error was caught is tried anew when the turn runs again",
         patch=at_same_way.errors_forgotten,
@@ -1620,6 +1647,31 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "model-runs-on": Mutant(
         what="a repeatable step whose wait is cancelled is not stopped", patch=at_cancels.model_runs_on, **_CANCELS
+    ),
+    "stand-in-not-awaited": Mutant(
+        what="a rollback gives a lost host up while another goes on from its log",
+        patch=at_stand_ins.not_awaited,
+        **_FLEET,
+    ),
+    "log-never-read": Mutant(
+        what="no host goes on from the log of a lost one", patch=at_stand_ins.never_ordered, **_FLEET
+    ),
+    "writer-unchecked": Mutant(
+        what="the database takes the commits of a host that was replaced", patch=at_stand_ins.writer_unchecked, **_FLEET
+    ),
+    "arrival-forgotten": Mutant(
+        what="a host that vanishes just when it gets agents costs a rollback",
+        patch=at_stand_ins.arrival_forgotten,
+        **_FLEET,
+    ),
+    "restored-outputs-leave": Mutant(
+        what="outputs that come from an epoch do not wait for the rule", patch=at_rules.restored_outputs_leave, **_RULES
+    ),
+    "unknown-counts-as-held": Mutant(
+        what="a rule that raises has held", patch=at_rules.unknown_counts_as_held, **_RULES
+    ),
+    "newcomer-not-told": Mutant(
+        what="who registers is not told that a rule holds outputs", patch=at_rules.newcomer_not_told, **_RULES
     ),
 }
 """All mutants by name, in the order of the table in ``docs/design/simulator.md``."""

@@ -201,7 +201,7 @@ class GhostLife:
         self.incarnation, self.opening, self.kept = before.incarnation, before.opening, before.kept
         self.outgoing_ever, self.incoming_ever = before.outgoing_ever, before.incoming_ever
         self.unrouted, self.clock, self.had = list(moment.unrouted), moment.clock, set(moment.had)
-        self.is_restored, self.arrived, self.resumed = before.is_restored, before.arrived, moment.resumed
+        self.is_restored, self.arrived, self.resumed = before.is_restored, moment.arrived, moment.resumed
         self.shards = moment.shards
 
     # --- messages -----------------------------------------------------------------------------------------------------

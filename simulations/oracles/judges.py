@@ -11,6 +11,7 @@ module              invariants (`docs/design/invariants.md`)
 `epochs`            I9 one manifest; I10 numbers grow; I11 one end for everybody; I19 what was acknowledged stays; I20; I21
 `durability`        I12 a visible manifest has all its objects; I14 a power cut takes no committed epoch
 `collection`        I15 the collector takes nothing of a kept epoch; L6 it takes the others
+`history`           I55 the history has each committed turn once, and marks those that were undone
 `rot`               I16 damaged objects are noticed before they are used, and named; I14 all others are whole
 `scrub`             L11 a later epoch writes damaged state anew
 `repeats`           I39 timers in an epoch are due when they were; L6 an idle participant writes nothing
@@ -56,6 +57,7 @@ from simulations.oracles.judgement import Judgement, SeenObjects
 from simulations.oracles.recovery.handovers import running
 from simulations.oracles.stored.collection import CollectionOracle
 from simulations.oracles.stored.durability import VERIFIED_EVERY, check_durable, check_verified
+from simulations.oracles.stored.history import TurnHistory
 from simulations.oracles.stored.repeats import Repeats
 from simulations.world.violations import Violation
 
@@ -70,6 +72,7 @@ class Oracles:
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
         self.history = EpochHistory(cluster)
+        self.turns = TurnHistory(cluster)
         self.busy = BusyOracle(cluster)
         self.collection = CollectionOracle(cluster)
         cluster.store.collected = self.collection.changed
@@ -121,6 +124,8 @@ class Oracles:
     def entry_applied(self, coordinator: CoordinatorLife, command: dict[str, Any], result: dict[str, Any]) -> None:
         """A replica has applied an entry."""
         self.history.entry_applied(coordinator, command, result)
+        if command["kind"] == "rollback" and result.get("outcome") == "begun":
+            self.turns.began_from[command["incarnation"]] = command["epoch"]
         if self._cluster.options.collects and command["kind"] in {"commit", "retire"}:
             self.collection.entry_applied(coordinator.ledger)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from protocol.limits import ROLLBACK_PAUSE_NS_MAX
 from simulations.oracles.policies import demand_saved
 from simulations.workloads.capacity import LOAD_MAX, captured_ns, drained_ns, load
 from simulations.world.event_queue import SECOND
@@ -15,11 +16,23 @@ from simulations.world.names import first_of
 from simulations.world.violations import LivenessViolation
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from simulations.cluster.cluster import SimulatedCluster
 
 
 RECORDING_ENOUGH: Final = 64 * 1024
 """Limit for recorded bytes below which epochs may abort while agents are at work."""
+
+
+def _comes(cluster: SimulatedCluster, bound: int, until: Callable[[], bool]) -> bool:
+    """Whether a condition comes true in time. If a disk fails meanwhile, the time begins again, after the pause of a rollback."""
+    to_come, pause = cluster.disk_faults_to_come(), 0
+    while not cluster.world.run(cluster.world.now + pause + bound, until=until):
+        if cluster.disk_faults_to_come() == to_come:
+            return False
+        to_come, pause = cluster.disk_faults_to_come(), ROLLBACK_PAUSE_NS_MAX
+    return True
 
 
 def demand_all_members(cluster: SimulatedCluster) -> None:
@@ -32,7 +45,7 @@ def demand_all_members(cluster: SimulatedCluster) -> None:
     bound = 20 * SECOND + 4 * options.lease_ns + 4 * options.deadline_ns
     if options.recovery:
         bound += 60 * SECOND
-    if not cluster.world.run(cluster.world.now + bound, until=cluster.all_members):
+    if not _comes(cluster, bound, cluster.all_members):
         spoilt = cluster.probes.hits.get("fault.epoch-spoilt")
         raise LivenessViolation(
             "L8" if spoilt else "L3",
@@ -72,7 +85,7 @@ def demand_ends(cluster: SimulatedCluster) -> None:
     def ended() -> bool:
         return all(state in ("committed", "aborted") for number, state in history.states.items() if number <= newest)
 
-    if not cluster.world.run(cluster.world.now + bound, until=ended):
+    if not _comes(cluster, bound, ended):
         still = [f"{number} is {state}" for number, state in history.states.items() if state in ("started", "sealed")]
         raise LivenessViolation("L1", f"epoch {', '.join(still)} after {bound / 1e9:.0f} s: {_describe(cluster)}")
 
@@ -104,7 +117,7 @@ def demand_commits(cluster: SimulatedCluster, count: int) -> None:
             >= count
         )
 
-    if not cluster.world.run(cluster.world.now + bound, until=committed):
+    if not _comes(cluster, bound, committed):
         recent = [f"{number} {state}" for number, state in list(history.states.items())[-4:]]
         raise LivenessViolation(
             "L2", f"no new epoch commits in a healed cluster; newest: {recent}; {_describe(cluster)}"
@@ -123,7 +136,7 @@ def demand_quiet(cluster: SimulatedCluster) -> None:
     """
     bound = 180 * SECOND
     backlog = _backlog(cluster)
-    while not cluster.world.run(cluster.world.now + bound, until=cluster.idle):
+    while not _comes(cluster, bound, cluster.idle):
         # With a slow disk, a long mailbox takes minutes. It must get shorter.
         before, backlog = backlog, _backlog(cluster)
         if backlog < before:

@@ -57,6 +57,8 @@ class LocalDisk:
         """The newest own checkpoint that is whole: the time of its base, and its position."""
         self.aside: list[str] = []
         """The parts of the log that were given up."""
+        self.stops = 0
+        """How often its machine has lost power."""
         self._random = random
         self._taken_over = taken_over
 
@@ -85,6 +87,7 @@ class LocalDisk:
 
     def machine_stopped(self) -> None:
         """Lose power. No process that writes here may survive: it would write behind the end of files that are shorter now."""
+        self.stops += 1
         for files in self.logs.values():
             files.lose_power()
 

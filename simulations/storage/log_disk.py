@@ -108,8 +108,9 @@ class SimulatedFiles:
         self._files[to] = file
         del self._files[name]
 
-    def append(self, name: str, data: bytes) -> None:
+    def append(self, name: str, data: bytes, at: int | None = None) -> None:
         """See `Files.append`. Dying here leaves a part of the data written."""
+        del at
         file = self._files[name]
         file.last = len(file.content)
         if self._dies_here():

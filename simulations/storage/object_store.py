@@ -379,7 +379,7 @@ class SimulatedStore:
                 self._memory.replace_for_test(key, wrong)
         else:
             self._disk.spoil(f"{self._cluster}/{key}", wrong)
-        family = {EPOCHS_PREFIX: "manifest", SNAPSHOTS_PREFIX: "snapshot", PACKS_PREFIX: "pack"}
+        family = {EPOCHS_PREFIX: "manifest", SNAPSHOTS_PREFIX: "snapshot", PACKS_PREFIX: "pack", "history/": "history"}
         self._probes.hit(f"store.rotten_{family[key[: key.index('/') + 1]]}")
         return True
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from simulations.faults.hosts import FLEET_KINDS
 from simulations.faults.injection import KINDS, LOSSES_ONLY, POINTS, SEALED_POINTS, TURNS_ONLY
 
 SEEDS_ENOUGH: Final = 15 * (len(POINTS) + len(SEALED_POINTS))
@@ -99,6 +100,7 @@ WANTED_PROBES: Final = (
     "restore.by_hand",
     "restore.elsewhere",
     "restore.older_epoch",
+    "history.undone_turn",
     "restore.renamed",
     "restore.repeated",
     "restore.second_failure",
@@ -107,6 +109,7 @@ WANTED_PROBES: Final = (
     "rot.later_epoch_whole",
     "rot.noticed_by_assembler",
     "scrub.healed",
+    "straight.taken",
     "state.extended",
     "state.merged",
     "state.rewritten",
@@ -135,7 +138,7 @@ WANTED_PROBES: Final = (
     *SEALED_POINTS,
     "busy.beyond_its_lease",
     "busy.frozen_found",
-    *(f"fault.{kind}" for kind in KINDS if kind not in (*TURNS_ONLY, *LOSSES_ONLY)),
+    *(f"fault.{kind}" for kind in KINDS if kind not in (*TURNS_ONLY, *LOSSES_ONLY, *FLEET_KINDS)),
     *(f"fault.crash-at {point}" for point in (*POINTS, *SEALED_POINTS)),
 )
 """All that must be reached: rare states, points of the protocol, and faults that had an effect."""

@@ -16,6 +16,8 @@ from msgspec.structs import replace
 from simulations.faults.blocked_loops import add_blocked_loop
 from simulations.faults.checkpoints import add_checkpoints
 from simulations.faults.cut_off import CUT_OFF_ONE_OF, draw_cut_off
+from simulations.faults.fleet import draw_fleet
+from simulations.faults.ruled import draw_ruled
 from simulations.faults.same_way import draw_same_way
 from simulations.faults.swarm import draw_faults, draw_run
 from simulations.mutants.planted import MUTANTS
@@ -94,19 +96,23 @@ def drawn(seed: int, mutant: str = "", *, workload: str = "") -> Run:
     if not workload and planted is not None and planted.workload in ASKED_FOR:
         workload = planted.workload
     if workload:
-        what = draw_same_way(seed, workload)
+        draw = {"fleet": draw_fleet, "rules": draw_ruled}.get(workload)
+        what = draw_same_way(seed, workload) if draw is None else draw(seed)
         what.options.mutant = mutant
+        what.options.history = not mutant and bool(stream(seed, "history").chance(1, 4))
         return what
     if planted is None:
         what = draw_run(seed)
         if what.options.workload == "orders" and stream(seed, "is cut off").chance(1, CUT_OFF_ONE_OF):
             what = draw_cut_off(seed)
         what.options.leases = what.options.recovery
+        what.options.straight = bool(stream(seed, "straight").chance(1, 2))
+        what.options.history = bool(stream(seed, "history").chance(1, 4))
         what.options.mutant = mutant  # whoever runs it says that there is no such bug
         return what
     if planted.cut_off:
         what = draw_cut_off(seed)
-        what.options.mutant = mutant
+        what.options = replace(what.options, mutant=mutant, **planted.world)
         return what
     what = draw_run(
         seed,

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import random as global_random
+import sys
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -16,6 +18,7 @@ from simulations.options import LIMITS, TOPOLOGIES, Fault, Options, Run
 from simulations.oracles.liveness import RECORDING_ENOUGH
 from simulations.run import Outcome, run
 from simulations.sweeps.shrink import NODES_MIN, Shrinker, with_options
+from simulations.users.moments import MomentPlan
 from simulations.users.workload import ANY
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import log_uniform, stream
@@ -28,6 +31,7 @@ if TYPE_CHECKING:
     from simulations.options import UserTest
     from simulations.users.workload import UserPlan
 
+_KILLED: Final = (CoroutineType, GeneratorType, AsyncGeneratorType)
 LOSING: Final = ("crash", "takeover", "leave", "power-cut", "disk-died")
 """Kinds of faults that end lives of participants. ``crash-at`` also does so at participants' points."""
 _BACK_NS: Final = 4 * SECOND
@@ -61,7 +65,7 @@ def draw(
     options.faults_ns = log_uniform(random, 4 * SECOND, 8 * SECOND)
     options.interval_ns = min(options.interval_ns, options.faults_ns // 8)
     options.deep = random.chance(1, 8)
-    options.disk = options.disk and bool(random.chance(1, 4))
+    options.disk = options.disk and bool(random.chance(1, 4)) and not isinstance(plan, MomentPlan)
     if plan.eventually or plan.sinks:  # both wait for epochs
         options.recording_bytes_max = max(options.recording_bytes_max, 16 * RECORDING_ENOUGH)
     chosen = _draw_recovery(options, plan, kinds)
@@ -93,7 +97,7 @@ def _draw_recovery(options: Options, plan: UserPlan, kinds: list[str] | None) ->
     # After these, there may be nothing that agents could come back from.
     lasting = {*NOT_WITH_DEPLOYS, *SPOILING, *ELSEWHERE_ONLY, *LOSSES_ONLY} & asked
     if plan.hosts_kinds and lasting:
-        raise ConfigError("faults", f"worlds with hosts= have no {', '.join(sorted(lasting))}")
+        raise ConfigError("faults", f"worlds with hosts= or begin= have no {', '.join(sorted(lasting))}")
     if not plan.hosts_kinds and (plan.after_loss or lasting):
         if plan.durability != ANY:
             why = "after_loss=True" if plan.after_loss else f"the fault {min(lasting)}"
@@ -125,12 +129,17 @@ def run_plan(
     # Handlers often use this global generator, so a run sets its seed.
     before = global_random.getstate()
     global_random.seed(what.options.seed)
+    # The coroutines of killed processes are closed without their loop and context. A framework's `finally` then raises.
+    hook = sys.unraisablehook
+    sys.unraisablehook = lambda told: None if isinstance(told.object, _KILLED) else hook(told)
     try:
         plan.begin_run(what)
         outcome = run(what, trace_file=trace_file, recorder=recorder, make_workload=plan.workload)
     finally:
         plan.end_run()
         global_random.setstate(before)
+        sys.unraisablehook = hook
+    plan.demand_complete()
     return outcome, plan.cuts
 
 

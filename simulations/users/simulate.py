@@ -42,16 +42,20 @@ from inspect import iscoroutinefunction
 from pathlib import Path
 from typing import Any, Final, Literal, TypeVar
 
+from msgspec.structs import replace
+
 from participant import Question
 from participant.agents.agent import Agent
 from participant.agents.context import SinkName
 from participant.effects.parked import Parked
+from participant.testing.moment import Moment
 from protocol.errors import ConfigError
 from simulations.faults.injection import KINDS, POINTS
 from simulations.options import Run
 from simulations.replay_files import read
 from simulations.run import Outcome
 from simulations.users.location import CALLS, REPLAY, SEED, current_test, user_test
+from simulations.users.moments import MomentPlan
 from simulations.users.on_demand import HostingPlan
 from simulations.users.report import Reported
 from simulations.users.runs import draw
@@ -101,8 +105,11 @@ class Simulated:
 
 
 def simulate(
-    make_agents: Callable[[], Sequence[Agent | Sequence[Agent]]] = tuple,
+    make_agents: Callable[[], Sequence[Agent | Sequence[Agent]]] | Sequence[Agent | type[Agent]] = tuple,
     *,
+    begin: Moment | str | os.PathLike[str] | None = None,
+    stand_ins: Mapping[Any, object] | None = None,
+    replay: str | os.PathLike[str] | None = None,
     hosts: Iterable[type[Agent]] | Mapping[type[Agent], Callable[[str], Agent]] = (),
     idle_after: float | str | None = "any",
     start: Iterable[tuple[str, object]] = (),
@@ -127,7 +134,12 @@ def simulate(
 
     Args:
         make_agents: Gives fresh agents, the same ones each time; called for every life of a participant. Each agent gets a
-            participant of its own, each list of agents shares one.
+            participant of its own, each list of agents shares one. With `begin` it may be a list of classes, each of which
+            stands for all agents of its kind in that moment.
+        begin: A `Moment` from which each run goes on, or the source of one. Steps then do not call their functions.
+        stand_ins: With `begin`: a step's name or function -> a function that takes its arguments, or its result. For steps
+            that have no recorded result.
+        replay: A replay file, whose run is carried out in place of `seeds`.
         hosts: As for `Participant`. All participants share these kinds.
         idle_after: As for `Participant`, or ``any``: each seed draws a time of up to 2 s.
         start: (agent id, message) from outside; the agent finds them in its mailbox when it begins.
@@ -167,6 +179,11 @@ def simulate(
     """
     __tracebackhide__ = True  # pytest shows the user's own line
     make_plan: Callable[..., UserPlan] = partial(HostingPlan, hosts=hosts, idle_after=idle_after) if hosts else UserPlan
+    if begin is not None:
+        moment = begin if isinstance(begin, Moment) else Moment(begin)
+        make_plan = partial(MomentPlan, moment=moment, stand_ins=stand_ins or {}, hosts=hosts, idle_after=idle_after)
+    elif stand_ins is not None:
+        raise ConfigError("stand_ins", "they are for begin=; without it, steps call their own functions")
     plan = make_plan(
         make_agents,
         start=tuple(start),
@@ -200,6 +217,11 @@ def simulate(
         return draw(seed, plan, kinds=kinds, points=share, steps=steps, user=whose)
 
     runs = map(drawn, chosen) if stored is None else iter([stored])
+    if replay is not None and stored is None:
+        kept = _read("replay", os.fspath(replay), call, plan)
+        assert kept.user is not None, "it was checked"
+        if only in {None, kept.options.seed}:
+            runs = iter([replace(kept, user=replace(whose, left_out=kept.user.left_out))])
     found = Simulated(crash_points=dict.fromkeys(points or (), 0))
     for what in runs:
         one = Reported(plan, what, test=test, alone=stored is not None or only is not None)
@@ -250,17 +272,19 @@ def _only_seed() -> int | None:
 def _stored(call: int, plan: UserPlan) -> Run | None:
     """The run of the requested replay file."""
     name = os.environ.get(REPLAY, "")
-    if not name:
-        return None
+    return _read(REPLAY, name, call, plan) if name else None
+
+
+def _read(setting: str, name: str, call: int, plan: UserPlan) -> Run:
     try:
         stored = read(Path(name))
     except (OSError, ValueError) as error:
-        raise ConfigError(REPLAY, f"{name}: {error}") from None
+        raise ConfigError(setting, f"{name}: {error}") from None
     if stored.user is None:
-        raise ConfigError(REPLAY, f"{name} is no run of users' agents: cleancut simulate replay {name}")
+        raise ConfigError(setting, f"{name} is no run of users' agents: cleancut simulate replay {name}")
     if stored.user.call == call and stored.options.nodes > len(plan.groups):
         raise ConfigError(
-            REPLAY,
+            setting,
             f"{name} has {stored.options.nodes} participants, and this test {len(plan.groups)}: the test has changed",
         )
     return stored

@@ -10,7 +10,8 @@ from participant.agents.agent import Agent
 from participant.agents.failures.policies import DeadLettered, Stopped
 from participant.agents.host import decode_envelope
 from participant.agents.messages import MessageRegistry
-from participant.testing import EpochView
+from participant.rules.cut import EpochView
+from participant.rules.rule import Verdict
 from protocol.envelope import Envelope
 from protocol.epochs.manifest import Manifest
 from protocol.errors import ConfigError, SnapshotError
@@ -20,6 +21,7 @@ from simulations.cluster.hanging import demand_turns_end, running_turns
 from simulations.options import TOPOLOGIES
 from simulations.oracles.cuts.channel_states import cuts_of
 from simulations.oracles.ghost import GhostLog
+from simulations.oracles.liveness import commits_at_work, demand_commits
 from simulations.users.outside import Outside
 from simulations.users.turns import Handlers, watched_turns
 from simulations.workloads.base import Workload
@@ -83,7 +85,9 @@ class Cut(EpochView):
             raise ConfigError("sinks", f"there is no sink {sink!r}: give simulate sinks=[{sink!r}]")
         return sinks[sink].values
 
-    def total(self, state: Callable[[str, dict[str, Any]], Any], message: Callable[[Any], Any] | None = None) -> Any:  # noqa: ANN401 - what is summed
+    def total(
+        self, state: str | Callable[[str, dict[str, Any]], Any], message: Callable[[Any], Any] | None = None
+    ) -> Any:  # noqa: ANN401 - what is summed
         """As `EpochView.total`, but also accounts for messages to and from lives that have ended."""
         found = super().total(state, message)
         if message is not None and self.losses:
@@ -234,6 +238,9 @@ class UserPlan:
         """Leave turns alone again."""
         self._watching.close()
 
+    def demand_complete(self) -> None:
+        """Raise `ConfigError` if the last run has lacked something that the test must give."""
+
 
 class UserWorkload(Workload):
     """Users' agents in one run."""
@@ -336,10 +343,10 @@ class UserWorkload(Workload):
         judged = plan.after_loss or not losses
         if judged and plan.invariants:
             plan.cuts += 1
-            if broken := _first_broken(plan.invariants, cut, unnamed="the invariant"):
+            if broken := first_broken(plan.invariants, cut, unnamed="the invariant"):
                 raise broken
         if self._awaited is not None:
-            self._awaited = _first_broken(plan.eventually, cut, unnamed="eventually") if judged else None
+            self._awaited = first_broken(plan.eventually, cut, unnamed="eventually") if judged else None
 
     def demand(self, cluster: SimulatedCluster) -> None:
         """Check that no handler waits for ever, and that the test's `eventually` comes about.
@@ -349,6 +356,8 @@ class UserWorkload(Workload):
         """
         plan, world = self._plan, cluster.world
         self._demand_turns_end(cluster)
+        if self.begins_with is not None and plan.invariants and commits_at_work(cluster):
+            demand_commits(cluster, 1)  # A moment is about its open turns, and those that end last are in no cut yet.
         if plan.eventually:
             self._awaited = Violation("eventually", "no epoch with all agents has committed")
             if not world.run(world.now + plan.patience_ns, until=lambda: self._awaited is None):
@@ -401,16 +410,18 @@ class UserWorkload(Workload):
         return 0
 
 
-def _first_broken(conditions: Sequence[Callable[[Cut], Any]], cut: Cut, *, unnamed: str) -> Violation | None:
+def first_broken(conditions: Sequence[Callable[[Any], Any]], cut: EpochView, *, unnamed: str) -> Violation | None:
     """Ask the test's functions about a cut. False or an exception is a violation; None is not."""
     for condition in conditions:
         name = getattr(condition, "__name__", repr(condition))
         name = unnamed if name == "<lambda>" else name
-        where = f"epoch {cut.number} at {cut.seconds:.3f} s"
+        where = f"epoch {cut.number}" + (f" at {cut.seconds:.3f} s" if isinstance(cut, Cut) else "")
         try:
             answer = condition(cut)
         except Exception as error:  # noqa: BLE001 - the user's code
             return Violation(name, f"{where}: {str(error) or type(error).__name__}{_shown(cut)}")
+        if isinstance(answer, Verdict) and not answer:
+            return Violation(name, f"{where}: {answer.says or 'the rule is broken'}{_shown(cut)}")
         if answer is not None and not answer:
             return Violation(name, f"{answer!r} of {where}{_shown(cut)}")
     return None
@@ -422,7 +433,7 @@ def _at_rest(cluster: SimulatedCluster) -> bool:
     return cluster.idle() and not any(host.outputs or host.next_retry() is not None for host in hosts)
 
 
-def _shown(cut: Cut) -> str:
+def _shown(cut: EpochView) -> str:
     """Describe the cut for people: each agent's state and all messages, shortened."""
     lines = [f"\n  {agent}: {str(cut.state(agent))[:_SHOWN]}" for agent in cut.agents()[:_AGENTS_SHOWN]]
     return "".join(lines) + f"\n  messages: {str(cut.messages())[:_SHOWN]}"

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from protocol.offline.reader import EpochReader
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantLife
+    from simulations.faults.operators.forking import Forked
     from simulations.options import Options
 
 _decode = msgspec.msgpack.Decoder(Envelope).decode
@@ -66,6 +67,10 @@ class Workload(ABC):
         self.targets = targets
         self.switch = Switch()
         self.names = Names()
+        self.begins_with: Forked | None = None
+        """A recorded moment of which the cluster is a fork."""
+        self.settings: dict[str, Any] = {}
+        """Further arguments of each `Participant`."""
 
     @classmethod
     def says(cls, options: Options, targets: Mapping[str, tuple[str, ...]]) -> float:

@@ -17,6 +17,7 @@ from simulations.workloads.hot_spot import HotSpot
 from simulations.workloads.orders import Orders
 from simulations.workloads.pipeline import Pipeline
 from simulations.workloads.ring import Ring
+from simulations.workloads.ruled import Ruled
 from simulations.workloads.same_way.long_turns import LongTurns
 from simulations.workloads.same_way.workload import SameWay
 
@@ -58,4 +59,5 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "same-way": SameWay,
     "long-turns": LongTurns,
     "cancels": Cancels,
+    "rules": Ruled,
 }

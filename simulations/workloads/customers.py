@@ -162,7 +162,7 @@ class Customers(WorkloadWithoutTotal):
         self.tick = min(max(options.tick_ns, 250 * MS), 500 * MS) / SECOND
         self.judged = ShardJudge()
         self._random = stream(options.seed, "customers")
-        self.shared = bool(self._random.chance(1, 2))
+        self.shared = bool(self._random.chance(1, 2)) or options.database
         """Whether all participants have one effect ledger."""
         self._ledger = EffectLedger()
 

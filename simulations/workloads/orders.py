@@ -211,8 +211,7 @@ class Orders(AwaitedWorkload):
         self._numbers: dict[str, int] = {}
         self._strangers = stream(options.seed, "customers without a token")
         self._homes = names_of(options)
-        self._ways: dict[str, Ways] = {}
-        """Connections of the newest life of each participant."""
+        self._ways: dict[ParticipantLife, Ways] = {}
         self._settler = Settler(self, options) if options.settled else None
         self._ledger = EffectLedger()
         """The shared effect ledger of worlds in which agents move."""
@@ -263,11 +262,11 @@ class Orders(AwaitedWorkload):
             sink.ways = ways
         for agent in life.agents:
             self._connect(agent, ways)
-        self._ways[life.name] = ways
+        self._ways[life] = ways
 
     def taken(self, life: ParticipantLife, agent: Agent) -> None:
         """See `Workload`."""
-        self._connect(agent, self._ways[life.name])
+        self._connect(agent, self._ways[life])
 
     def _connect(self, agent: Agent, ways: Ways) -> None:
         assert isinstance(agent, Till | Desk)
@@ -404,7 +403,7 @@ class Orders(AwaitedWorkload):
         except (Refused, SnapshotError):
             return
         life.cluster.probes.hit(f"question.{took}")
-        if took == "taken" and not self._ways[life.name].asks_again:
+        if took == "taken" and not self._ways[life].asks_again:
             self.told.setdefault(order, word)
 
     # --- judging ------------------------------------------------------------------------------------------------------

@@ -128,6 +128,8 @@ class Process:
         self.world = world
         self.random = random
         self.name = name
+        self.place = name
+        """The machine on which it runs."""
         self.alive = True
         self.now = world.now
         """The process's own time: the world's, plus the time that its work has taken."""

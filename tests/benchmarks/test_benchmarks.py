@@ -2,7 +2,9 @@
 
 import json
 import math
+import tempfile
 from functools import partial
+from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
@@ -19,8 +21,19 @@ def _in_a_folder_of_its_own(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.fixture
+def _in_an_open_folder(monkeypatch):
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder).chmod(0o711)  # root runs PostgreSQL as nobody
+        monkeypatch.chdir(folder)
+        yield
+
+
 @pytest.mark.parametrize("name", NAMES)
-async def test_each_benchmark_runs_tiny_and_gives_rows_with_their_samples(name):
+async def test_each_benchmark_runs_tiny_and_gives_rows_with_their_samples(name, request):
+    if name == "call-postgres":
+        program("initdb")
+        request.getfixturevalue("_in_an_open_folder")
     if name == "syncs":
         program("gcc")
     rows = await run_benchmark(name, Settings(size="tiny"))

@@ -1,4 +1,4 @@
-"""Two minutes of kills, freezes and twins on real processes, with the bank outside; and one round of network failures."""
+"""Two minutes of kills, freezes and twins on real processes, with the bank outside; a round of network failures; and a fleet."""
 
 import faulthandler
 import json
@@ -11,7 +11,7 @@ import pytest
 from simulations.real.chaos import SECONDS
 from simulations.real.chaos.faults import NetworkKind
 from tests.e2e.real_cluster import ROOT
-from tests.prerequisites import need_namespaces
+from tests.prerequisites import need_namespaces, program
 
 pytestmark = pytest.mark.timeout(SECONDS + 300)
 
@@ -48,3 +48,17 @@ def test_whatever_the_network_between_hosts_does_nothing_happens_twice_and_the_v
     assert set(document["totals"]) == {document["total_expected"]}
     ledger = [json.loads(line) for line in (tmp_path / "d" / "bank.jsonl").read_text().splitlines()]
     assert len(ledger) == len({charge["order"] for charge in ledger}) == document["charges"] > 0
+
+
+def test_a_fleet_with_its_log_in_postgresql_loses_no_input_changes_no_reply_and_charges_once(tmp_path):
+    need_namespaces()
+    program("initdb")
+    done = subprocess.run(
+        [sys.executable, "-m", "simulations.chaos", "--hosts", "--log", "postgres", "--seconds", "1", "--seed", "7", "--participants", "2", "--dir", str(tmp_path / "d"), "--json"],
+        capture_output=True, text=True, timeout=SECONDS + 280, check=False, cwd=ROOT,
+    )  # fmt: skip
+    document = json.loads(done.stdout) if done.stdout.strip() else {}
+    assert done.returncode == 0, (document.get("problems"), done.stderr)
+    assert document["faults"] == {"vanish-and-database": 1}
+    ledger = [json.loads(line) for line in (tmp_path / "d" / "bank.jsonl").read_text().splitlines()]
+    assert len(ledger) == len({charge["order"] for charge in ledger}) == document["inputs"] > document["replies"] > 0

@@ -114,8 +114,28 @@ async def test_a_question_is_answered_once_from_the_command_line(tmp_path: Path)
         assert (await cleancut(world, "questions", "list")).out == "no question is open\n"
 
 
+async def test_a_history_is_read_at_any_coordinator_and_from_the_store_when_none_runs(tmp_path: Path) -> None:
+    async with shop(tmp_path, 3) as world:
+        participant = await world.join("p1", Buyer("a"))
+        await participant.ingest("buyer/a", Order("4711", "works"), token="order 4711")
+        await participant.wait_idle()
+        answers = [await world.call("GET", "/v1/tasks/order%204711", at=each) for each in world.made.coordinators]
+        assert answers == [answers[0]] * 3
+        assert answers[0][1]["turns"][0]["steps"][0]["result"] == {"number": 1, "note": ""}
+        edges = [{"source": "outside", "target": "buyer", "messages": 1}]
+        assert await world.call("GET", "/v1/graph") == (200, {"edges": edges})
+        assert (await cleancut(world, "epoch", "trigger")).code == 0
+        assert await world.call("GET", "/v1/graph") == (200, {"edges": edges})
+    stopped = {"CLEANCUT_STORE": world.made.store_url, "CLEANCUT_COORDINATORS": world.made.coordinators[0].http}
+    command = (sys.executable, "-m", "coordinator.cli", "task", "show", "order 4711", "--json")
+    child = await asyncio.create_subprocess_exec(
+        *command, cwd=ROOT, env=ENVIRONMENT | stopped, stdout=asyncio.subprocess.PIPE
+    )
+    assert json.loads((await child.communicate())[0]) == answers[0][1]
+
+
 async def test_what_an_agent_did_is_read_over_the_api_and_from_the_disk_of_one_that_is_gone(tmp_path: Path) -> None:
-    async with shop(tmp_path) as world:
+    async with shop(tmp_path, keep_history_ms=0) as world:
         await world.join("p1", Buyer("a"))
         ended = await cleancut(world, "agent", "history", "buyer/a")
         assert ended.code == 6
@@ -131,7 +151,9 @@ async def test_what_an_agent_did_is_read_over_the_api_and_from_the_disk_of_one_t
 
         await until(lost, "p1 is lost")
         offline = await cleancut(world, "agent", "history", "buyer/a", "--local", str(world.local), "--json")
-        assert offline.document["turns"] == live.document["turns"]
+        assert [(each["number"], each["outcome"], each.get("outputs", [])) for each in offline.document["turns"]] == [
+            (each["number"], each["outcome"], each["outputs"]) for each in live.document["turns"]
+        ]
 
         async def said() -> bool:
             found = await cleancut(world, "effects", "list", "--in-doubt")

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import shutil
 import signal
 from contextlib import closing
 from dataclasses import dataclass
@@ -31,7 +32,7 @@ class Counter(Agent, kind="counter"):
 
 
 async def test_one_coordinator_becomes_three_others_while_the_cluster_works(tmp_path):
-    folder, ports = tmp_path / "shop", free_ports(4)
+    folder, ports = tmp_path / "shop", free_ports(6)
 
     async def cleancut(*arguments):
         done = await asyncio.to_thread(cluster.cleancut, *arguments, "--timeout", "40", "--json")
@@ -76,3 +77,10 @@ async def test_one_coordinator_becomes_three_others_while_the_cluster_works(tmp_
             assert cluster.end(leader) == 0
             assert len(json.loads((folder / "cleancut.json").read_text())["coordinators"]) == 2
             assert await client.call("counter/a", Add(1), timeout=60) == 4
+
+            # Its id is used again. That works only with the certificate that `add` writes.
+            shutil.rmtree(folder / f"data-{leader}")
+            place = f"{leader}=127.0.0.1:{ports.pop()}:{ports.pop()}"
+            await cleancut("coordinators", "add", place)
+            await asyncio.to_thread(cluster.start, leader)
+            assert (await cleancut("coordinators", "add", place, "--wait"))[leader]["role"] == "voter"

@@ -65,6 +65,9 @@ def newcomer(tmp_path):
 def test_from_a_wheel_a_team_of_all_frameworks_pays_twice_only_without_cleancut(newcomer, tmp_path):
     subprocess.run([sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", tmp_path], cwd=ROOT, check=True)
     shutil.unpack_archive(next(tmp_path.glob("*.whl")), newcomer.site, "zip")
+    page = "coordinator/runtime/api/web"
+    ours, packed = ({file.relative_to(top) for file in (top / page).rglob("*")} for top in (ROOT, newcomer.site))
+    assert packed == ours
     books = json.loads(newcomer.run("--framework", "mixed", "--json")[0])
     reply = "Paid for tea. Paid for cups. Paid for cake. Paid for delivery."
     assert books == {

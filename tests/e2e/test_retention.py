@@ -62,7 +62,7 @@ def test_a_damaged_epoch_stops_all_deletes_until_it_is_given_up(start, cleancut)
     work(program, cleancut, "abcd")
     (manifest,) = Path("shop/store").glob("*/epochs/*01.json")
     manifest.write_text("rot")
-    before = files("shop/store")
+    before = {name for name in files("shop/store") if "/.tmp-" not in name}  # the program may be writing one
     assert "--give-up 1" in str(cleancut("store gc", code=6))
     assert "epoch 1 is kept and damaged" in str(cleancut("doctor", code=1))
     assert files("shop/store") >= before

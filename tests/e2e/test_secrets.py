@@ -10,6 +10,7 @@ import pytest
 from coordinator.cli.root import run
 from simulations.real.demo.ports import free_ports
 from tests.e2e.test_one_folder import cleancut, lines, start
+from tests.live_files import contents
 from tests.waiting import block_until
 
 __all__ = ["cleancut", "start"]
@@ -20,7 +21,7 @@ CANARY = "canary7f3a9c"
 
 
 def holding(text, folder):
-    return [str(path) for path in Path(folder).rglob("*") if path.is_file() and text.encode() in path.read_bytes()]
+    return [str(path) for path, data in contents(folder).items() if text.encode() in data]
 
 
 def test_a_folder_is_encrypted_rotated_while_it_runs_and_moved_by_an_export(start, cleancut):

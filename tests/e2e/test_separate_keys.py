@@ -16,14 +16,17 @@ import pytest
 
 from coordinator.cli.root import run
 from participant import Agent, BlockingClient, Context, Participant, handler, value
+from participant.agents.messages import MessageRegistry
 from participant.runtime.epochs import loader, writer
+from participant.runtime.operators.state_check import check_states
 from protocol.control.messages import LocalReport, Register, Registered, decode_from_coordinator, encode_control
 from protocol.epochs.documents import decode_manifest
 from protocol.epochs.outlines import sign_outline
 from protocol.errors import ConfigError
 from protocol.keys import ClusterKeys, read_secret, trust
+from protocol.storage import connect
 from simulations.real.demo.ports import free_ports
-from tests.e2e.keyed_program import Tell
+from tests.e2e.keyed_program import Diary, Tell
 from tests.e2e.test_one_folder import cleancut, start
 from tests.e2e.test_secrets import holding
 from tests.waiting import block_until, until
@@ -190,7 +193,9 @@ def test_a_key_makes_no_token_and_no_signature(url, cleancut):
         assert status(f"{url}/v1/status", ClusterKeys.from_secret(part).token("operator")) == 401
 
 
-def test_pods_share_a_key_load_no_pickle_of_another_and_end_when_it_is_revoked(url, start, cleancut, monkeypatch):
+def test_pods_share_a_key_load_no_pickle_of_another_and_end_when_it_is_revoked(
+    url, start, cleancut, monkeypatch, capsys
+):
     monkeypatch.setenv("SERIALIZER", "cloudpickle")
     a = start("a", "a", "a", program=PROGRAM)
     one, two = (start("workers", f"worker-{n}", f"w{n}", program=PROGRAM) for n in (1, 2))
@@ -198,6 +203,15 @@ def test_pods_share_a_key_load_no_pickle_of_another_and_end_when_it_is_revoked(u
         each.order()
     tell(a, one, "w1", "hello")
     assert "#" not in json.dumps(cleancut("participants"))
+    assert "transport_frames_unopened" in a.order(), "its channels are sealed"
+
+    # The check before a restore decodes states, too.
+    block_until(lambda: run(["epoch", "trigger", "--dir", "shop"]) == 0)
+    capsys.readouterr()
+    check = partial(check_states, cleancut("status")["epochs"]["newest_committed"], ["diary/w1"], {"diary": Diary})
+    store = connect("shop/store", "shop", writable=False)
+    given = {"store": store, "registry": MessageRegistry(), "allow_cloudpickle": True}
+    assert "would run the code of another key" in str(check(keys=keys_in("a/participant.key"), **given))
 
     cleancut("agent move diary/w1 worker-2")
     block_until(lambda: two.order().get("w1") == ["hello"])
@@ -261,6 +275,21 @@ def test_a_host_gets_only_tickets_that_are_good_nowhere_else(start, cleancut):
     for wrong in (second["token"], token, keys_in("workers/participant.key").strongest_token()):
         assert status(host, wrong) == 401
     assert status(f"{url}/v1/hosts", first["token"], context=trust("ca", "workers/ca.pem")) == 401
+
+    # A scraper needs no ticket, and its token is good for nothing else.
+    scraper = cleancut("keys token metrics --name scraper")["token"]
+    block_until(lambda: status(host.replace("/v1/hosts", "/metrics"), scraper) == 200)
+    assert status(host, scraper) == 403
+
+    # A ticket has the caller's rights and no more, and is revoked with its token.
+    named = cleancut("keys token client --name web --agent diary/w1")["token"]
+    request = urllib.request.Request(f"{url}/v1/hosts?agent=diary/w1", headers={"Authorization": f"Bearer {named}"})
+    with urllib.request.urlopen(request, context=trust("ca", "workers/ca.pem")) as answer:
+        ticket = json.load(answer)["hosts"][0]["ticket"]["token"]
+    block_until(lambda: status(host, ticket) == 200)
+    assert status(host.replace("/v1/hosts", "/v1/agents/diary/w2/messages"), ticket, {"type": "Tell"}) == 403
+    cleancut("keys revoke web")
+    block_until(lambda: status(host, ticket) == 401)
 
 
 def test_the_folder_has_the_keyring_and_wrong_names_are_refused(start, cleancut):

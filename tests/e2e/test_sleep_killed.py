@@ -8,6 +8,7 @@ import pytest
 from protocol.epochs import layers
 from protocol.limits import SLEEPERS_FILED_AT
 from tests.e2e.test_one_folder import cleancut, start  # noqa: F401 - fixtures
+from tests.live_files import contents
 from tests.waiting import block_until
 
 pytestmark = pytest.mark.timeout(180)
@@ -47,8 +48,7 @@ def test_sleepers_go_on_after_a_kill_and_the_forgotten_stay_gone(start, cleancut
 
 def test_a_forgotten_agent_leaves_the_store_that_it_shares_with_sleepers(start, cleancut):  # noqa: F811
     def stored():
-        files = (each for each in Path("shop/store").rglob("*") if each.is_file())
-        return any(b"s3cret" in each.read_bytes() for each in files)
+        return any(b"s3cret" in data for data in contents("shop/store").values())
 
     program = start("turn", program=PROGRAM)
     program.order("hi a b c")

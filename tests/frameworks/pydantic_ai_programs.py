@@ -23,6 +23,7 @@ from cleancut import (
     Agent,
     CallCancelled,
     Context,
+    Happened,
     History,
     Line,
     Participant,
@@ -188,7 +189,10 @@ async def in_doubt(folder, text):
     async with Participant(hosts=hosts(desk()), folder=folder) as host:
         await host.ingest("desk/ann", Say(text), token="1")
         await until(lambda: host.parked)
-        return [(step.name, step.shown) for step in await host.effects(State.CLAIMED)]
+        doubted = [(step.name, step.shown) for step in await host.effects(State.CLAIMED)]
+        await host.settle(host.parked[0].token, Happened("bought by hand"))
+        await host.call("desk/ann", Say("thanks"), timeout=None)
+        return doubted, rows(await host.call("desk/ann", History()))
 
 
 async def rolled_back(folder, text):

@@ -37,6 +37,11 @@ from collections import Counter
 from pathlib import Path
 
 from cleancut.testing import StandInModel
+from protocol.history.names import segments_in
+from protocol.history.segments import Segment
+from protocol.offline.history import Lookup
+from protocol.storage import open_store
+from protocol.storage.listing import list_sizes
 from tests.waiting import block_until
 
 ROOT = Path(__file__).parents[2]
@@ -128,6 +133,14 @@ class Rig:
 
     def tool_calls(self, state="answered"):
         return Counter(self.label(call) for call in self.world.calls if call.state == state)
+
+    def tokens_read(self):
+        """According to the folder's history. The stand-in says 1 for each request."""
+        store = open_store(str(self.folder / "data" / "store"), "data", writable=False)
+        segments = [Segment(store, each) for each in segments_in(list_sizes(store, "history/"))]
+        turns = [turn for each in segments for block in range(len(each.spans)) for turn in each.turns(block)]
+        origins = {each.message.origin for each in turns} - {""}
+        return sum(Lookup(store, list_sizes, {}).task(each).usage.input_tokens for each in origins)
 
     def hold(self, wanted):
         """From now on hold the calls whose label is this text, or passes this test. None: no calls."""

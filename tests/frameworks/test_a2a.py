@@ -111,6 +111,8 @@ class Screen:
             else:
                 self.task = body.get("id", self.task)
                 self.states.append(standing(body))
+                for artifact in body.get("artifacts", ()):  # a task that has ended before its stream begins
+                    self.reply = content(artifact)
 
 
 def error(name, text=None):

@@ -12,6 +12,7 @@ def test_killed_in_each_call_a_graph_makes_only_that_call_again(rig):
     notes, lines = rig.under_fire(f"{PROGRAMS}:shop", text, "turn")
     asked = ["read news #0", "draft #0", "check #0", f"{text} #0", f"{text} #1"]
     assert rig.model_calls() == rig.model_calls("cut") == dict.fromkeys(asked, 1)
+    assert rig.tokens_read() == len(asked)
     assert rig.tool_calls() == rig.tool_calls("cut") == {"read prices": 1, "buy tea": 1, "pay ann": 1}
     told = ["You said: read news", "did read prices", "You said: draft", "You said: check", "approved: True"]
     assert [each.partition(" [")[0] for each in notes] == told

@@ -14,6 +14,7 @@ def test_killed_in_each_call_a_turn_pays_for_each_once(rig):
     assert reply.startswith("did buy tea, did buy milk, desk/ann has milk and tea, You said: prices")
     asked = {f"{text} #{n}": 1 for n in range(4)} | {"prices #0": 1, "check 1 #0": 1}
     assert rig.model_calls() == rig.model_calls("cut") == asked
+    assert rig.tokens_read() == len(asked)
     assert rig.tool_calls() == rig.tool_calls("cut") == {"buy tea": 1, "buy milk": 1, "refund tea": 1}
 
 

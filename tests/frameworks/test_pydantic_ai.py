@@ -62,9 +62,10 @@ def test_outside_of_turns_the_capability_does_nothing(rig):
     assert rig.run(P + "outside_of_turns").startswith("did buy tea for ann, did look milk")
 
 
-def test_a_tool_that_was_cut_off_is_in_doubt_by_default(rig):
+def test_a_tool_that_was_cut_off_is_in_doubt_by_default_until_it_is_settled(rig):
     rig.kill_at("buy tea for ann", P + "in_doubt", "DO buy(tea)")
-    [(name, shown)] = rig.run(P + "in_doubt", "DO buy(tea)")
+    [(name, shown)], lines = rig.run(P + "in_doubt", "DO buy(tea)")
+    assert ["result", "buy", "bought by hand"] in lines
     assert (name, "tea" in shown, rig.tool_calls()) == ("tool buy", True, {})
 
 

@@ -4,6 +4,7 @@
 `protocol` come from `test_decoders.py`.
 """
 
+import asyncio
 import json
 from contextlib import suppress
 from functools import partial
@@ -18,6 +19,7 @@ from coordinator.cli.exits import Failure
 from coordinator.ledger import LeadCommand, Ledger, PinCommand, encode_command
 from coordinator.ledger.commands import GrantCommand, RevokeCommand
 from coordinator.runtime.api.agent_messages import _read_input
+from coordinator.runtime.http import plain_posts
 from coordinator.runtime.http.access import _is_ours
 from coordinator.runtime.http.errors import ApiError
 from coordinator.runtime.http.signed_requests import proved_token
@@ -25,14 +27,17 @@ from coordinator.runtime.raft import messages as raft
 from coordinator.runtime.raft.seats import decode_members
 from participant.agents import schedules
 from participant.logs import segment
+from participant.runtime.transports import handshake, large_frames, sealed
 from participant.runtime.transports.websocket import framing, opening
 from protocol import settings, tokens
 from protocol.channels.addresses import process_of, with_key
+from protocol.channels.frames import HEADER_BYTES
 from protocol.errors import ConfigError, IllegalName, RecoveryError, StoreError, WireError
-from protocol.ids import agent_id
+from protocol.ids import ChannelId, agent_id
 from protocol.separate_keys import keys_in, secret_file
 from protocol.streams import whole_events
 from protocol.values import arrays, exact_json
+from tests.property.stored_parsers import STORED
 from tests.property.test_decoders import DECODERS, KEYS, SAMPLES, TEXT_DECODERS
 
 
@@ -165,6 +170,50 @@ def schedule(text):
     schedules.next_time(schedules.read_schedule(text, "UTC"), 10**18, 10**18)
 
 
+CHANNEL, NONCE = ChannelId("p1", "p2"), bytes(handshake.NONCE_BYTES)
+HELLO = handshake.encode_hello(cluster="demo", source="p1", target="p2", nonce=NONCE)
+CHALLENGE = handshake.answer_hello(KEYS, CHANNEL, HELLO, NONCE)
+PROOF = handshake.answer_challenge(KEYS, CHANNEL, HELLO, CHALLENGE)
+
+
+def hello(data):
+    handshake.target_of(data)
+    source = handshake.open_hello(data, cluster="demo", me="p2")
+    handshake.answer_hello(KEYS, ChannelId(source, "p2"), data, NONCE)
+
+
+def challenge(data):
+    assert handshake.answer_challenge(KEYS, CHANNEL, HELLO, data) == PROOF
+
+
+def proof(data):
+    handshake.check_proof(KEYS, CHANNEL, HELLO, NONCE, data)
+    assert data == PROOF
+
+
+def sealed_frames():
+    """No frame is opened but the one that was sealed."""
+    keys, wire, frame = sealed.PairKeys("p1"), [], bytes(HEADER_BYTES - 2) + b"\2\2p1p2 items"
+    keys.leaving["p2"] = keys.arriving[b"\2\2p1p2"] = sealed.AESGCM(bytes(32))
+    transport = sealed.SealedTransport(SimpleNamespace(send=lambda _, data: wire.append(data)), keys)
+    transport.send("p2", frame)
+
+    def receive(data):
+        opened = []
+        transport._sink = SimpleNamespace(frame_received=opened.append)
+        transport.frame_received(data)
+        assert opened == [frame] * (data in wire)
+
+    return Parser(receive, (), wire)
+
+
+def joined(data):
+    joiner = large_frames.Joiner()
+    for piece in data.split(b"|"):
+        frame = joiner.add(piece)
+        assert frame is None or len(frame) == int.from_bytes(piece[4:8])
+
+
 _OURS = (WireError, StoreError)
 PARSERS = {
     **{name: Parser(parse, _OURS, SAMPLES) for name, parse in DECODERS.items()},
@@ -175,6 +224,11 @@ SEPARATE = secret_file(bytes(range(32)), [bytes(32)])
 FURTHER = {
     "websocket.from_client": Parser(partial(frames, masked=True), (), [some_frames(b"mask")]),
     "websocket.from_server": Parser(partial(frames, masked=False), (), [some_frames(b"")]),
+    "http.plain_post": Parser(
+        lambda data: plain_posts._plain(data, asyncio.BaseTransport()),
+        (ValueError,),
+        [b"POST /v1/agents/a%2Fb/messages?wait=1s&raw HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\n{}"],
+    ),
     "websocket.close": Parser(framing.read_close, (framing.Closed,), [b"\x03\xe8done"]),
     "websocket.head": Parser(
         lambda data: opening._parse(data.decode("latin-1")), (), [b"GET /v1 HTTP/1.1\r\nUpgrade: websocket\r\nA: b"]
@@ -201,6 +255,12 @@ FURTHER = {
     "values.json": Parser(json_again, (ValueError, RecursionError), [b'{"a":[1.50,1e400,null,"\\u00e4"]}']),
     "values.array": Parser(arrays.split, (ValueError,), [array_sample()]),
     "log.segment": Parser(log, (StoreError,), [log_sample()]),
+    **{name: Parser(*each) for name, each in STORED.items()},
+    "channels.hello": Parser(hello, (WireError,), [HELLO]),
+    "channels.challenge": Parser(challenge, (WireError,), [CHALLENGE]),
+    "channels.proof": Parser(proof, (WireError,), [PROOF]),
+    "channels.sealed": sealed_frames(),
+    "channels.pieces": Parser(joined, (), [b"|".join(large_frames.pieces(bytes(40), 30))]),
     "agents.schedule": of_text(schedule, (ValueError,), "*/5 9 * * 1-5", "@daily", "1h30m"),
     "channels.address": of_text(partial(process_of, "p1"), (), with_key("ws://a:1", bytes(32), bytes(32))),
     "ids.agent": of_text(agent_id, (IllegalName,), "chat/Änne 1"),

@@ -13,7 +13,7 @@ import msgspec
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from participant.logs.inputs import process_message_id
+from participant.logs.inputs import process_message_ids
 from participant.logs.recovery import LogIdentity
 from participant.runtime.disk.folder import Life
 from participant.runtime.disk.log import Log
@@ -80,7 +80,7 @@ class World:
 
     def _mint(self) -> MessageId:
         self.minted += 1
-        return process_message_id(f"life {self.incarnation}", self.minted)
+        return next(process_message_ids(f"life {self.incarnation} {self.minted}"))
 
     def _fail(self, _error) -> None:
         self.failed = True

@@ -9,6 +9,7 @@ from tests.property.test_decoders import HOSTILE
 
 INPUTS = 300
 PIECES = [b"\0", b"\xff", b"-", b".", b"/", b":", b'"', b"[", b"\\ud800", b"1e999999", b"9" * 30, "²".encode(), b"\r\n"]
+PIECES += [b"\x91" * 3000]  # arrays of msgpack, nested deeper than Python's stack
 
 
 def changed(draw, samples):
@@ -26,3 +27,7 @@ def test_a_parser_takes_its_input_or_refuses_it_and_does_nothing_else(name):
     assert all(map(parser.takes, parser.samples))
     for data in (*(each[:20_000] for each in HOSTILE), *(changed(draw, parser.samples) for _ in range(INPUTS))):
         parser.takes(data)
+
+
+def test_a_record_of_a_turn_that_is_nested_too_deeply_is_refused():
+    assert not FURTHER["log.turns"].takes(b"\x91\x94\x03\xa1a\x01" + b"\x91" * 200_000 + b"\x01")

@@ -93,7 +93,7 @@ def test_twin_that_wakes_in_place_of_its_successor_is_fenced():
 
 def test_damaged_newest_epoch_takes_everybody_further_back():
     # Between two epochs: one that has all its reports would still commit, and be the newest.
-    fault = Fault(kind="epoch-spoilt", at_ns=5 * SECOND, for_ns=300 * MS, who="p1")
+    fault = Fault(kind="epoch-spoilt", at_ns=5400 * MS, for_ns=300 * MS, who="p1")
     outcome = run(world(3, fault, interval_ns=2 * SECOND))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
     assert outcome.probes["restore.older_epoch"] == 1

@@ -57,7 +57,9 @@ class Judged:
     def __init__(self):
         trace = Trace()
         self.world = World(trace, steps_max=100)
-        cluster = SimpleNamespace(world=self.world, trace=trace, probes=Probes(), options=SimpleNamespace(seed=0))
+        cluster = SimpleNamespace(
+            world=self.world, trace=trace, probes=Probes(), options=SimpleNamespace(seed=0, turns=False)
+        )
         self.life = SimpleNamespace(cluster=cluster, name="p1", now=0, alive=True)
         self.judge = SameWayJudge(cluster)
 

@@ -184,7 +184,8 @@ def test_an_epoch_that_names_nothing_again_writes_more_than_what_changed(patcher
     assert outcome.invariant == "L6", outcome.text
 
 
-def test_a_sum_of_waiting_messages_that_drifts_is_seen(patcher):
+@pytest.mark.parametrize("way", ["deliver", "deliver_one"])
+def test_a_sum_of_waiting_messages_that_drifts_is_seen(patcher, way):
     def careless(deliver):
         def more(self, deliveries):
             deliver(self, deliveries)
@@ -192,7 +193,7 @@ def test_a_sum_of_waiting_messages_that_drifts_is_seen(patcher):
 
         return more
 
-    patcher.method(TurnScheduler, "deliver", careless)
+    patcher.method(TurnScheduler, way, careless)
     outcome = caught(world("hot-spot"))
     assert outcome.invariant == "I33", outcome.text
     assert "in mailboxes" in outcome.text

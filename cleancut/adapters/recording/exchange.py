@@ -20,8 +20,10 @@ from typing import Any, Final, NamedTuple, TypeAlias, cast
 
 import msgspec
 
+from cleancut.adapters.recording import shown
 from cleancut.adapters.recording.requests import Request, only_today_differs
-from participant import Context
+from participant import Context, report_usage
+from participant.agents.history import show_results
 from participant.agents.lanes import LANE
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
@@ -35,6 +37,11 @@ _LAST: Final = re.compile(
 )
 _FAILED: Final = re.compile(rb'^(event: ?(error|response\.failed)\b|(data: ?)?\{\s*"error": ?[{"])', re.MULTILINE)
 """An outage that comes after the status 200."""
+_TOKENS: Final = {
+    "input_tokens": re.compile(rb'"(?:prompt_tokens|input_tokens|promptTokenCount|prompt_eval_count)": ?(\d{1,12})'),
+    "output_tokens": re.compile(rb'"(?:completion_tokens|output_tokens|candidatesTokenCount|eval_count)": ?(\d{1,12})'),
+}
+"""As the models' APIs name them. In a stream the figures grow."""
 _OVERLAP: Final = 32
 """Bytes. The mark of the last event may lie in two chunks."""
 
@@ -61,6 +68,9 @@ class Answer(msgspec.Struct, frozen=True):
     status: int
     headers: dict[str, str]
     body: bytes
+
+
+show_results(_NAME, shown.answer)
 
 
 class Exchange:
@@ -129,6 +139,10 @@ class Exchange:
         """What the step records; None: a failure."""
         if self._error or self._head is None or self._head.status >= 300 or _FAILED.search(self._body):
             return None
+        used: dict[str, Any] = {
+            name: max(map(int, each.findall(self._body)), default=0) for name, each in _TOKENS.items()
+        }
+        report_usage(**used)
         exact, timeless, _, dates, _ = self._request
         return Answer(exact, timeless, dates, self._from, *self._head, bytes(self._body))
 

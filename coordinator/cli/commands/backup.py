@@ -89,18 +89,27 @@ def backup(session: Session, *, dest: str) -> None:
 
     local = local_root(folder / LOCAL_NAME, cluster)
     participants = () if ledger is None else ledger.participants.listed()
-    elsewhere = [each.id for each in participants if not (local / each.id).is_dir() and not each.agentless]
+    in_database = [each.id for each in participants if each.shared_log]
+    hosts = (each for each in participants if not (each.agentless or each.shared_log))
+    elsewhere = [each.id for each in hosts if not (local / each.id).is_dir()]
     objects, written = copied.objects + files.copied, copied.bytes + files.bytes
     if session.as_json:
         document = {"backup": str(path), "cluster": cluster, "epoch": epoch, "objects": objects, "bytes": written}
-        print_json({**document, "without_logs": elsewhere, "damaged": copied.damaged})
+        print_json({**document, "without_logs": elsewhere + in_database, "damaged": copied.damaged})
     else:
         newest = f"up to epoch {epoch}" if epoch else "before its first epoch"
         say(f"{path} has {folder} {newest}; copied {plural(objects, 'file')}, {size(written)}")
         for number, why in copied.damaged.items():
             say(f"epoch {number} was left out: {why}")
+    for key in copied.damaged_history:
+        note(f"without {key}: it is damaged")
     if elsewhere:
         note(f"without the input logs and effect ledgers of {listed(elsewhere)}: they are not in {local}")
+    if in_database:
+        note(
+            f"without the logs and steps of {listed(in_database)}: they are in PostgreSQL. "
+            "Back that up now, with `pg_dump --schema` or your server's own backups"
+        )
     for link in files.left_out:
         note(f"without {link}: it is a link to a folder")
     if session.secret_file is not None and not session.secret_file.absolute().is_relative_to(folder.absolute()):
@@ -119,9 +128,11 @@ def copy_epochs(source: ObjectStore, target: ObjectStore, keys: ClusterKeys, *, 
     from protocol.offline.copy import Copier
     from protocol.storage.listing import list_sizes
 
+    # A backup follows the history's merges and purges. What is brought back from one deletes nothing.
+    copier = Copier(source, target, keys, repair=repair, mirror=not repair)
     try:
         with epoch_progress("copying") as progress:
-            return Copier(source, target, keys, repair=repair).run(dict(list_sizes(source, "")), progress)
+            return copier.run(dict(list_sizes(source, "")), progress)
     except ObjectConflict as conflict:
         raise Failure(Exit.REFUSED, f"{conflict.key}: {conflict.reason}") from None
 

@@ -54,10 +54,14 @@ def add(session: Session, *, newcomer: str, wait: bool) -> None:
     (name, peer), *others = parse_coordinators(newcomer).items()
     if others:
         raise click.UsageError("add one coordinator at a time")
-    group, folder = _group(session.client.read("coordinators", strict=True)), session.folder
-    settings = None
+    _until(session, lambda now: now.get(name, {}).get("role") != "leaving")
+    listed = session.client.read("coordinators", strict=True)
+    group, folder, settings = _group(listed), session.folder, None
+    generation = listed.get("removals", {}).get(name, 0)
     if folder is not None and name not in group and session.one_folder is None:
-        settings = _write_newcomer(folder, CoordinatorId(name), peer, group)
+        settings = _write_newcomer(folder, CoordinatorId(name), peer, group, generation)
+    if generation and name not in group and settings is None:
+        note(f"{name} was removed before, so its certificate needs generationQualifier={generation} in its subject")
     body = {"raft": str(peer.raft), "http": str(peer.http)}
     group = _group(session.client.call("PUT", "coordinators", name, body=body))
     _describe(session, add=body["http"])
@@ -80,7 +84,7 @@ def add(session: Session, *, newcomer: str, wait: bool) -> None:
 def remove(session: Session, *, name: str) -> None:
     """Remove one coordinator, which may be down, or the leader. If it runs, it ends by itself.
 
-    It is refused if the others would have no quorum.
+    The others refuse its certificate from then on. The order is refused if the others would have no quorum.
     """
     group = _group(session.client.read("coordinators", strict=True))
     if coordinator_id(name) not in group:
@@ -90,7 +94,7 @@ def remove(session: Session, *, name: str) -> None:
     session.client.call("DELETE", "coordinators", name)
     _describe(session, remove=address, others=[each["address"] for each in group.values()])
     _show(session, _until(session, lambda now: now.get(name, {}).get("role") != "leaving"))
-    note(f"{name} is out of the group; its machine still has the cluster's secret and its own key, so wipe them")
+    note(f"{name} is out of the group, and its certificate is revoked; wipe the cluster's secret from its machine")
 
 
 def _group(document: object) -> Group:
@@ -133,11 +137,11 @@ def _describe(session: Session, *, add: str = "", remove: str = "", others: list
         note(f"{path} cannot be written ({error.strerror}); change its list of coordinators yourself")
 
 
-def _write_newcomer(folder: Path, name: CoordinatorId, peer: PeerConfig, group: Group) -> Path | None:
+def _write_newcomer(folder: Path, name: CoordinatorId, peer: PeerConfig, group: Group, generation: int) -> Path | None:
     """Its certificate, and settings like those of a member. None: this is not the folder that `keys init` has made."""
     import tomllib
 
-    from coordinator.certificates import add_certificate, make_certificates
+    from coordinator.certificates import add_certificate, generation_in, make_certificates
     from coordinator.config import load_config, parse_address
     from protocol.system.loopback import is_loopback
 
@@ -157,12 +161,12 @@ def _write_newcomer(folder: Path, name: CoordinatorId, peer: PeerConfig, group: 
     settings["peers"] = {other: {"raft": each["raft"], "http": each["address"]} for other, each in group.items()}
     text, path = _toml(settings), folder / f"{name}.toml"
     try:
-        if path.is_file() and path.read_text(encoding="utf-8") == text:
+        if path.is_file() and path.read_text(encoding="utf-8") == text and generation_in(tls, name) == generation:
             return path
         if len(group) == 1:  # It may have had no use for a certificate so far.
             hosts = {parse_address(key, group[known.id][key]).host for key in ("raft", "address")}
             make_certificates(tls, {known.id: sorted(hosts)}, cluster=known.cluster)
-        add_certificate(tls, name, sorted({peer.raft.host, peer.http.host}), replace=True)
+        add_certificate(tls, name, sorted({peer.raft.host, peer.http.host}), replace=True, generation=generation)
         write_durably(path, text.encode())
     except OSError as error:
         raise Failure(Exit.FAILED, f"cannot write into {folder}: {error.strerror}") from None

@@ -11,9 +11,9 @@ import click
 from coordinator.cli.commands.effects import WORD_SECONDS, tell_more, tell_unanswered
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.kinds import AGENT
-from coordinator.cli.local import reader
 from coordinator.cli.output import field, items, moment, note, plural, print_json, print_table, say
 from coordinator.cli.settings import looks_at_cluster
+from coordinator.cli.stopped import Stopped
 from coordinator.cli.tokens import whole_tokens
 
 if TYPE_CHECKING:
@@ -45,16 +45,8 @@ def list_letters(session: Session, *, agent: AgentId | None, limit: int, before:
     if session.stopped_local is None:
         document = session.client.get("dead-letters", query={"agent": agent, "limit": limit, "before": before})
     else:
-        status = session.client.get("status")
-        document = reader("stored_dead_letters").stored_letters(
-            session.stopped_local / session.description["participant"],
-            session.open_store(None, None),
-            epoch=status["recovery"]["epoch"],
-            incarnation=status["incarnation"],
-            agent=agent or "",
-            before=before or "",
-            limit=limit,
-        )
+        stopped = Stopped(session, session.stopped_local)
+        document = stopped.dead_letters(agent=agent or "", before=before or "", limit=limit)
     rows = items(document, "dead_letters")
     if session.as_json:
         print_json(document)

@@ -17,7 +17,6 @@ from coordinator.cli.stored_epoch import open_epoch, reads_a_store
 
 if TYPE_CHECKING:
     from coordinator.cli.settings import Session
-    from protocol.offline.diff import Change
 
 _LINES: Final = 200
 _CHARACTERS: Final = 100
@@ -46,7 +45,7 @@ def diff(
     cluster: str | None,
 ) -> None:
     """What differs between two epochs, agent by agent and key by key: + is added, - removed, ~ changed."""
-    from protocol.offline.diff import changes_between
+    from protocol.offline.diff import changes_between, shown_change
 
     source = session.open_store(store, cluster)
     old, new = (open_epoch(session, source, number, store) for number in (first, second))
@@ -57,15 +56,12 @@ def diff(
     for change in changes_between(old, new, agents):
         counts[change.agent] = counts.get(change.agent, 0) + 1
         if limit is None or len(changes) < limit:
-            changes.append(_document(change))
+            changes.append(shown_change(change))
     count, a, b = sum(counts.values()), old.manifest.epoch, new.manifest.epoch
     if session.as_json:
         print_json({"from": a, "to": b, "count": count, "agents": counts, "changes": changes})
     else:
-        for agent, own in groupby(changes, key=lambda each: each["agent"]):
-            say(agent)
-            for each in own:
-                say(f"  {_line(each)}")
+        print_changes(changes)
         total = f"{plural(count, 'change')} in {plural(len(counts), 'agent')}" if count else "no changes"
         say(f"{total} from epoch {a} to epoch {b}")
         if count > len(changes):
@@ -74,12 +70,12 @@ def diff(
         raise Failure(Exit.FAILED, f"epochs {a} and {b} differ", code="differ", shown=session.as_json)
 
 
-def _document(change: Change) -> dict[str, Any]:
-    from protocol.offline.diff import ABSENT
-    from protocol.offline.reader import shown
-
-    how = "added" if change.before is ABSENT else "removed" if change.after is ABSENT else "changed"
-    return {"change": how, **{name: shown(value) for name, value in change._asdict().items() if value is not ABSENT}}
+def print_changes(changes: list[dict[str, Any]]) -> None:
+    """Print documents of `shown_change`, agent by agent."""
+    for agent, own in groupby(changes, key=lambda each: each["agent"]):
+        say(agent)
+        for each in own:
+            say(f"  {_line(each)}")
 
 
 def _line(change: dict[str, Any]) -> str:

@@ -11,12 +11,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from coordinator.cli.by_time import by_time, look_up
 from coordinator.cli.commands.diff import diff
 from coordinator.cli.commands.export import export
 from coordinator.cli.commands.import_epoch import import_epoch
 from coordinator.cli.commands.savepoints import demand_free, give_name, number_of, pin, unpin
 from coordinator.cli.exits import Exit, Failure
-from coordinator.cli.kinds import AGENT, EPOCH, EPOCH_OR_START, RENAME, SAVEPOINT
+from coordinator.cli.kinds import AGENT, EPOCH, EPOCH_OR_START, RENAME, SAVEPOINT, read_at
 from coordinator.cli.output import (
     field,
     items,
@@ -68,10 +69,14 @@ epoch.add_command(unpin)
 @epoch.command(name="list")
 @click.option("--limit", type=click.IntRange(1, 1000), default=20, show_default=True, help="At most so many.")
 @click.option("--before", type=click.IntRange(min=1), help="Only epochs older than this one.")
+@click.option("--at", metavar="TIME", help='Begin with the newest epoch before "14:01" or "2h ago".')
 @click.option("--named", is_flag=True, help="Only savepoints.")
 @looks_at_cluster
-def list_epochs(session: Session, *, limit: int, before: int | None, named: bool) -> None:
+def list_epochs(session: Session, *, limit: int, before: int | None, at: str | None, named: bool) -> None:
     """Epochs, newest first: open, committed and aborted ones."""
+    if at is not None:
+        after = look_up(session, read_at(at), {}) + 1
+        before = min(after, before or after)
     query: dict[str, object] = {"limit": limit, "before": before, "named": 1 if named else None}
     document = session.client.read("epochs", query=query)
     if session.as_json:
@@ -591,3 +596,8 @@ def _finding(finding: Any) -> str:  # noqa: ANN401 - JSON
     expected, found = finding.get("expected"), finding.get("found")
     counts = f" (expected {expected}, found {found})" if expected or found else ""
     return f"{finding.get('kind')}{f' at {place}' if place else ''}: {finding.get('detail')}{counts}"
+
+
+for _command in epoch.commands.values():
+    if _command is not abort:  # a time names a committed epoch
+        by_time(_command)

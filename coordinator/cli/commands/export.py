@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from contextlib import contextmanager
 from pathlib import Path
@@ -16,6 +15,7 @@ from coordinator.cli.kinds import AGENT, EPOCH
 from coordinator.cli.output import note, print_json, say, size
 from coordinator.cli.settings import looks_at_cluster
 from coordinator.cli.stored_epoch import open_epoch, reads_a_store
+from coordinator.cli.user_code import load
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -81,7 +81,7 @@ def export(
         raise click.UsageError("--redact is for the formats jsonl, sqlite and parquet")
     if piped and (form != "jsonl" or session.as_json):
         raise click.UsageError("only --format jsonl goes to standard output, and without --json")
-    hook = None if redact is None else _load(redact)
+    hook = None if redact is None else load("--redact", redact)
     source = session.open_store(store, cluster)
     reader = open_epoch(session, source, number, store)
     epoch, rows = reader.manifest.epoch, _documents(reader, agents, hook)
@@ -136,19 +136,6 @@ def _documents(
             ) from error
         if kept is not None:
             yield kept
-
-
-def _load(place: str) -> Callable[[Any], Any]:
-    import pkgutil
-
-    sys.path.insert(0, here := os.getcwd())
-    try:
-        return pkgutil.resolve_name(place)  # type: ignore[no-any-return]
-    except Exception as error:
-        what = f"--redact {place} cannot be loaded: {type(error).__name__}: {error}"
-        raise Failure(Exit.USAGE, what, "name it module:function") from error
-    finally:
-        sys.path.remove(here)
 
 
 @contextmanager

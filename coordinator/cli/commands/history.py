@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import shlex
 from typing import TYPE_CHECKING, Any
 
@@ -12,19 +11,19 @@ from coordinator.cli.commands.effects import tell_unanswered
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.kinds import AGENT
 from coordinator.cli.local import local_option, reader
-from coordinator.cli.output import field, items, moment, plural, print_json, print_table, say, span
+from coordinator.cli.output import field, items, moment, plural, print_json, print_table, say
 from coordinator.cli.settings import looks_at_cluster
+from coordinator.cli.stopped import Stopped
+from coordinator.cli.turn_words import details, headline, stopped_lookup
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from coordinator.cli.settings import Session
-    from protocol.control.operator_requests import ListAgents
     from protocol.ids import AgentId
 
 HISTORY_SECONDS = 20.0
 """A long log is read from the disk."""
-VALUE_CHARACTERS_MAX = 120
 
 
 @click.command(name="list")
@@ -71,7 +70,7 @@ def list_agents(
     }
     document = session.client.read("agents", query=query)
     if session.stopped_local is not None and items(document, "unanswered"):
-        document = _with_stored(session, session.stopped_local, document, what)
+        document = Stopped(session, session.stopped_local).agents(document, what)
     if session.as_json:
         print_json(document)
         return
@@ -85,21 +84,6 @@ def list_agents(
     if field(document, "more"):
         say(f"more: add --after {shlex.quote(str(field(document, 'after')))}")
     tell_unanswered(document)
-
-
-def _with_stored(session: Session, local: Path, declared: Any, what: ListAgents) -> dict[str, Any]:  # noqa: ANN401 - JSON
-    """Add the agents on demand of a program that does not run."""
-    from protocol.control.operator_requests import Page, agents_page
-
-    status = session.client.get("status")
-    stored = reader("stored_agents").stored_agents(
-        local / session.description["participant"],
-        session.open_store(None, None),
-        what,
-        epoch=status["recovery"]["epoch"],
-        incarnation=status["incarnation"],
-    )
-    return {**agents_page([Page(declared["agents"], declared["more"]), stored], what.limit), "unanswered": []}
 
 
 def _print_agents(known: list[Any]) -> None:
@@ -141,21 +125,27 @@ def _needs(agent: object) -> str:
 @click.command()
 @click.argument("name", metavar="AGENT", type=AGENT)
 @click.option("--limit", type=click.IntRange(1, 1000), default=20, show_default=True, help="The newest so many turns.")
-@click.option("--before", type=click.IntRange(min=1), help="Only turns before the record with this number.")
+@click.option("--before", type=click.IntRange(min=1), help="Only turns before the one with this number.")
 @local_option
 @looks_at_cluster
 def history(session: Session, *, name: AgentId, limit: int, before: int | None, local: Path | None) -> None:
-    """Turns of an agent with their steps, sends, timers and outputs, oldest first, from its participant's log of turns.
+    """Turns of an agent with their steps, sends, timers and outputs, oldest first.
 
-    The log is kept with durability `turn`, back to the newest committed epoch.
+    With --local, or if the cluster keeps no history, they come from the log of turns. That is kept with durability `turn`,
+    back to the newest committed epoch.
     """
-    local = local or session.stopped_local
+    if local is None and session.stopped_local is not None and not session.client.get("policy")["keep_history_ms"]:
+        local = session.stopped_local
     if local is not None:
         document = reader().history_document(local, name, before=before or 0, limit=limit)
         if document is None:
             raise Failure(
                 Exit.NOT_FOUND, f"no log under {local} has a turn of {name}", "`cleancut agent list --local DIR`"
             )
+    elif (lookup := stopped_lookup(session, name)) is not None:
+        import msgspec
+
+        document = msgspec.to_builtins(lookup.agent(name, "", before=before or 0, limit=limit))
     else:
         document = session.client.call(
             "GET",
@@ -169,13 +159,17 @@ def history(session: Session, *, name: AgentId, limit: int, before: int | None, 
         print_json(document)
         return
     turns = items(document, "turns")
-    if not turns:
+    if not turns and field(document, "kept"):
+        say(f"the history has no turn of {name}: it has had none lately, was forgotten, or its kind has history=False")
+    elif not turns:
         say(f"no turn of {name} is in the log of {field(document, 'participant')}")
     elif field(document, "more"):
         say(f"older ones: cleancut agent history {shlex.quote(name)} --before {field(turns[0], 'number')}")
     for turn in turns:
-        for line in lines_of(turn):
-            say(line)
+        at, origin = field(turn, "at"), field(turn, "origin")
+        say(f"{moment(at // 1_000_000) if isinstance(at, int) else ''}  {headline(turn)}")
+        for line, _ in (*([(f"task {origin}", "")] if origin else []), *details(turn)):
+            say(f"    {line}")
     tell_unanswered(document)
 
 
@@ -184,41 +178,3 @@ def waits_for(waiting: Any) -> str:  # noqa: ANN401 - JSON
     if not isinstance(waiting, dict):
         return ""
     return f"{field(waiting, 'cause')}: {field(waiting, 'step') or 'question'} ({field(waiting, 'token')})"
-
-
-def lines_of(turn: Any) -> list[str]:  # noqa: ANN401 - JSON
-    """Print a turn: a line for its message and outcome, and one for each thing that it did."""
-    at = field(turn, "at")
-    message = f"{field(turn, 'message', 'type')} from {field(turn, 'message', 'source')}"
-    outcome = field(turn, "outcome")
-    tries = field(turn, "attempt")
-    attempt = f", attempt {tries}" if isinstance(tries, int) and tries > 1 else ""
-    reason = f": {field(turn, 'reason')}" if field(turn, "reason") else ""
-    when = moment(at // 1_000_000) if isinstance(at, int) else ""
-    found = [f"{field(turn, 'number')!s:>6}  {when}  {message}  {outcome}{attempt}{reason}"]
-    fields = items(turn, "fields")
-    if fields:
-        found.append(f"        changed {', '.join(map(str, fields))}")
-    for each in items(turn, "steps"):
-        name = field(each, "name") or "question"
-        end = field(each, "state")
-        value = field(each, "reason") or (_shown(each["result"]) if isinstance(each, dict) and "result" in each else "")
-        found.append(f"        {field(each, 'kind')} {name}#{field(each, 'ordinal')} {end} {value}".rstrip())
-    for each in items(turn, "sends"):
-        line = f"sent {field(each, 'type')} to {field(each, 'target')}"
-        found.append(f"        {line} {_shown(field(each, 'body'))}")
-    for each in items(turn, "timers"):
-        delay = field(each, "in_ns")
-        after = span(delay / 1_000_000) if isinstance(delay, int) else "?"
-        known = each if isinstance(each, dict) else {}
-        more = "".join(f", {name} {_shown(known[name])}" for name in ("key", "every") if known.get(name))
-        found.append(f"        timer in {after}{more}: {field(each, 'type')} {_shown(field(each, 'body'))}")
-    found += [f"        cancelled timer {_shown(key)}" for key in items(turn, "cancelled_timers")]
-    return found + [
-        f"        output to {field(each, 'sink')} {_shown(field(each, 'payload'))}" for each in items(turn, "outputs")
-    ]
-
-
-def _shown(value: object) -> str:
-    text = json.dumps(value, ensure_ascii=False)
-    return text if len(text) <= VALUE_CHARACTERS_MAX else f"{text[: VALUE_CHARACTERS_MAX - 3]}..."

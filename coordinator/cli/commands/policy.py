@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from coordinator.cli.commands.cluster import policy_line
+from coordinator.cli.exits import Failure
 from coordinator.cli.keep_options import given_rules, keep_options, rules_in_words
 from coordinator.cli.kinds import DURATION, SIZE, SettingKind
-from coordinator.cli.output import print_json, print_pairs, say, size, span
+from coordinator.cli.output import plural, print_json, print_pairs, say, size, span
 from coordinator.cli.settings import looks_at_cluster
 from protocol.limits import CONCURRENT_EPOCHS_MAX
 from protocol.settings import read_number
@@ -80,6 +82,9 @@ def show(session: Session) -> None:
     type=click.Choice(["epoch", "turn"]),
     help="What a crash costs: everybody goes back, or one goes on from its log. Only while no participant is there.",
 )
+@click.option(
+    "--keep-history", type=DURATION, help="Keep the records of turns this long (30d); 0s: none, and delete all."
+)
 @keep_options
 @looks_at_cluster
 def set_policy(
@@ -103,6 +108,7 @@ def set_policy(
     rollback_window: int | None,
     fallback: str | None,
     durability: str | None,
+    keep_history: int | None,
     **keep: int | None,
 ) -> None:
     """Change some settings. The others stay as they are.
@@ -128,10 +134,11 @@ def set_policy(
         "rollback_window_ms": rollback_window,
         "fallback": fallback,
         "durability": durability,
+        "keep_history_ms": keep_history,
     }
     changes = {name: value for name, value in changes.items() if value is not None}
     rules = given_rules(keep)
-    if rules and not changes and session.one_folder is not None:
+    if (rules or changes) and changes.keys() <= {"keep_history_ms"} and session.one_folder is not None:
         session.one_folder.lead()
     changes |= rules
     if not changes:
@@ -142,12 +149,24 @@ def set_policy(
     if kind is None and meant:
         changes["kind"] = meant[0]
     document = session.client.call("PUT", "policy", body=changes)
+    if keep_history and session.stopped_local is None:
+        # Participants learn of it with an epoch, and at rest none would begin.
+        with suppress(Failure):
+            session.client.call("POST", "epochs", body={"reason": "history", "wait": True}, repeatable=False)
     if session.as_json:
         print_json(document)
         return
     say(f"policy is now: {policy_line(document)}")
     if rules:
         say(f"it keeps: {rules_in_words(document)}")
+    if keep_history is not None:
+        say(f"history: {_history(keep_history)}")
+
+
+def _history(keep_ms: Any) -> str:  # noqa: ANN401 - JSON
+    if not keep_ms:
+        return "off; `cleancut policy set --keep-history 30d` turns it on"
+    return f"kept for {span(keep_ms) if keep_ms % 86_400_000 else plural(keep_ms // 86_400_000, 'day')}"
 
 
 def _timing(document: dict[str, Any], chosen: dict[str, Any] | None) -> list[tuple[str, object]]:
@@ -181,6 +200,7 @@ def _print(document: Any, chosen: dict[str, Any] | None) -> None:  # noqa: ANN40
         ("tolerable failures", get("tolerable_failures") or "no limit"),
         ("open at one time", get("max_concurrent")),
         ("keeps", None if get("keep_all") is None else rules_in_words(document)),
+        ("history", None if get("keep_history_ms") is None else _history(get("keep_history_ms"))),
         ("recovery", get("recovery")),
         ("takeover after", span(get("takeover_after_ms")) if get("takeover_after_ms") else "never"),
         ("durability", get("durability")),

@@ -6,19 +6,17 @@ module:attribute``, which is imported.
 
 from __future__ import annotations
 
-import importlib
-import os
-import sys
 from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.output import field, items, plural, print_json, print_table, safe, say
+from coordinator.cli.user_code import load
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from coordinator.cli.settings import Session
-    from protocol.restore.plan import AgentCode
+    from protocol.restore.plan import AgentCode, RestorePlan
 
 CHECK_SECONDS: Final = 120.0
 """Every participant is asked, and mailboxes are read."""
@@ -60,9 +58,8 @@ def check(
     if of_folder:
         number = field(session.client.read("epochs", number), "epoch")  # the ledger knows savepoints
     if store or offline or of_folder:
-        document = _offline(
-            session, number, app, store, cluster, allow_unclaimed=allow_unclaimed, renames=renames or {}
-        )
+        plan = offline_plan(session, number, app, store, cluster, renames or {})
+        document = plan.document(allow_unclaimed=allow_unclaimed)
     elif app:
         raise Failure(
             Exit.USAGE,
@@ -129,36 +126,21 @@ def load_codes(places: Sequence[str]) -> tuple[list[AgentCode], dict[str, str] |
     here: dict[str, str] = {}
     codes: dict[str, AgentCode] = {}
     only_objects = True
-    # As ``python -m`` does: users' modules lie in the current folder.
-    sys.path.insert(0, os.getcwd())
-    try:
-        for place in places:
-            for found in _found(place):
-                code = getattr(found, _CODE)()
-                codes[code.kind] = code
-                if isinstance(found, type):
-                    only_objects = False
-                else:
-                    here[str(found.id)] = place
-    finally:
-        sys.path.remove(os.getcwd())
+    for place in places:
+        for found in _found(place):
+            code = getattr(found, _CODE)()
+            codes[code.kind] = code
+            if isinstance(found, type):
+                only_objects = False
+            else:
+                here[str(found.id)] = place
     return list(codes.values()), here if only_objects and here else None
 
 
 def _found(place: str) -> list[Any]:
-    module, _, attribute = place.partition(":")
-    try:
-        value: Any = importlib.import_module(module)
-        for name in (attribute or "agents").split("."):
-            value = getattr(value, name)
-        if callable(value) and not hasattr(value, _CODE):
-            value = value()
-    except Exception as error:
-        raise Failure(
-            Exit.USAGE,
-            f"--app {safe(place)} cannot be loaded: {type(error).__name__}: {error}",
-            "name it module:attribute",
-        ) from error
+    value = load(
+        "--app", place, "agents", lambda found: found() if callable(found) and not hasattr(found, _CODE) else found
+    )
     listed: list[Any] = []
     for each in value.values() if isinstance(value, dict) else value if _is_many(value) else [value]:
         listed += each if _is_many(each) else [each]
@@ -173,16 +155,19 @@ def _is_many(value: object) -> bool:
     return isinstance(value, list | tuple | set | frozenset)
 
 
-def _offline(
+def offline_plan(
     session: Session,
     number: int | str,
     app: Sequence[str],
     store: str | None,
     cluster: str | None,
-    *,
-    allow_unclaimed: bool,
     renames: Mapping[str, str],
-) -> dict[str, Any]:
+    *,
+    samples: bool = False,
+) -> RestorePlan:
+    """The plan from the store alone. The arguments are those of `check`, and `samples` is that of `EpochReader`."""
+    from msgspec.structs import replace
+
     from coordinator.cli import offline as offline_commands
     from protocol.restore.damage import check_epoch
     from protocol.restore.plan import restore_plan, saved_agents
@@ -191,8 +176,8 @@ def _offline(
     codes, here = load_codes(app)
     hosts = [kind for code in codes for kind in (code.kind, *code.renamed_from)]
     opened = session.open_store(store, cluster)
-    reader = offline_commands.reader(opened, number, session.keys_of_store(store))
-    damage = check_epoch(opened, reader, lambda: True)
+    reader = offline_commands.reader(opened, number, session.keys_of_store(store), samples=samples)
+    damage = check_epoch(opened, reader, lambda: not samples)
     notes = [] if app else ["no code was named (--app module:agents): every agent is unclaimed"]
     if not app and not store and session.one_folder is not None and (last := session.one_folder.last_program()):
         codes, here, hosts = list(last.codes), last.here, list(last.hosts)
@@ -203,7 +188,7 @@ def _offline(
         raise Failure(Exit.REFUSED, problem, "`cleancut epoch state N` lists the agents of an epoch", code="bad-map")
     manifest, saved = renamed_epoch(reader.manifest, saved_agents(reader, messages=not damage.agents), renames)
     plan = restore_plan(manifest, saved, codes, here=here, hosts=hosts, notes=notes).with_damage(damage)
-    return plan.document(allow_unclaimed=allow_unclaimed)
+    return replace(plan, unread=reader.unread())
 
 
 def _tell(document: Any) -> None:  # noqa: ANN401 - JSON

@@ -53,7 +53,9 @@ def check(session: Session, *, deep: bool, store: str | None, cluster: str | Non
     retired: set[int] = set()
     if sealed and result.findings and (still := _kept_by_ledger(session)) is not None:
         retired = {epoch for epoch in sealed.keys() - still.keys() if is_removed(opened, epoch)}
-    findings = {each: left for each, epochs in result.findings.items() if (left := sorted({*epochs} - retired))}
+    findings = {
+        each: left for each, epochs in result.findings.items() if (left := sorted({*epochs} - retired)) or not epochs
+    }
     findings.update({each: [] for each in _check_records(opened, sizes, keys)})
     leftovers: dict[str, int] = dict(getattr(opened, "leftovers", tuple)())
     document = {
@@ -75,6 +77,10 @@ def check(session: Session, *, deep: bool, store: str | None, cluster: str | Non
     if all(each.kind == "unreadable" and not each.detail.startswith("EIO") for each in findings):
         raise Failure(Exit.FAILED, "not everything could be read", "remove the cause, and check again", shown=True)
     hint = "`cleancut store copy BACKUP STORE --repair` mends it from a copy; a rollback passes over damaged epochs"
+    if all(each.key.startswith("history/") for each in findings):
+        hint = (
+            "no epoch needs the history: mend it with `cleancut store copy BACKUP STORE --repair`, or delete the object"
+        )
     if not result.whole and all(each.kind == "signature" for each in findings):
         hint = "no signature fits: is the secret file this cluster's?"
     raise Failure(Exit.INCONSISTENT, f"{opened.url} is damaged", hint, shown=True)

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 )
 @looks_at_cluster
 def copy(session: Session, *, source: str, target: str, cluster: str | None, repair: bool) -> None:
-    """Copy a cluster's epochs from the store SOURCE to the store TARGET: for a backup, or to move.
+    """Copy a cluster's epochs and history from the store SOURCE to the store TARGET: for a backup, or to move.
 
     Every object is checked on its way. The cluster may run. A second run copies only what is new, and nothing is ever deleted.
     Exit code 4: damaged epochs were left out.
@@ -65,8 +65,9 @@ def copy(session: Session, *, source: str, target: str, cluster: str | None, rep
             say(f"there already: {plural(len(done.already_there), 'epoch')}")
         for epoch, why in done.damaged.items():
             say(f"epoch {epoch} was left out: {why}")
-    if done.damaged:
-        problem = f"{plural(len(done.damaged), 'damaged epoch')} could not be copied"
+    if done.damaged or done.damaged_history:
+        what = plural(len(done.damaged), "damaged epoch") if done.damaged else f"the damaged {done.damaged_history[0]}"
+        problem = f"{what} could not be copied"
         raise Failure(Exit.INCONSISTENT, problem, "`cleancut store check` says what is wrong", shown=True)
 
 

@@ -6,6 +6,7 @@ from typing import Final
 
 import click
 
+from coordinator.cli.by_time import by_time
 from coordinator.cli.commands.epoch import on_a_store
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.kinds import EPOCH
@@ -64,6 +65,7 @@ def usage(
         parts = {
             "in epochs": found.named_bytes,
             "orphans": found.orphan_bytes,
+            "history": found.history_bytes,
             "indexes, unused chunks": found.other_bytes,
         }
         print_pairs((name, size(count)) for name, count in parts.items())
@@ -80,3 +82,6 @@ def usage(
     if found.damaged:
         problem = f"damaged epochs are counted as orphans: {listed([*found.damaged])}"
         raise Failure(Exit.INCONSISTENT, problem, "`cleancut store check` says what is wrong", shown=True)
+
+
+by_time(usage)

@@ -30,6 +30,8 @@ from coordinator.runtime.http.errors import (
 from coordinator.runtime.participants.inputs import ANSWER_SECONDS_MAX, TRY_AGAIN
 from protocol.calls import CANCEL_TYPE
 from protocol.control.messages import Ingest
+from protocol.errors import LimitExceeded
+from protocol.headers import checked_headers, trace_of
 from protocol.limits import MESSAGE_BYTES_MAX, MIB
 from protocol.system.slow_links import seconds_for
 from protocol.values import exact_json
@@ -69,6 +71,7 @@ _KEYS: Final[dict[str, type]] = {
     "call": bool,
     "read": bool,
     "encoded": str,
+    "headers": dict,
 }
 
 
@@ -114,6 +117,7 @@ class AgentMessages:
         """
         agent = checked_agent(request.match_info["agent"])
         document = await read_object(request, {"token": str})
+        _demand_unicode(document.get("token", ""))
         if document.get("token") == "":
             raise ApiError(400, "bad-value", "token is empty", "leave it out to cancel the current turn")
         if not self._way.reaches(agent):
@@ -171,6 +175,10 @@ class AgentMessages:
         document, size = _read_input(await self._receive(request))
         if listens:
             document["call"] = True
+        if "traceparent" in request.headers and "traceparent" not in (given := document.get("headers", {})):
+            # In the body, they reach the agent's host over any coordinator.
+            state = ",".join(request.headers.getall("tracestate", ()))
+            document["headers"] = given | trace_of(request.headers["traceparent"], state)
         if not self._way.reaches(agent):
             seconds = max(DEPLOY_SECONDS_MAX + ANSWER_SECONDS_MAX, wait or 0) + GRACE_SECONDS + 2 + seconds_for(size)
             return await self._way.forward.pass_on(
@@ -228,6 +236,7 @@ class AgentMessages:
                 when_busy=document.get("when_busy", "wait"),
                 encoded=encoded,
                 read=document.get("read", False),
+                headers=tuple(document["headers"].items()) if "headers" in document else (),
             )
 
         participant, answer = await self._way.hand_over(request, agent, make, size)
@@ -236,6 +245,14 @@ class AgentMessages:
             headers = {"Retry-After": "1"} if status == 429 else {}
             raise ApiError(status, answer.code, answer.sentence, _HINT_OF.get(answer.code, ""), headers=headers)
         return participant, answer
+
+
+def _demand_unicode(text: str) -> None:
+    """JSON can spell half of a surrogate pair, and no message to a participant can hold it."""
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        raise ApiError(400, "bad-value", "type and token must be valid Unicode") from None
 
 
 def _parse(data: bytes) -> object:
@@ -253,14 +270,15 @@ def _read_input(data: bytes) -> tuple[dict[str, Any], int]:
     """The body as a JSON object, and its size. Larger than other bodies may be: it holds a message.
 
     Body:
-        type: Registered name of the message.
+        type: Registered name of the message. Required.
         version: Registered version. Without it the newest.
-        body: The message's fields.
+        body: The message's fields. Required without ``encoded``.
         token: A name for this input. The same token again is the same input, and is handled once.
         when_busy: If the agent has other work: ``wait`` behind it, ``cancel`` it, or ``refuse`` this input.
         call: The agent keeps its reply, also without ``wait``.
         encoded: In place of ``body``: the message as participants encode it, in base64. It needs ``version``. A read is then answered in that form, too.
         read: This is a call of a read-only handler. Any other message is refused, and has no effect.
+        headers: Texts by name, which [travel with the message](docs/reference/input.md#headers). Unless they have a ``traceparent``, they get the request's, and its ``tracestate``.
     """
     try:
         document = _parse(data)
@@ -280,16 +298,22 @@ def _read_input(data: bytes) -> tuple[dict[str, Any], int]:
             raise ApiError(400, "bad-value", f"{key} must be of type {kind.__name__}, not {type(value).__name__}")
     if not document.get("type") or ("body" in document) == ("encoded" in document):
         raise ApiError(400, "bad-value", "type and body are needed: the registered name of the message, and its fields")
+    _demand_unicode(document["type"] + document.get("token", ""))
     if document["type"].startswith("cleancut."):
         raise ApiError(400, "bad-message", "types that begin with cleancut. are Cleancut's own")
     if document.get("when_busy", "wait") not in {"wait", "cancel", "refuse"}:
         raise ApiError(400, "bad-value", "when_busy must be wait, cancel or refuse")
     if not ("encoded" in document) <= document.get("version", 0) < 1 << 31:
         raise ApiError(400, "bad-value", "version must be a small whole number")
+    if "headers" in document:
+        try:
+            document["headers"] = dict(checked_headers(document["headers"]))
+        except LimitExceeded as error:
+            raise ApiError(400, "bad-headers", str(error)) from None
     return document, len(data)
 
 
-def add_ingest_routes(app: web.Application, way: Way) -> None:
+def add_ingest_routes(app: web.Application, way: Way) -> AgentMessages:
     """`POST /v1/agents/{kind}/{name}/messages`, and the replies to calls; the slash may be written ``%2F``."""
     replies = ReplyRequests(way)
     streams = StreamRequests(way, replies)
@@ -301,3 +325,4 @@ def add_ingest_routes(app: web.Application, way: Way) -> None:
     app.router.add_get("/v1/agents/{agent:.+}/replies/{message:[0-9a-f]+}", replies.by_message)
     app.router.add_get("/v1/streams/{token:.+}", streams.by_token, allow_head=False)
     app.router.add_get("/v1/agents/{agent:.+}/streams/{message:[0-9a-f]+}", streams.by_message, allow_head=False)
+    return messages

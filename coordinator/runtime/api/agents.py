@@ -1,4 +1,4 @@
-"""List agents, and forget one. The ledger knows declared agents; those on demand are known only to their hosts."""
+"""List agents, show one, and forget one. The ledger knows declared agents; those on demand are known only to their hosts."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from coordinator.runtime.api.operator_requests import Asked, document_of, pages_
 from coordinator.runtime.api.way import checked_agent
 from coordinator.runtime.http.errors import ApiError, json_answer, query_flag, query_number
 from protocol.control.alerts import DEAD_LETTERS, STOPPED
-from protocol.control.operator_requests import AGENTS_LISTED, ForgetAgent, ListAgents, Page, agents_page
+from protocol.control.operator_requests import AGENTS_LISTED, ForgetAgent, ListAgents, Page, ReadAgent, agents_page
 from protocol.errors import IllegalName
 from protocol.ids import check_name
 from protocol.limits import CONSULT_ROWS_MAX
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
 _AT_ONCE: Final = 32
 _WAITS_SECONDS: Final = 2.0
+_SEARCH_CHARACTERS_MAX: Final = 1_000
 
 
 class AgentRequests:
@@ -48,6 +49,8 @@ class AgentRequests:
         Query:
             kind: Only agents of this kind.
             asleep: 1: only sleeping agents. 0: only the others.
+            search: Only agents with this text in their id, in any case.
+            busy: 1: only agents that are in a turn. Each has ``turn``: ``message``, ``type``, ``source``, ``token`` and ``attempt``.
             after: Only agents behind this id: ``after`` of the answer before.
             limit: At most so many, up to 1,000. Without it 100, or all if there are no agents on demand.
 
@@ -64,6 +67,8 @@ class AgentRequests:
             asleep=query_flag(request, "asleep") if "asleep" in query else None,
             after=checked_agent(query["after"]) if query.get("after") else "",
             limit=max(1, query_number(request, "limit", AGENTS_LISTED, CONSULT_ROWS_MAX)),
+            busy=query_flag(request, "busy"),
+            search=query.get("search", "")[:_SEARCH_CHARACTERS_MAX].lower(),
         )
         if (answer := await self._reader.of_leader(request)) is not None:
             return answer
@@ -74,7 +79,7 @@ class AgentRequests:
         for row in (row for page in pages for row in page.rows):
             host = row.pop("host")
             row.update(participant=host, participant_state=states.get(host))
-        declared = [row for row in self.agents() if what.wants(row["agent"], asleep=False)]
+        declared = [] if what.busy else [row for row in self.agents() if what.wants(row["agent"], asleep=False)]
         limit = what.limit if asked or "limit" in query else len(declared)
         silent = [{"participant": each.participant, "why": each.why} for each in asked if each.document is None]
         page = agents_page([Page(declared, more=False), *pages], limit)
@@ -134,7 +139,7 @@ class AgentRequests:
         ledger, gate = self._service.ledger, asyncio.Semaphore(_AT_ONCE)
 
         def wanted(shards: Shards) -> bool:
-            return bool(shards.count(what.kind) if what.kind else shards)
+            return what.busy or bool(shards.count(what.kind) if what.kind else shards)
 
         async def ask(record: ParticipantRecord) -> Asked:
             if not record.live or not self._service.leads:
@@ -153,6 +158,33 @@ class AgentRequests:
             if wanted(part.shards)
         ]
         return [*await asyncio.gather(*map(ask, hosts)), *waiting]
+
+    async def now(self, request: web.Request) -> web.Response:
+        """One agent as it is now: state, mailbox and timers. A sleeping one sleeps on.
+
+        Query:
+            field: Only this field.
+            key: Only the entry with this key: a text as it is, or any key as JSON.
+            limit: At most so many entries of each map and list, up to 1,000. Without it 100.
+            offset: Leave out so many entries first.
+
+        Returns:
+            `participant.runtime.operators.agent_now.agent_now`, and ``participant`` (values beyond a megabyte in all are given as ``left_out_bytes``).
+
+        Refusals:
+            not-in-memory: The agent sleeps, or has not begun. The newest epoch has a sleeping agent as it is.
+        """
+        what = ReadAgent(
+            agent=checked_agent(request.match_info["agent"]),
+            field=request.query.get("field"),
+            key=request.query.get("key"),
+            offset=query_number(request, "offset", 0, 1 << 40),
+            limit=max(1, query_number(request, "limit", 100, CONSULT_ROWS_MAX)),
+        )
+        if not self._service.leads:
+            return await self._asking.passed_on(request)
+        record = self._asking.host_of(what.agent)
+        return json_answer(document_of(record, await self._asking.ask(record, what)))
 
     async def forget(self, request: web.Request) -> web.Response:
         """Delete an agent on demand, with its state, timers, mailbox and dead letters.
@@ -178,7 +210,8 @@ class AgentRequests:
 def add_agent_routes(
     app: web.Application, service: RunningCoordinator, reader: LedgerReader, asking: OperatorRequests
 ) -> None:
-    """The list of agents, and `forget`."""
+    """The list of agents, one agent, and `forget`."""
     requests = AgentRequests(service, reader, asking)
     app.router.add_get("/v1/agents", requests.listed)
+    app.router.add_get("/v1/agents/{agent:.+}/state", requests.now)
     app.router.add_post("/v1/agents/{agent:.+}/forget", requests.forget)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.leader.placement import renamed_in_words
 from coordinator.runtime.api.restarts import restarts
+from coordinator.runtime.api.rules import rule_alerts
 from coordinator.runtime.api.takeover import takeover, undone_at_the_gone
 from coordinator.runtime.http.errors import ApiError
 from coordinator.runtime.participants.alerts import AlertEvents, alerts, counted, not_known
@@ -74,6 +75,8 @@ class ClusterAlerts:
             known[part.participant] = known.get(part.participant, Alerts()).plus([suspended])
         for participant, undone in undone_at_the_gone(service).items():
             known[participant] = known.get(participant, Alerts()).plus(undone)
+        for participant, about_rule in rule_alerts(service.ledger):
+            known[participant] = known.get(participant, Alerts()).plus([about_rule])
         return {
             "takeover": takeover(service),
             "waiting": hub.waiting.document(records),

@@ -13,6 +13,7 @@ import json
 import logging
 import shutil
 import time
+from importlib import resources
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from aiohttp import web
@@ -34,18 +35,21 @@ from coordinator.runtime.api.health import (
     group_checks,
     has_quorum,
 )
+from coordinator.runtime.api.history import add_history_routes
 from coordinator.runtime.api.keys import KeyRequests, add_key_routes
 from coordinator.runtime.api.ledger_reader import LedgerReader
 from coordinator.runtime.api.metrics import RAFT_HELP, Exposition
 from coordinator.runtime.api.operations import add_write_routes
 from coordinator.runtime.api.operator_requests import add_consult_routes
 from coordinator.runtime.api.page import add_page
+from coordinator.runtime.api.participant_metrics import participant_metrics
 from coordinator.runtime.api.restore_check import add_check_routes
 from coordinator.runtime.api.retention import StoreCollection, retention_status
+from coordinator.runtime.api.rules import add_rule_routes
 from coordinator.runtime.api.stored_epochs import add_stored_routes
 from coordinator.runtime.api.through_leader import ThroughLeader
 from coordinator.runtime.api.watchdogs import add_watchdog_route
-from coordinator.runtime.http.access import AccessCounts, access_middleware
+from coordinator.runtime.http.access import ROLE_KEY, AccessCounts, access_middleware, name_of
 from coordinator.runtime.http.audit import Audit
 from coordinator.runtime.http.errors import (
     BODY_BYTES_MAX,
@@ -64,6 +68,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.api")
 
+_OPENAPI: Final = resources.files("coordinator.runtime.api") / "openapi.json"
+"""``make docs`` writes it from the routes."""
 EPOCHS_LISTED_MAX: Final = 1_000
 FREE_BYTES_MIN: Final = 100 << 20
 """Less free space than this on the disk of the journal or the store is worth a warning."""
@@ -233,6 +239,14 @@ class Api:
         finally:
             following.cancel()
 
+    async def whoami(self, request: web.Request) -> web.Response:
+        """Who the token belongs to.
+
+        Returns:
+            ``role``, and ``name``: empty for a token without one.
+        """
+        return json_answer({"role": request[ROLE_KEY], "name": name_of(request)})
+
     async def health(self, _: web.Request) -> web.Response:
         """Whether this coordinator can do its part: 200, or 503.
 
@@ -259,7 +273,17 @@ class Api:
             Text. Each metric has a line that explains it.
         """
         out = self._exposition(self._status(await self._alerts.status_of_leader(request)))
-        return web.Response(body=out.text().encode(), headers={"Content-Type": Exposition.CONTENT_TYPE})
+        measure = getattr(self._service, "measure", None)  # only the coordinator inside of a program has one
+        more = b"" if measure is None else participant_metrics(await measure())
+        return web.Response(body=out.text().encode() + more, headers={"Content-Type": Exposition.CONTENT_TYPE})
+
+    async def openapi(self, _: web.Request) -> web.Response:
+        """This API as an OpenAPI 3.1 document.
+
+        Returns:
+            The document.
+        """
+        return web.Response(body=await asyncio.to_thread(_OPENAPI.read_bytes), content_type="application/json")
 
     # --- checks ---
 
@@ -386,6 +410,7 @@ def build_app(service: RunningCoordinator) -> web.Application:
     api = Api(service, reader, keys)
     app.router.add_get("/healthz", api.health)
     app.router.add_get("/metrics", api.metrics)
+    app.router.add_get("/v1/openapi.json", api.openapi)
     app.router.add_get("/v1/status", api.status)
     app.router.add_get("/v1/participants", api.participants)
     app.router.add_get("/v1/topology", api.topology)
@@ -397,6 +422,7 @@ def build_app(service: RunningCoordinator) -> web.Application:
     app.router.add_get("/v1/policy", api.policy)
     app.router.add_get("/v1/doctor", api.doctor)
     app.router.add_get("/v1/events", api.events)
+    app.router.add_get("/v1/whoami", api.whoami)
     app.router.add_get("/v1/participant", serve_participant)
     add_watchdog_route(app, service)
     app.router.add_post("/v1/store/gc", StoreCollection(service).collect)
@@ -406,8 +432,10 @@ def build_app(service: RunningCoordinator) -> web.Application:
     add_ingest_routes(app, ThroughLeader(service, reader))
     add_check_routes(app, service, reader)
     asking = add_consult_routes(app, service)
+    add_history_routes(app, service, asking)
     add_agent_routes(app, service, reader, asking)
     add_dead_letter_routes(app, service, asking)
     add_key_routes(app, keys)
+    add_rule_routes(app, service, reader)
     add_page(app)
     return app

@@ -8,21 +8,25 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
-from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from functools import lru_cache, partial
+from typing import TYPE_CHECKING, Any, Final
 
 from aiohttp import web
 
 from coordinator.runtime.api.agent_messages import add_ingest_routes
+from coordinator.runtime.api.metrics import Exposition
+from coordinator.runtime.api.participant_metrics import participant_metrics
 from coordinator.runtime.api.replies import PAUSE_SECONDS, no_reply
 from coordinator.runtime.http.access import AccessCounts, access_middleware
 from coordinator.runtime.http.errors import BODY_BYTES_MAX, ApiError, errors_middleware
 from coordinator.runtime.http.leader_client import LeaderClient
 from coordinator.runtime.http.named_tokens import NamedTokens
 from coordinator.runtime.http.order_log import OrderLog
+from coordinator.runtime.http.plain_posts import PlainPosts
 from coordinator.runtime.http.signed_requests import bearer_token
 from coordinator.runtime.participants.inputs import ANSWER_SECONDS_MAX
 from coordinator.runtime.participants.requests import Unanswered
+from coordinator.runtime.python_gc import collect_less_for
 from protocol.calls import NO_REPLY, PENDING
 from protocol.control.hosts import (
     CLUSTER_HEADER,
@@ -42,7 +46,7 @@ from protocol.tokens import PREFIX
 if TYPE_CHECKING:
     import socket
     import ssl
-    from collections.abc import Callable, Mapping
+    from collections.abc import Awaitable, Callable, Mapping
 
     from protocol.control.hosts import Hosting
     from protocol.control.messages import Ingest, Ingested
@@ -53,6 +57,10 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.api")
 _is_loopback = lru_cache(64)(is_loopback)
+_END_SECONDS: Final = 1.0
+"""Requests get so long to end when the participant does."""
+_LOOK_SECONDS: Final = 0.25
+"""So often one timer looks for inputs whose time is over. A timer for each would cost a twentieth of a call's CPU."""
 
 
 def not_here(participant: str, what: str) -> ApiError:
@@ -93,15 +101,25 @@ class AtHost:
         self._tls = tls
         self._opening = 0
         self._preparing = asyncio.Lock()
+        self._loop = asyncio.get_running_loop()
+        self._taking: dict[asyncio.Task[Any], float] = {}
+        """The requests whose input is being taken, each with the end of its time."""
+        self._looking: asyncio.TimerHandle | None = None
         self._tokens = NamedTokens(hosting.keys, hosting.cluster, self._revoked, host=process)
         orders = OrderLog(hosting.id, hosting.refused)
         guard = access_middleware(hosting.keys, [name], AccessCounts(), named=self._tokens, at_host=self.check)
-        app = web.Application(
-            client_max_size=BODY_BYTES_MAX, middlewares=[orders.around, errors_middleware(log), guard]
-        )
+        middlewares = [orders.around, errors_middleware(log), guard]
+        app = web.Application(client_max_size=BODY_BYTES_MAX, middlewares=middlewares)
         app.on_response_prepare.append(self._say_who_answers)
-        add_ingest_routes(app, self)
-        self._runner = web.AppRunner(app, access_log=None, keepalive_timeout=HTTP_IDLE_SECONDS, shutdown_timeout=1.0)
+        self._post: Callable[[web.Request], Awaitable[web.StreamResponse]] = add_ingest_routes(app, self).post
+        for middleware in reversed(middlewares):
+            self._post = partial(middleware, handler=self._post)
+        self._headers = {HOST_HEADER: hosting.id, "X-Content-Type-Options": "nosniff"}
+        self._plain: set[PlainPosts] = set()
+        app.router.add_get("/metrics", self._metrics)
+        self._runner = web.AppRunner(
+            app, access_log=None, keepalive_timeout=HTTP_IDLE_SECONDS, shutdown_timeout=_END_SECONDS
+        )
 
     # --- connections --------------------------------------------------------------------------------------------------
 
@@ -113,9 +131,10 @@ class AtHost:
             if tls and self._tls is None:
                 certificates = await asyncio.to_thread(import_quickly, "protocol.host_certificates")
                 self._tls = certificates.server_context(self._hosting.keys, self._name)
-        loop, server = asyncio.get_running_loop(), self._runner.server
+        loop, server = self._loop, self._runner.server
         assert server is not None
-        if self._opening + len(server.connections) >= self._connections_max:
+        collect_less_for(clients := self._opening + len(self._plain) + len(server.connections))
+        if clients >= self._connections_max:
             Shortage.of(loop).tell()
             connected.close()
             return
@@ -123,7 +142,7 @@ class AtHost:
         try:
             with suppress(OSError):  # the client has gone, or does not trust us
                 await loop.connect_accepted_socket(
-                    server,
+                    partial(PlainPosts, self._post, self._headers, server, self._plain),
                     connected,
                     ssl=self._tls if tls else None,
                     ssl_handshake_timeout=HTTP_HANDSHAKE_SECONDS if tls else None,
@@ -137,17 +156,32 @@ class AtHost:
         self.closed = True
         await self._tokens.close()
         if (server := self._runner.server) is not None:
-            transports = [each.transport for each in server.connections if each.transport is not None]
-            await self._runner.cleanup()
-            for transport in transports:
-                transport.abort()  # an orderly end of TLS waits for the client, and the event loop may end before
+            transports = [each.transport for each in server.connections]
+            await asyncio.gather(self._runner.cleanup(), self._end_plain())
+            for transport in transports + [each.transport for each in self._plain]:
+                if transport is not None:
+                    transport.abort()  # an orderly end of TLS waits for the client, and the event loop may end before
             await asyncio.sleep(0)
+
+    async def _end_plain(self) -> None:
+        for each in self._plain:
+            if each.task is None:
+                each.transport.close()
+        if tasks := {each.task for each in self._plain if each.task is not None}:
+            await asyncio.wait(tasks, timeout=_END_SECONDS)
+        for each in self._plain:
+            if each.task is not None:
+                each.task.cancel()
 
     def check(self, request: web.Request) -> None:
         """The guards that only a host has."""
-        if not request.secure and not _is_loopback(request.get_extra_info("sockname", ("",))[0]):
+        plain = not request.secure and not _is_loopback(request.get_extra_info("sockname", ("",))[0])
+        if plain and not (request.path == "/metrics" and self._is_scraper(bearer_token(request))):
             raise ApiError(
-                403, "needs-tls", "a host speaks plain HTTP only on loopback", "use the url that GET /v1/hosts gives"
+                403,
+                "needs-tls",
+                "a host speaks plain HTTP only on loopback, or for the role metrics",
+                "use the url that GET /v1/hosts gives",
             )
         if self._hosting.keys.separate and not bearer_token(request).startswith(PREFIX):
             raise ApiError(
@@ -156,14 +190,22 @@ class AtHost:
         if (meant := request.headers.get(CLUSTER_HEADER)) not in {None, self._hosting.cluster}:
             raise not_here(self._hosting.id, f"the cluster {meant!a:.80}")
 
+    def _is_scraper(self, token: str) -> bool:
+        """Only a token that can do nothing else may cross the network in the clear."""
+        return (grant := self._tokens.grant_of(token)) is not None and grant.role == "metrics"
+
+    async def _metrics(self, _: web.Request) -> web.Response:
+        return web.Response(
+            body=participant_metrics(self._hosting.measure()), headers={"Content-Type": Exposition.CONTENT_TYPE}
+        )
+
     async def _revoked(self) -> Mapping[str, int]:
         if (revoked := await self._hosting.revoked()) is None:
             raise not_here(self._hosting.id, "named tokens")
         return revoked
 
     async def _say_who_answers(self, _: web.Request, response: web.StreamResponse) -> None:
-        response.headers[HOST_HEADER] = self._hosting.id
-        response.headers["X-Content-Type-Options"] = "nosniff"
+        response.headers.update(self._headers)
 
     # --- the way ------------------------------------------------------------------------------------------------------
 
@@ -182,17 +224,29 @@ class AtHost:
         self, _: web.Request, agent: AgentId, make: Callable[[int, int], Ingest], size: int
     ) -> tuple[str, Ingested]:
         """See `Way`."""
-        seconds = ANSWER_SECONDS_MAX + seconds_for(size)
+        seconds, task = ANSWER_SECONDS_MAX + seconds_for(size), asyncio.current_task(self._loop)
+        assert task is not None, "each request has its own"
+        self._taking[task] = self._loop.time() + seconds
+        self._looking = self._looking or self._loop.call_later(_LOOK_SECONDS, self._end_late_ones)
         try:
-            async with asyncio.timeout(seconds):
-                answer = await self._hosting.take(make(0, 0))
-        except TimeoutError:
+            answer = await self._hosting.take(make(0, 0))
+        except asyncio.CancelledError:
+            if task in self._taking or task.uncancel():
+                raise
             raise Unanswered(f"not within {seconds:.0f} s") from None
+        finally:
+            self._taking.pop(task, None)
         if answer is None:
             raise Unanswered("it ends, or goes back to an epoch")
         if answer.code in {NOT_HERE, "leaving"}:
             raise not_here(self._hosting.id, agent)
         return self._hosting.id, answer
+
+    def _end_late_ones(self) -> None:
+        for task in [task for task, end in self._taking.items() if end <= self._loop.time()]:
+            del self._taking[task]
+            task.cancel()
+        self._looking = self._loop.call_later(_LOOK_SECONDS, self._end_late_ones) if self._taking else None
 
     async def ask(self, what: ReadReply) -> dict[str, Any]:
         """See `Way`."""

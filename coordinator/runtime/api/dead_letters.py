@@ -81,11 +81,11 @@ class DeadLetterRequests:
         """What a retry or a drop has done.
 
         Body:
-            ids: The dead letters with these ids, up to 1,000.
+            ids: The dead letters with these ids, up to 1,000. Required without ``agent`` or ``all``.
             agent: ``kind/name``: those of this agent.
             all: true: those of all agents.
         """
-        body = await read_large_object(request, {"ids": object, "agent": str, "all": bool}, MIB)
+        body = await read_large_object(request, {"ids": list, "agent": str, "all": bool}, MIB)
         request[WHAT_KEY] = json.dumps(body, default=str)
         what = _chosen(body, retry=retry)
         if not self._service.leads:

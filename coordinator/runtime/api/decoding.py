@@ -23,21 +23,24 @@ from protocol.errors import SnapshotError
 from protocol.ids import ClusterName, Epoch
 from protocol.keys import ClusterKeys, read_secret
 from protocol.limits import MANIFEST_BYTES_MAX
+from protocol.offline.diff import changes_of, shown_change
 from protocol.offline.findings import Finding
-from protocol.offline.state_pages import Page, PageReader
+from protocol.offline.reader import EpochReader
+from protocol.offline.state_pages import Page, Pager, PageReader, is_key
 from protocol.offline.verify import verify_epoch
 from protocol.storage import open_store
 
 if TYPE_CHECKING:
     from aiohttp import web
 
+    from protocol.epochs.manifest import Manifest
     from protocol.ports import ObjectStore
 
 SECONDS_MAX: Final = 600
 
 
 class Job(msgspec.Struct, frozen=True, kw_only=True):
-    """A page of an agent; without an agent, a verification."""
+    """A page of an agent, or of its changes; without an agent, a verification."""
 
     store: str
     cluster: ClusterName
@@ -48,14 +51,17 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     agent: str = ""
     page: Page = Page()
     deep: bool = True
+    since: tuple[Epoch, str] | None = None
+    """Number and digest of the epoch with which the agent is compared."""
 
 
 def document(job: Job, store: ObjectStore, keys: ClusterKeys) -> dict[str, Any]:
     """Do a job here. Blocks."""
     key = manifest_key(job.epoch)
+    if job.since is not None:
+        return changes_page(job, job.since, store)
     if job.agent:
-        manifest = decode_manifest(store.get(key, size_max=MANIFEST_BYTES_MAX), expected=job.manifest, name=key)
-        return PageReader(store, manifest, job.page).state_page(job.agent)
+        return PageReader(store, sealed_manifest(store, job.epoch, job.manifest), job.page).state_page(job.agent)
     report = verify_epoch(store, job.epoch, keys, deep=job.deep)
     findings = list(report.findings)
     other_secret = report.signature == "wrong" and report.manifest == job.manifest and len(findings) == 1
@@ -69,6 +75,29 @@ def document(job: Job, store: ObjectStore, keys: ClusterKeys) -> dict[str, Any]:
         )
     report = msgspec.structs.replace(report, ok=not findings, findings=tuple(findings))
     return {**msgspec.to_builtins(report), "other_secret": other_secret}
+
+
+def changes_page(job: Job, since: tuple[Epoch, str], store: ObjectStore) -> dict[str, Any]:
+    """What differs in one agent."""
+    old, new = (EpochReader(store, sealed_manifest(store, *each)) for each in (since, (job.epoch, job.manifest)))
+    changes = list(changes_of(old, new, job.agent))
+    if (field := job.page.field) is not None:
+        changes = [each for each in changes if each.path[:1] == (field,)]
+    if (key := job.page.key) is not None:
+        changes = [each for each in changes if each.path[1:] and is_key(key, each.path[1])]
+    return {
+        "from": since[0],  # number of the one epoch
+        "to": job.epoch,  # and of the other
+        "count": len(changes),  # on all pages
+        # each with change (added, removed or changed), agent, kind (state, mailbox, timer, ...), path, before and after
+        "changes": list(map(shown_change, Pager(job.page).part(changes))),
+    }
+
+
+def sealed_manifest(store: ObjectStore, epoch: int, digest: str) -> Manifest:
+    """The manifest of an epoch, if it is the one that the ledger has sealed. Blocks."""
+    key = manifest_key(Epoch(epoch))
+    return decode_manifest(store.get(key, size_max=MANIFEST_BYTES_MAX), expected=digest, name=key)
 
 
 def has_child(job: Job) -> bool:

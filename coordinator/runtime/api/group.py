@@ -36,7 +36,7 @@ class Group:
         """The coordinators of the group.
 
         Returns:
-            ``coordinators``: a list of ``id``, ``address`` (of its API), ``raft``, ``role`` (``voter``, ``joining`` or ``leaving``), ``up``, ``leader`` and ``applied``.
+            ``coordinators``: a list of ``id``, ``address`` (of its API), ``raft``, ``role`` (``voter``, ``joining`` or ``leaving``), ``up``, ``leader`` and ``applied``. ``removals``: how often each id was removed, which is the generation that its next certificate needs.
         """
         if (answer := await self._reader.of_leader(request)) is not None:
             return answer
@@ -47,8 +47,8 @@ class Group:
         """[Add a coordinator](docs/reference/coordinators.md). It is ``joining`` until it has caught up. Asking twice does no harm.
 
         Body:
-            raft: ``host:port`` where the other coordinators reach it.
-            http: ``host:port`` of its API.
+            raft: ``host:port`` where the other coordinators reach it. Required.
+            http: ``host:port`` of its API. Required.
 
         Returns:
             As ``GET /v1/coordinators``.
@@ -97,4 +97,4 @@ class Group:
         return self._listed()
 
     def _listed(self) -> web.Response:
-        return json_answer({"coordinators": self._service.coordinators()})
+        return json_answer({"coordinators": self._service.coordinators(), "removals": self._service.removals()})

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from coordinator.leader.events import KeyChangeRequested
+from coordinator.leader.events import CommandRequested
 from coordinator.ledger.commands import GrantCommand, RevokeCommand
 from coordinator.runtime.api.health import check
 from coordinator.runtime.api.streams import document_of
@@ -92,13 +92,13 @@ class KeyRequests:
         del self._listing[grant]
 
     def checks(self) -> list[dict[str, Any]]:
-        """For `doctor`: a participant ends with its key. Other tokens are often meant to be short-lived."""
+        """For `doctor`: a participant ends with its key, the newest of its name. Other tokens are often meant to be short-lived."""
         now = now_ms()
         ending = [
             name
             for name, each in sorted(self._service.ledger.state.keys.items())
             if each.grant is not None and each.grant.role == "participant" and each.is_good(now)
-            if each.ends - now < min(WARN_MS, (each.ends - each.grant.issued) // 4)
+            if each.grant.ends - now < min(WARN_MS, (each.grant.ends - each.grant.issued) // 4)
         ]
         found = []
         if ending:
@@ -127,8 +127,8 @@ class KeyRequests:
         """Make a named token. With the name and rights of one that is there, both are good.
 
         Body:
-            name: Who or what holds it.
-            role: ``viewer``, ``operator``, ``client``, ``metrics`` or ``participant``.
+            name: Who or what holds it. Required.
+            role: ``viewer``, ``operator``, ``client``, ``metrics`` or ``participant``. Required.
             life_ms: It ends after so long. Without it after 90 days.
             kinds: A client's token is good only for agents of these kinds.
             agent: A client's token is good only for this agent.
@@ -218,7 +218,7 @@ class KeyRequests:
             too-many-keys: As many names as can be listed have tokens that have not ended.
         """
         driver = self._service.driver
-        result = await driver.ask(lambda asked: KeyChangeRequested(request=asked, command=command), REQUEST_SECONDS_MAX)
+        result = await driver.ask(lambda asked: CommandRequested(request=asked, command=command), REQUEST_SECONDS_MAX)
         if not result["ok"]:
             code = str(result["code"])
             raise ApiError(_STATUS_OF.get(code, 409), code, str(result["sentence"]), _HINT_OF.get(code, ""))

@@ -69,10 +69,10 @@ class LedgerReader:
             return None
         return answer if answer.status < 500 else None
 
-    def record(self, request: web.Request) -> EpochRecord:
+    def record(self, request: web.Request, part: str = "epoch") -> EpochRecord:
         """The epoch that the path names: a number, ``latest`` for the newest committed one, or a savepoint's name."""
         ledger = self._service.ledger
-        text = request.match_info["epoch"]
+        text = request.match_info[part]
         if text == "latest":
             found = ledger.epochs.newest_committed()
             if found is None:

@@ -5,12 +5,18 @@ Labels are states and causes, never ids of participants, so that the number of s
 
 from __future__ import annotations
 
+from itertools import accumulate
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from protocol.measures import Times
+
 Number = int | float
+
+_BUCKET_BITS = range(14, 43, 2)
+"""From 16 microseconds to 73 minutes."""
 
 RAFT_HELP = {
     "applied": "Newest entry of the replicated log that this coordinator has applied.",
@@ -27,11 +33,12 @@ RAFT_HELP = {
 
 
 class Exposition:
-    """Collects metrics and writes them as text."""
+    """Collects metrics and writes them as text. Their names begin with ``cleancut_`` and the `prefix`."""
 
     CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
-    def __init__(self) -> None:
+    def __init__(self, prefix: str = "") -> None:
+        self._prefix = f"cleancut_{prefix}"
         self._lines: list[str] = []
 
     def gauge(self, name: str, text: str, value: Number) -> None:
@@ -50,11 +57,21 @@ class Exposition:
         """One counter per label value."""
         self._family(name, "counter", text, values, label)
 
+    def histograms(self, name: str, text: str, label: str, values: Mapping[str, Times]) -> None:
+        """One histogram of seconds per label value."""
+        self._family(name, "histogram", text, {}, label)
+        for value_of_label, times in sorted(values.items()):
+            labels, counts = f'{label}="{_escaped(value_of_label)}"', list(accumulate(times.counts))
+            buckets = [*((str(2**bits / 1e9), counts[bits]) for bits in _BUCKET_BITS), ("+Inf", counts[-1])]
+            self._lines += (f'{self._prefix}{name}_bucket{{{labels},le="{bound}"}} {count}' for bound, count in buckets)
+            self._lines.append(f"{self._prefix}{name}_sum{{{labels}}} {times.total / 1e9}")
+            self._lines.append(f"{self._prefix}{name}_count{{{labels}}} {counts[-1]}")
+
     def _family(self, name: str, kind: str, text: str, values: Mapping[str, Number], label: str) -> None:
-        self._lines += [f"# HELP cleancut_{name} {text}", f"# TYPE cleancut_{name} {kind}"]
+        self._lines += [f"# HELP {self._prefix}{name} {text}", f"# TYPE {self._prefix}{name} {kind}"]
         for value_of_label in sorted(values):
             labels = f'{{{label}="{_escaped(value_of_label)}"}}' if label else ""
-            self._lines.append(f"cleancut_{name}{labels} {values[value_of_label]}")
+            self._lines.append(f"{self._prefix}{name}{labels} {values[value_of_label]}")
 
     def text(self) -> str:
         """The whole exposition."""

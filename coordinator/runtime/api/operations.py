@@ -45,6 +45,7 @@ _STATUS_OF: Final = {
     "malformed": 400,
     "corrupt": 422,
     "no-participant": 404,
+    "no-rule": 404,
 }
 _HINT_OF: Final = {
     "epoch-open": "wait for it, or abort it: `cleancut epoch abort N`",
@@ -160,7 +161,7 @@ class Operations:
         """Name a committed epoch, so that it is kept: a savepoint.
 
         Body:
-            name: The savepoint's name.
+            name: The savepoint's name. Required.
 
         Returns:
             201, or 200 if the epoch has the name already: `views.savepoint` and ``outcome``.
@@ -295,6 +296,9 @@ class Operations:
 
         Returns:
             The settings of the policy and the rules of retention, as they are now.
+
+        Refusals:
+            rule-holds: A rule holds outputs back, which it cannot do with durability ``turn``.
         """
         if not self._service.leads:
             return await self._service.forward.pass_on(request)
@@ -303,6 +307,10 @@ class Operations:
         before = self._service.ledger.state.retention_in_force
         rules = before.changed(keep) if keep else before
         policy = PolicySettings.from_document({**self._service.ledger.policy.document(), **body})
+        holding = [name for name, rule in sorted(self._service.ledger.state.rules.items()) if rule.holds]
+        if holding and body.get("durability") == "turn":
+            text = f"rule {holding[0]} holds outputs back, and with durability turn they do not wait for epochs"
+            raise ApiError(409, "rule-holds", text, f"remove it first: `cleancut rules forget {holding[0]}`")
         if rules != before:
             demand(await self._service.driver.change_retention(rules))
         if body or not keep:

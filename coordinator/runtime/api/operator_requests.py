@@ -1,4 +1,4 @@
-"""Requests of operators that participants answer: list effects, questions and turns; settle a step; answer a question.
+"""Requests of operators that participants answer: list effects and questions; settle a step; answer a question.
 
 ::
 
@@ -6,7 +6,6 @@
     POST /v1/effects/{token}/settle       {"result": JSON} | {"did_not_happen": true} | {"take_recorded": true}
     GET  /v1/questions?agent=KIND/NAME&before=CURSOR&limit=N
     POST /v1/questions/{token}/answer     {"answer": JSON}
-    GET  /v1/agents/{kind}/{name}/history?before=N&limit=N
 
 The leader has the connections. Another coordinator passes the request on, once. All participants are asked at the same time, each with
 a time limit. The answer names those that gave none (`unanswered`): otherwise an empty list of doubts could mean that nobody was asked.
@@ -22,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from coordinator.ledger.records import LOST
 from coordinator.runtime.api.way import checked_agent
+from coordinator.runtime.http.access import caller_of
 from coordinator.runtime.http.errors import ApiError, json_answer, query_flag, query_number, read_large_object
 from coordinator.runtime.http.named_tokens import GRANT_KEY, demand_agent, may_reach
 from coordinator.runtime.participants.requests import NotAsked, Unanswered
@@ -35,7 +35,6 @@ from protocol.control.operator_requests import (
     ListEffects,
     ListQuestions,
     Page,
-    ReadHistory,
     SettleEffect,
     cursor_of,
     merged,
@@ -150,35 +149,13 @@ class OperatorRequests:
         rows = [row for row in page.rows if may_reach(request, str(row.get("agent")))]
         return json_answer(listing("questions", Page(rows, page.more), page.rows, asked, silent))
 
-    async def history(self, request: web.Request) -> web.Response:
-        """Turns of one agent, oldest first. They are logged with durability ``turn``.
-
-        Query:
-            limit: At most so many, up to 1,000. Without it 50.
-            before: Only turns before the record with this number. 0: up to the newest.
-
-        Returns:
-            ``agent``, ``participant``, ``turns``: a list of `participant.logs.turns.history._turn`, and ``more``.
-
-        Refusals:
-            no-turn-log: The participant logs no turns.
-        """
-        agent = checked_agent(request.match_info["agent"])
-        limit = max(1, query_number(request, "limit", 50, CONSULT_ROWS_MAX))
-        before = query_number(request, "before", 0, 1 << 62)
-        if not self._service.leads:
-            return await self.passed_on(request)
-        record = self.host_of(agent)
-        answer = await self.ask(record, ReadHistory(agent=agent, before=before, limit=limit))
-        return json_answer(document_of(record, answer))
-
     # --- deciding -----------------------------------------------------------------------------------------------------
 
     async def settle(self, request: web.Request) -> web.Response:
         """Say what became of a step that is in doubt or has diverged. One of the three is needed.
 
         Body:
-            result: What the step gave, as JSON.
+            result: What the step gave, as JSON. Required without ``did_not_happen`` or ``take_recorded``.
             did_not_happen: true: it was not done. It is done now.
             take_recorded: true: the recorded result is taken for what the step wants now.
 
@@ -214,7 +191,7 @@ class OperatorRequests:
         """Answer a question. The first answer counts.
 
         Body:
-            answer: As JSON.
+            answer: As JSON. Required.
 
         Returns:
             ``participant``, ``duplicate``: whether it was known already, and ``question``: `participant.effects.shown.shown_question`.
@@ -232,7 +209,8 @@ class OperatorRequests:
             return await self.passed_on(request, body)
         record, row = await self._who_knows(ListQuestions(token=token, limit=1), "questions", token)
         demand_agent(request, str(row.get("agent")))
-        answer = await self.ask(record, AnswerQuestion(token=token, answer=exact_json.dumps(body["answer"])))
+        what = AnswerQuestion(token=token, answer=exact_json.dumps(body["answer"]), by=caller_of(request))
+        answer = await self.ask(record, what)
         return json_answer(document_of(record, answer))
 
     # --- asking participants ------------------------------------------------------------------------------------------
@@ -495,5 +473,4 @@ def add_consult_routes(app: web.Application, service: RunningCoordinator) -> Ope
     app.router.add_post("/v1/effects/{token}/settle", consults.settle)
     app.router.add_get("/v1/questions", consults.questions)
     app.router.add_post("/v1/questions/{token}/answer", consults.answer)
-    app.router.add_get("/v1/agents/{agent:.+}/history", consults.history)
     return consults

@@ -1,7 +1,7 @@
 """The page at `/`: static files that read the API with the token that the user gives them.
 
-The files hold nothing of the cluster, so they need no token. Everything from the cluster is put into the page as text,
-never as markup, and the content policy allows no script but the page's own (T17).
+The files hold nothing of the cluster, so they need no token. Everything from the cluster is put into the page as text. The content
+policy allows no script but the page's own, and makes the browser refuse text as markup (T17).
 """
 
 from __future__ import annotations
@@ -12,32 +12,43 @@ from typing import TYPE_CHECKING, Final
 from aiohttp import web
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Iterator
+    from importlib.resources.abc import Traversable
 
-_FILES: Final = {
-    "/": ("index.html", "text/html"),
-    "/web/page.js": ("page.js", "text/javascript"),
-    "/web/page.css": ("page.css", "text/css"),
-    "/web/icon.svg": ("icon.svg", "image/svg+xml"),
+_TYPES: Final = {
+    "html": "text/html; charset=utf-8",
+    "js": "text/javascript; charset=utf-8",
+    "css": "text/css; charset=utf-8",
+    "svg": "image/svg+xml",
+    "woff2": "font/woff2",
 }
 HEADERS: Final = {
-    "Content-Security-Policy": "default-src 'self'; frame-ancestors 'none'; base-uri 'none'; form-action 'none'",
+    "Content-Security-Policy": "default-src 'self'; object-src 'none'; frame-ancestors 'none'; base-uri 'none'; "
+    "form-action 'none'; require-trusted-types-for 'script'; trusted-types 'none'",
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "no-referrer",
+    "Cross-Origin-Opener-Policy": "same-origin",
     "Cache-Control": "no-cache",
 }
 
 
 def add_page(app: web.Application) -> None:
     """Serve the page's files."""
-    folder = resources.files("coordinator.runtime.api") / "web"
-    for path, (name, content_type) in _FILES.items():
-        body = (folder / name).read_bytes()
-        app.router.add_get(path, _server(body, content_type))
+    for name, body in _read(resources.files("coordinator.runtime.api") / "web", ""):
+        headers = {**HEADERS, "Content-Type": _TYPES[name.rpartition(".")[2]]}
+        app.router.add_get("/" if name == "index.html" else f"/web/{name}", _server(body, headers))
 
 
-def _server(body: bytes, content_type: str) -> Callable[[web.Request], Awaitable[web.Response]]:
+def _server(body: bytes, headers: dict[str, str]) -> Callable[[web.Request], Awaitable[web.Response]]:
     async def serve(_: web.Request) -> web.Response:
-        return web.Response(body=body, content_type=content_type, charset="utf-8", headers=HEADERS)
+        return web.Response(body=body, headers=headers)
 
     return serve
+
+
+def _read(folder: Traversable, prefix: str) -> Iterator[tuple[str, bytes]]:
+    for each in folder.iterdir():
+        if each.is_dir():
+            yield from _read(each, f"{prefix}{each.name}/")
+        elif each.name.rpartition(".")[2] in _TYPES:
+            yield prefix + each.name, each.read_bytes()

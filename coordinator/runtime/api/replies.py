@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from contextlib import contextmanager
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Self
 from urllib.parse import quote
 
 from coordinator.runtime.api.way import checked_agent
-from coordinator.runtime.http.errors import ApiError, json_answer
+from coordinator.runtime.http.errors import ApiError, json_answer, query_flag
 from coordinator.runtime.http.named_tokens import demand_agent
 from protocol.calls import ANSWERED, CANCELLED, ELSEWHERE, FAILED, NO_REPLY, NO_REPLY_REASON, PENDING, REJECTED
 from protocol.control.operator_requests import ReadReply
@@ -19,8 +18,6 @@ from protocol.limits import REPLY_WAIT_SECONDS_MAX
 from protocol.settings import read_duration_ms
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from aiohttp import web
 
     from coordinator.runtime.api.way import Way
@@ -56,17 +53,18 @@ class ReplyRequests:
         self._way = way
         self._waiting = 0
 
-    @contextmanager
-    def room(self) -> Iterator[None]:
-        """Count a client that waits."""
+    def room(self) -> Self:
+        """Count a client that waits, within a ``with``."""
         if self._waiting >= self._way.waiting_max:
             text = f"{self._way.waiting_max} clients wait for replies"
             raise ApiError(429, "overloaded", text, "try again, with the same token", headers={"Retry-After": "1"})
+        return self
+
+    def __enter__(self) -> None:
         self._waiting += 1
-        try:
-            yield
-        finally:
-            self._waiting -= 1
+
+    def __exit__(self, *_: object) -> None:
+        self._waiting -= 1
 
     async def by_token(self, request: web.Request) -> web.Response:
         """The reply to the call with this token.
@@ -105,8 +103,8 @@ class ReplyRequests:
                 return await self._passed_on(request, seconds)
             self._way.demand_host(agent)
             end = asyncio.get_running_loop().time() + seconds
-            raw, called = request.query.get("raw") == "1", request.query.get("called", "")
-            return await self.reply(agent, message, end, raw=raw, called=called, once=request.query.get("once") == "1")
+            raw, called = query_flag(request, "raw"), request.query.get("called", "")
+            return await self.reply(agent, message, end, raw=raw, called=called, once=query_flag(request, "once"))
 
     async def _passed_on(self, request: web.Request, seconds: float) -> web.Response:
         return await self._way.forward.pass_on(request, seconds_max=seconds + ASK_SECONDS, lasting=True)
@@ -163,6 +161,7 @@ class ReplyRequests:
                 "ignored": ignored,  # fields of the body just posted that the message does not have
             },
             status=200 if answered else 202,
+            has_raw=True,
         )
         if not answered:
             response.headers["Location"] = location

@@ -39,9 +39,13 @@ if TYPE_CHECKING:
     from protocol.epochs.manifest import Manifest
     from protocol.restore.plan import Outside, SavedAgent
 
+    _Read = tuple[Manifest, list[SavedAgent], Damage, dict[str, int]]
+
 ANSWER_SECONDS_MAX: Final = 40.0
 """Participants decode the epoch's states."""
 READ_SECONDS_MAX: Final = 60.0
+SAMPLES_PACKS_SECONDS: Final = 0.5
+"""Somebody waits for a check by samples, so it reads only the newest packs."""
 CHECK_SECONDS_MAX: Final = ANSWER_SECONDS_MAX + READ_SECONDS_MAX + 5
 
 
@@ -59,11 +63,16 @@ class RestoreChecks:
             allow_unclaimed: true: agents that nobody takes are no problem.
             messages: false: do not look into messages that are in flight.
             map: Agent of the epoch -> its name from now on.
+            brief: true: list no agent that simply comes back, and at most 100 of the others.
+            samples: true: read only some sleeping agents of each kind, state version and set of fields, as a restore does.
 
         Returns:
             `protocol.restore.plan.RestorePlan`, ``counts`` by fate, ``problems``: a list of sentences, and ``ok``.
         """
-        body = await read_object(request, {"allow_unclaimed": bool, "messages": bool, "map": dict})
+        body = await read_object(
+            request, {"allow_unclaimed": bool, "messages": bool, "map": dict, "brief": bool, "samples": bool}
+        )
+        samples = body.get("samples", False)
         renames = read_renames(body.get("map", {}))
         service = self._service
         if not service.leads:
@@ -77,14 +86,20 @@ class RestoreChecks:
             for each in service.ledger.participants.all()
             if each.live
         ]
-        manifest, saved, damage = await self._read(record.epoch, record.manifest, messages=body.get("messages", True))
-        shares = _shares([agent for member in manifest.members for agent in member.agents], live, renames)
         # Shards that nobody has now are checked by the first host of their kind.
         free = Shards.all_of(kind for each in live for kind in each.hosts) - Shards.union(each.shards for each in live)
         for each in live:
             each.shards |= free & Shards.all_of(each.hosts)
             free -= each.shards
-        answers = await asyncio.gather(*(self._inspect(each, record.epoch, shares[each.id]) for each in live))
+        parts = () if renames or body.get("allow_unclaimed") else service.ledger.handovers.surviving(record.epoch)
+        resting = Shards.union(part.shards for part in parts) - Shards.union(each.shards for each in live)
+        manifest, saved, damage, unread = await self._read(
+            record.epoch, record.manifest, resting, messages=body.get("messages", True), samples=samples
+        )
+        shares = _shares([agent for member in manifest.members for agent in member.agents], live, renames)
+        answers = await asyncio.gather(
+            *(self._inspect(each, record.epoch, shares[each.id], samples=samples) for each in live)
+        )
         gathered = _Gathered(live, answers)
         problem = rename_problem(
             renames,
@@ -112,14 +127,17 @@ class RestoreChecks:
             effects_after=None if gathered.effects is None else lambda _: gathered.effects or (),
             notes=gathered.notes,
         ).with_damage(damage)
-        if not (renames or body.get("allow_unclaimed")):
-            parts = service.ledger.handovers.surviving(record.epoch)
-            shards = Shards.union(part.shards for part in parts) - Shards.union(each.shards for each in live)
-            stay = {agent for part in parts for agent in part.agents} | {each.id for each in saved if each.id in shards}
-            plan = _without_suspended(plan, stay - gathered.here.keys())
-        return json_answer(plan.document(allow_unclaimed=body.get("allow_unclaimed", False)))
+        stay = {agent for part in parts for agent in part.agents} | {each.id for each in saved if each.id in resting}
+        plan = _without_suspended(
+            msgspec.structs.replace(plan, unread=unread), stay - gathered.here.keys(), samples=samples
+        )
+        return json_answer(
+            plan.document(allow_unclaimed=body.get("allow_unclaimed", False), brief=body.get("brief", False))
+        )
 
-    async def _inspect(self, record: ParticipantRecord, epoch: int, agents: Sequence[str]) -> Inspected | str:
+    async def _inspect(
+        self, record: ParticipantRecord, epoch: int, agents: Sequence[str], *, samples: bool
+    ) -> Inspected | str:
         """The participant's answer, or why there is none."""
         hub = self._service.driver.hub
         try:
@@ -127,7 +145,12 @@ class RestoreChecks:
                 hub,
                 record.session,
                 lambda number: Inspect(
-                    session=record.session, request=number, epoch=epoch, agents=tuple(agents), shards=record.shards
+                    session=record.session,
+                    request=number,
+                    epoch=epoch,
+                    agents=tuple(agents),
+                    shards=record.shards,
+                    samples=samples,
                 ),
                 ANSWER_SECONDS_MAX,
             )
@@ -135,15 +158,16 @@ class RestoreChecks:
             return error.message
         return answer if isinstance(answer, Inspected) else "it answered something else"
 
-    async def _read(self, epoch: int, digest: str, *, messages: bool) -> tuple[Manifest, list[SavedAgent], Damage]:
-        store, end = self._service.store, monotonic() + READ_SECONDS_MAX / 3
+    async def _read(self, epoch: int, digest: str, resting: Shards, *, messages: bool, samples: bool) -> _Read:
+        store, end = self._service.store, monotonic() + (SAMPLES_PACKS_SECONDS if samples else READ_SECONDS_MAX / 3)
 
-        def read() -> tuple[Manifest, list[SavedAgent], Damage]:
+        def read() -> _Read:
             key = manifest_key(Epoch(epoch))
             manifest = decode_manifest(store.get(key, size_max=MANIFEST_BYTES_MAX), expected=digest, name=key)
-            reader = EpochReader(store, manifest)
+            reader = EpochReader(store, manifest, samples=samples)
             damage = check_epoch(store, reader, lambda: monotonic() < end)
-            return reader.manifest, saved_agents(reader, messages=messages and not damage.agents), damage
+            saved = saved_agents(reader, messages=messages and not damage.agents)
+            return reader.manifest, saved, damage, reader.unread(resting)
 
         return await self._service.driver.in_thread(read, READ_SECONDS_MAX)
 
@@ -154,11 +178,11 @@ def _hosts(live: Sequence[ParticipantRecord]) -> dict[str, str]:
     return declared | {agent: record.id for record in live for agent in record.agents}
 
 
-def _without_suspended(plan: RestorePlan, stay: set[str]) -> RestorePlan:
+def _without_suspended(plan: RestorePlan, stay: set[str], *, samples: bool) -> RestorePlan:
     """Agents that stay suspended need no host."""
     if not stay:
         return plan
-    more = f" and {len(stay) - 1} more" if len(stay) > 1 else ""
+    more = f" and {'at least ' * samples}{len(stay) - 1} more" if len(stay) > 1 else ""
     note = f"suspended agents stay so, and are not checked: {min(stay)}{more}"
     agents = tuple(line for line in plan.agents if line.agent not in stay)
     return msgspec.structs.replace(plan, agents=agents, notes=(*plan.notes, note))

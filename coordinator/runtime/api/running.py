@@ -93,6 +93,10 @@ class RunningCoordinator(Protocol):
         """All coordinators as this one sees them."""
         ...
 
+    def removals(self) -> Mapping[str, int]:
+        """Id -> how often it was removed from the group."""
+        ...
+
     def coordinator_urls(self) -> tuple[str, ...]:
         """The APIs of all coordinators, if the group has ever changed."""
         ...

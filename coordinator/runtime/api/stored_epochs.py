@@ -7,27 +7,33 @@ threads, large work in one child process at a time (`decoding`).
 from __future__ import annotations
 
 import asyncio
+from functools import partial
+from heapq import nsmallest
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from aiohttp import web
 
-from coordinator.runtime.http.errors import ApiError, json_answer, query_number, read_object
+from coordinator.runtime.http.errors import ApiError, json_answer, query_flag, query_number, read_object
+from protocol.control.operator_requests import AGENTS_LISTED, page_of
 from protocol.epochs.digests import manifest_key
-from protocol.errors import IllegalName
+from protocol.errors import IllegalName, UnknownAgent
 from protocol.ids import Epoch, agent_id
-from protocol.limits import MANIFEST_BYTES_MAX
+from protocol.limits import CONSULT_ROWS_MAX, MANIFEST_BYTES_MAX
 
 if TYPE_CHECKING:
     from coordinator.ledger import EpochRecord
     from coordinator.runtime.api.decoding import Job
     from coordinator.runtime.api.ledger_reader import LedgerReader
     from coordinator.runtime.api.running import RunningCoordinator
+    from protocol.epochs.manifest import IncomingCut
     from protocol.offline.reader import EpochReader
+    from protocol.offline.work import Work
 
 READ_SECONDS_MAX: Final = 60.0
 WAITING_MAX: Final = 4
 """Verifications and reads of large agents, of which one runs."""
+CHANNELS_LISTED_MAX: Final = 200
 IN_THREAD_BYTES_MAX: Final = 256 << 10
 """So much state is decoded in less time than lies between two of Raft's heartbeats."""
 
@@ -42,7 +48,9 @@ class StoredEpochs:
         self._waiting = 0
 
     def _committed(self, request: web.Request) -> EpochRecord:
-        record = self._reader.record(request)
+        return self._kept(self._reader.record(request))
+
+    def _kept(self, record: EpochRecord) -> EpochRecord:
         if not record.kept:
             raise ApiError(409, "not-committed", f"epoch {record.epoch} is {record.fate}: it has no manifest")
         return record
@@ -124,33 +132,63 @@ class StoredEpochs:
     async def agents(self, request: web.Request) -> web.Response:
         """Agents of a committed epoch.
 
+        Query:
+            busy: 1: only agents with messages in their mailboxes, and at most 100.
+
         Returns:
             ``epoch``, and ``agents``: a list of `StoredEpochs._read_agents`.
         """
         await self._reader.fresh(request)
-        record = self._committed(request)
-        return json_answer(await self._service.driver.in_thread(lambda: self._read_agents(record), READ_SECONDS_MAX))
+        read = partial(self._read_agents, self._committed(request), busy=query_flag(request, "busy"))
+        return json_answer(await self._service.driver.in_thread(read, READ_SECONDS_MAX))
+
+    async def work(self, request: web.Request) -> web.Response:
+        """What the team had left to do in a committed epoch, in any mailbox, turn or channel.
+
+        Query:
+            timers: 1: timers count also if they are not due.
+
+        Returns:
+            `work_document`.
+        """
+        from coordinator.runtime.api.decoding import sealed_manifest
+        from protocol.offline.work import work_in
+
+        await self._reader.fresh(request)
+        record, store, timers = self._committed(request), self._service.store, request.query.get("timers") == "1"
+        work = await self._service.driver.in_thread(
+            lambda: work_in(store, sealed_manifest(store, record.epoch, record.manifest), timers=timers),
+            READ_SECONDS_MAX,
+        )
+        return json_answer(work_document(work))
 
     def _epoch_reader(self, record: EpochRecord) -> EpochReader:
         """A reader of the epoch that the ledger sealed. Blocks."""
-        from protocol.epochs.documents import decode_manifest
+        from coordinator.runtime.api.decoding import sealed_manifest
         from protocol.offline.reader import EpochReader
 
         store = self._service.store
-        key = manifest_key(Epoch(record.epoch))
-        data = store.get(key, size_max=MANIFEST_BYTES_MAX)
-        return EpochReader(store, decode_manifest(data, expected=record.manifest, name=key))
+        return EpochReader(store, sealed_manifest(store, record.epoch, record.manifest))
 
-    def _read_agents(self, record: EpochRecord) -> dict[str, Any]:
+    def _read_agents(self, record: EpochRecord, *, busy: bool) -> dict[str, Any]:
         """All agents of an epoch. Blocks."""
-        reader = self._epoch_reader(record)
+        from coordinator.runtime.api.decoding import sealed_manifest
+        from protocol.epochs.stored import StoredEpoch
+
+        store = self._service.store
+        if busy:
+            stored = StoredEpoch(store, sealed_manifest(store, record.epoch, record.manifest))
+            waiting = ((name, each) for name in stored.rows for each in stored.unfiled(name) if each.mailbox_count)
+            agents = nsmallest(AGENTS_LISTED, waiting, key=lambda each: each[1].id)
+        else:
+            reader = self._epoch_reader(record)
+            agents = [(reader.host_of(agent), reader.agent_snapshot(agent)) for agent in reader.agents()]
         rows = []
-        for agent in reader.agents():
-            found = reader.agent_snapshot(agent)
+        for host, found in agents:
             rows.append(
                 {
-                    "agent": agent,  # its id
-                    "participant": reader.host_of(agent),  # that hosted it
+                    "agent": found.id,  # its id
+                    "participant": host,  # that hosted it
                     "state_version": found.state_version,  # of the saved state
                     "running": found.running,  # whether a turn was running
                     "dead": found.dead,  # whether it had stopped
@@ -164,20 +202,36 @@ class StoredEpochs:
     async def state(self, request: web.Request) -> web.StreamResponse:
         """One agent in a committed epoch: state, mailbox and timers.
 
-        Query:
-            agent: ``kind/name``.
-            field: Only this field.
-            key: Only the entry with this key: a text as it is, or any key as JSON.
-            limit: At most so many entries of each map and list, maps sorted by key. Without it all.
-            offset: Leave out so many entries first.
-
         Returns:
             `protocol.offline.reader.EpochReader.document`, and `protocol.offline.state_pages.PageReader.state_page`.
         """
+        await self._reader.fresh(request)
+        return await self._of_agent(request, self._committed(request), None)
+
+    async def changes(self, request: web.Request) -> web.StreamResponse:
+        """What differs in one agent between two committed epochs.
+
+        Returns:
+            `coordinator.runtime.api.decoding.changes_page`.
+        """
+        await self._reader.fresh(request)
+        since = self._kept(self._reader.record(request, "since"))
+        return await self._of_agent(request, self._committed(request), since)
+
+    async def _of_agent(
+        self, request: web.Request, record: EpochRecord, since: EpochRecord | None
+    ) -> web.StreamResponse:
+        """A page of an agent, or of its changes.
+
+        Query:
+            agent: ``kind/name``.
+            field: Only this field of the state.
+            key: Only the entry with this key: a text as it is, or any key as JSON.
+            limit: At most so many entries of each map and list, maps sorted by key, or so many changes. Without it all.
+            offset: Leave out so many entries first.
+        """
         from protocol.offline.state_pages import Page
 
-        await self._reader.fresh(request)
-        record = self._committed(request)
         text = request.query.get("agent", "")
         try:
             agent = agent_id(text)
@@ -190,17 +244,83 @@ class StoredEpochs:
             limit=query_number(request, "limit", 0, 1 << 62) or None,
         )
         job = msgspec.structs.replace(self._job(record), agent=agent, page=page)
-        size = await self._service.driver.in_thread(lambda: self._bytes_of(record, agent), READ_SECONDS_MAX)
+        if since is not None:
+            job = msgspec.structs.replace(job, since=(Epoch(since.epoch), since.manifest))
+        size = await self._service.driver.in_thread(
+            lambda: sum(self._bytes_of(each, agent) for each in (record, since) if each is not None), READ_SECONDS_MAX
+        )
         return (
             await self._in_turn(request, job, large=True) if size > IN_THREAD_BYTES_MAX else await self._in_thread(job)
         )
 
     def _bytes_of(self, record: EpochRecord, agent: str) -> int:
         """Size of an agent in the store, before compression. Blocks."""
-        found = self._epoch_reader(record).agent_snapshot(agent)
+        try:
+            found = self._epoch_reader(record).agent_snapshot(agent)
+        except UnknownAgent:
+            return 0
         parts = [found.mailbox, found.timers, found.letters, found.outputs, found.journal, found.questions]
         parts += [segment for each in found.fields for segment in each.segments]
         return sum(ref.bytes for part in parts for ref in part)
+
+    async def channels(self, request: web.Request) -> web.Response:
+        """The channels of a committed epoch, and the messages that were in flight on them.
+
+        Query:
+            source: With ``target``: only the channel between these participants.
+            target: See ``source``.
+            limit: At most so many messages of each channel, up to 1,000. Without it 20.
+            offset: Leave out so many of each first.
+
+        Returns:
+            ``epoch``; ``channels``: a list of `channel`, the fullest first and at most 200; ``count``: all of them.
+        """
+        await self._reader.fresh(request)
+        record, first = self._committed(request), query_number(request, "offset", 0, 1 << 62)
+        wanted = slice(first, first + query_number(request, "limit", 20, CONSULT_ROWS_MAX))
+        only = request.query.get("source"), request.query.get("target")
+        rows, count = await self._service.driver.in_thread(
+            lambda: self._read_channels(record, only, wanted), READ_SECONDS_MAX
+        )
+        return json_answer({"epoch": record.epoch, "channels": rows, "count": count})
+
+    def _read_channels(
+        self, record: EpochRecord, only: tuple[str | None, str | None], wanted: slice
+    ) -> tuple[list[dict[str, Any]], int]:
+        """The fullest channels, and the number of all. Blocks."""
+        reader = self._epoch_reader(record)
+        found = [
+            (cut, target)
+            for target in reader.members
+            if only[1] in {None, target}
+            for cut in reader.incoming(target)
+            if only[0] in {None, cut.source}
+        ]
+        found.sort(key=lambda each: -each[0].messages)
+        return [channel(reader, cut, target, wanted) for cut, target in found[:CHANNELS_LISTED_MAX]], len(found)
+
+
+def channel(reader: EpochReader, cut: IncomingCut, target: str, wanted: slice) -> dict[str, Any]:
+    """One channel at the cut."""
+    from protocol.offline.reader import shown_message
+
+    found = reader.channel(cut.source, target)[wanted] if cut.messages else []
+    messages = page_of(map(shown_message, found), len(found)).rows
+    return {
+        "source": cut.source,  # participant
+        "target": target,  # participant
+        "in_flight": cut.messages,  # messages that were sent before the source's cut and came after the target's
+        "messages": messages,  # the first of those, in order
+    }
+
+
+def work_document(work: Work) -> dict[str, Any]:
+    """The work in an epoch."""
+    return {
+        "epoch": work.epoch,  # its number
+        "left": work.left,  # the first pieces of work, in words; empty: the team was quiet
+        "inputs": work.inputs,  # changes whenever outside input reaches an agent
+    }
 
 
 def add_stored_routes(app: web.Application, service: RunningCoordinator, reader: LedgerReader) -> None:
@@ -209,4 +329,7 @@ def add_stored_routes(app: web.Application, service: RunningCoordinator, reader:
     app.router.add_get("/v1/epochs/{epoch}/manifest", stored.manifest)
     app.router.add_post("/v1/epochs/{epoch}/verify", stored.verify)
     app.router.add_get("/v1/epochs/{epoch}/agents", stored.agents)
+    app.router.add_get("/v1/epochs/{epoch}/work", stored.work)
     app.router.add_get("/v1/epochs/{epoch}/state", stored.state)
+    app.router.add_get("/v1/epochs/{epoch}/changes/{since}", stored.changes)
+    app.router.add_get("/v1/epochs/{epoch}/channels", stored.channels)

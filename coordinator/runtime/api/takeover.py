@@ -42,6 +42,8 @@ def takeover(service: RunningCoordinator) -> dict[str, Any] | None:
     members = ledger.state.topology.members
     if ledger.policy.durability != "turn" or ledger.policy.recovery == "off" or len(members) < 2:
         return None
+    if all((record := ledger.state.participants.get(each.id)) is not None and record.shared_log for each in members):
+        return None  # others go on from these logs (`coordinator.leader.stand_ins`)
     by_session = Counter((call.participant, call.session) for call in answered_calls(service).unsaved.values())
     for member in members:
         if (reported := service.driver.hub.restart_of(member.session)) is not None:

@@ -31,9 +31,11 @@ def add_watchdog_route(app: web.Application, service: RunningCoordinator) -> Non
             message = msgspec.json.decode(await read_body(request), type=Busy)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             raise ApiError(400, "bad-body", printable(error)) from None
-        if not is_named(message.participant, request.get(PARTICIPANT_KEY) or "*"):
-            raise ApiError(403, "wrong-token", f"this token is {request[PARTICIPANT_KEY]}'s")
         record = service.ledger.state.participants.get(message.participant)
+        host = record.stands_in if record is not None and record.live else ""
+        names = message.participant, host or message.participant
+        if not any(is_named(name, request.get(PARTICIPANT_KEY) or "*") for name in names):
+            raise ApiError(403, "wrong-token", f"this token is {request[PARTICIPANT_KEY]}'s")
         if service.leads and record is not None and record.live and record.boot_id == message.boot_id:
             service.driver.hub.busy(record.session, message)
             service.driver.feed(ParticipantBusy(session=record.session))

@@ -7,6 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
 from coordinator.leader.collector_jobs import Failed
+from protocol.history.tidy import Tidy
 from protocol.limits import REPACK_BYTES_MIN
 
 if TYPE_CHECKING:
@@ -55,6 +56,9 @@ class Collecting:
             # The cause lies in the store. If it ended the process, every later leader would end by it, too.
             log.exception("the collector has failed")
             return Failed(ascii(error))
+        if isinstance(job, Tidy) and isinstance(outcome, Failed):
+            self.counts["failures"] += 1
+            log.warning("the history is not tidied, and it is tried again: %s", outcome.cause)
         return outcome
 
     def ended(self, round_: RoundEnded) -> None:

@@ -12,6 +12,7 @@ from coordinator.retention import perhaps_wanted, wanted
 from protocol.epochs.digests import (
     EPOCHS_PREFIX,
     FENCES_PREFIX,
+    HISTORY_PREFIX,
     PACKS_PREFIX,
     SNAPSHOTS_PREFIX,
     digest,
@@ -29,6 +30,7 @@ from protocol.epochs.stored import read_outline
 from protocol.epochs.tombstones import TOMBSTONE_BYTES_MAX, TOMBSTONES_KEPT, decode_tombstone
 from protocol.epochs.walk import Seen, walk_epoch, walk_snapshot
 from protocol.errors import ObjectCorrupt, ObjectMissing, SnapshotError, UnsupportedVersion
+from protocol.history.tidy import Tidy, tidy
 from protocol.limits import MIB, PACK_OBJECT_BYTES_MAX, REPACK_BYTES_MIN, ROLLBACKS_REMEMBERED_MAX
 from protocol.storage.listing import list_sizes
 from protocol.storage.probe import PROBES_PREFIX
@@ -80,6 +82,8 @@ class StoreWork:
                     yield from self._delete(job)
                 case Repack():
                     yield from self._repack(job)
+                case Tidy():
+                    yield from tidy(self._store, list_sizes, job)
                 case _:
                     assert_never(job)
         except SnapshotError as error:
@@ -95,7 +99,7 @@ class StoreWork:
                 if number % _LISTED_AT_ONCE == 0:
                     yield
         leftovers: Iterable[tuple[str, int]] = getattr(self._store, "leftovers", tuple)()
-        sizes.update((path, size) for path, size in leftovers if path.startswith(_PREFIXES))
+        sizes.update((path, size) for path, size in leftovers if path.startswith((*_PREFIXES, HISTORY_PREFIX)))
         return Listed(sizes)
 
     # --- marking ------------------------------------------------------------------------------------------------------

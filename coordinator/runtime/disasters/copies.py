@@ -89,7 +89,7 @@ class LedgerCopies:
     def _essence(self) -> object:
         """What a recovery needs, and finds in no manifest."""
         state = self._ledger.state
-        settings = (state.policy, state.retention_in_force, tuple(state.savepoints.items()))
+        settings = (state.policy, state.retention_in_force, tuple(state.savepoints.items()), tuple(state.rules))
         return state.term, state.incarnation, state.membership, settings, state.key_changes, state.epoch // EPOCHS_APART
 
     def _is_due(self) -> bool:

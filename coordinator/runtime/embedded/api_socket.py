@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import socket
-import tempfile
 from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -64,6 +63,8 @@ def _by_a_short_address(folder: Path, attach: Callable[[str], None]) -> None:
             raise
     finally:
         os.close(descriptor)
+    import tempfile
+
     # macOS has no /proc. A link works everywhere, but needs a folder that can be written, which a container may lack.
     with tempfile.TemporaryDirectory(prefix="cleancut-", dir=_SHORT_FOLDER) as short:
         os.symlink(folder.absolute(), f"{short}/folder")

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from coordinator.runtime.embedded.connections import DirectConnection
     from protocol.control.embedded import ApiPort, LocalConnection, RunningFolder
     from protocol.errors import SnapshotError
+    from protocol.measures import Measures
 
 log = logging.getLogger("cleancut.service")
 
@@ -75,6 +76,15 @@ class FolderCoordinator:
         back: Callable[..., object] = asyncio.get_running_loop().call_soon_threadsafe
         connect = partial(self._service.coordinator.connect, partial(back, received), partial(back, closed))
         return _AcrossThreads(self._thread.loop, connect)
+
+    def add_metrics(self, measure: Callable[[], Measures]) -> None:
+        """See `RunningFolder`."""
+        loop = asyncio.get_running_loop()
+
+        async def there() -> Measures:
+            return measure()
+
+        self._service.measure = lambda: asyncio.wrap_future(asyncio.run_coroutine_threadsafe(there(), loop))
 
     async def close(self) -> None:
         """End."""

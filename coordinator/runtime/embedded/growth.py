@@ -165,6 +165,7 @@ class Growth:
         """Keep only the settings that somebody has changed."""
         ledger = self._ledger
         settings = msgspec.structs.asdict(ledger.policy)
-        policy = PolicySettings(**{name: value for name, value in settings.items() if value != getattr(POLICY, name)})
+        changed = {name: value for name, value in settings.items() if value != getattr(POLICY, name)}
+        policy = PolicySettings(**{**changed, "keep_history_ns": ledger.policy.keep_history_ns})
         command = ConfigureCommand(id=("growth", 1), term=ledger.state.term, policy=policy)
         ledger.apply(encode_command(command, at=time.time_ns()))

@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, Final, ParamSpec, TypeVar
 import msgspec
 
 from coordinator.leader.ages import Ages, epoch_started
-from coordinator.leader.events import AbortRequested, EpochTriggered, PolicyChanged, TimerFired
+from coordinator.leader.events import AbortRequested, CommandRequested, EpochTriggered, PolicyChanged, TimerFired
 from coordinator.ledger import Ledger, RegisterCommand, RollbackCommand, TopologyCommand, encode_command, parse_result
+from coordinator.ledger.commands import LetGoCommand
 from coordinator.ledger.records import COMMITTED, DONE
 from coordinator.policy import PolicySettings
 from coordinator.runtime.embedded.coordinator import EmbeddedCoordinator
@@ -34,10 +35,12 @@ if TYPE_CHECKING:
     from coordinator.leader.events import Event, Propose
     from coordinator.ledger import Result
     from protocol.control.messages import ToCoordinator
+    from protocol.control.rules import VerdictState
     from protocol.epochs.manifest import Manifest
     from protocol.ids import ClusterName, Instant
     from protocol.keys import ClusterKeys
     from protocol.ports import ObjectStore
+    from protocol.restore.forks import Fork
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -52,9 +55,19 @@ class InMemoryCoordinator(EmbeddedCoordinator):
         identity: The cluster's identity; by default a new one, so that no other cluster's steps are taken for its own.
     """
 
-    def __init__(self, *, cluster: ClusterName, store: ObjectStore, keys: ClusterKeys, identity: str = "") -> None:
+    def __init__(
+        self,
+        *,
+        cluster: ClusterName,
+        store: ObjectStore,
+        keys: ClusterKeys,
+        identity: str = "",
+        fork: Fork | None = None,
+    ) -> None:
         self.identity = ClusterIdentity(identity or mint_identity())
         self._given_ages = _GivenAges()
+        if fork is not None:
+            self._given_ages.given = {epoch_started(fork.epoch): 0}  # its timers go on with the time that they had left
         self._numbers = itertools.count(1)
         self._held: list[Propose] | None = None
         """Topologies that wait while agents are placed for a rollback; None: none has to wait."""
@@ -68,6 +81,7 @@ class InMemoryCoordinator(EmbeddedCoordinator):
             identity=self.identity,
             ages=self._given_ages,
             fences={},
+            fork=fork,
             threads=lambda *_: _Inline(),
         )
 
@@ -164,6 +178,25 @@ class InMemoryCoordinator(EmbeddedCoordinator):
     def manifest(self, number: int) -> Manifest:
         """The manifest of a committed epoch."""
         return EpochReader.open(self._store, number).manifest
+
+    # --- rules --------------------------------------------------------------------------------------------------------
+
+    def verdicts(self) -> dict[str, tuple[VerdictState, int, str]]:
+        """See `Rules.standing`, by name."""
+        return {name: self.ledger.rules.standing(rule) for name, rule in self.ledger.state.rules.items()}
+
+    async def wait_judged(self, number: int) -> None:
+        """Wait until all rules that have a host have their verdict on this epoch."""
+        rules, hosts = self.ledger.state.rules, self.ledger.rules.live_hosts
+        await self._wait(lambda: all(rule.judged >= number or not hosts(rule) for rule in rules.values()))
+
+    def let_go(self, rule: str) -> None:
+        """Let the outputs go that a rule holds back.
+
+        Raises:
+            Refused: There is no such rule, or it only alerts.
+        """
+        self._request(lambda request: CommandRequested(request=request, command=LetGoCommand(rule=rule)))
 
     # --- rollbacks ----------------------------------------------------------------------------------------------------
 

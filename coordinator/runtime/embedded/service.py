@@ -9,13 +9,13 @@ from __future__ import annotations
 import secrets
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from coordinator.config import STORE_FENCE, Address, CoordinatorConfig
 from coordinator.leader.ages import Ages, epoch_sealed
 from coordinator.leader.collector import Pace
 from coordinator.leader.fences import StoreFence
-from coordinator.policy import MILLISECOND_NS, PolicySettings
+from coordinator.policy import HISTORY_NS, MILLISECOND_NS, PolicySettings
 from coordinator.runtime.ages_file import AgesFile
 from coordinator.runtime.disasters.copies import LedgerCopies
 from coordinator.runtime.disasters.traces import read_traces
@@ -36,19 +36,24 @@ from protocol.system.folder import COORDINATOR_NAME, read_description
 from protocol.system.loopback import is_loopback
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Awaitable, Callable, Mapping
 
     from aiohttp import web
 
-    from coordinator.ledger import EpochRecord, Result
+    from coordinator.ledger import EpochRecord, Ledger, Result
     from coordinator.runtime.api.views import LiveView
     from coordinator.runtime.driver import Driver
     from coordinator.runtime.http.access import AccessCounts
     from coordinator.runtime.http.listener import Listener
     from protocol.control.embedded import ApiPort
+    from protocol.measures import Measures
 
 POLICY: Final = PolicySettings(
-    pause_ns=0, takeover_after_ns=MILLISECOND_NS, max_rollbacks=0, rollback_window_ns=100 * MILLISECOND_NS
+    pause_ns=0,
+    takeover_after_ns=MILLISECOND_NS,
+    max_rollbacks=0,
+    rollback_window_ns=100 * MILLISECOND_NS,
+    keep_history_ns=HISTORY_NS,
 )
 """A program that runs alone waits for no other process, and its restarts cost nobody else anything."""
 NOT_RUNNING: Final = "the program of this folder does not run"
@@ -61,11 +66,12 @@ class FolderService:
         folder: The program's folder.
         writable: This process has the folder's lock.
         cleaning: A command leads, only to clean the store. The disk may be full, so it writes as little as it can.
+        ledger: That of a cluster which does not run, if the folder is a cluster's. It is only read.
     """
 
     access: AccessCounts
 
-    def __init__(self, folder: Path, *, writable: bool, cleaning: bool = False) -> None:
+    def __init__(self, folder: Path, *, writable: bool, cleaning: bool = False, ledger: Ledger | None = None) -> None:
         described = read_description("folder", folder)
         self._folder = folder
         self.keeps_audit = writable and not cleaning
@@ -83,8 +89,10 @@ class FolderService:
         if writable:
             (reserve.release if cleaning else reserve.make)(config.data_dir)
         self.space = DiskSpace(self._use_reserve)
-        self._journal = LedgerJournal(
-            folder, config.cluster, writable=writable, compacts=not cleaning, space=self.space
+        self._journal = (
+            LedgerJournal(folder, config.cluster, writable=writable, compacts=not cleaning, space=self.space)
+            if ledger is None
+            else _NoJournal(ledger)
         )
         self.ledger = self._journal.ledger
         fork = read_fork(self.store, self.keys)
@@ -118,6 +126,8 @@ class FolderService:
         self.caught_up = True
         self.leader_url = None
         self._runner: web.AppRunner | None = None
+        self.measure: Callable[[], Awaitable[Measures]] | None = None
+        """Asks the program's participant."""
 
     def _applied(self, entry: str, result: Result) -> None:
         self._historian.applied(entry, result)
@@ -205,6 +215,10 @@ class FolderService:
         """There is no group."""
         return ()
 
+    def removals(self) -> dict[str, int]:
+        """None: this group never changes."""
+        return {}
+
     async def change_group(self, name: str, seat: object) -> None:
         """There is no group."""
         raise ApiError(409, "one-folder", "this coordinator is part of a program", "see `cleancut keys init --from`")
@@ -222,6 +236,16 @@ class FolderService:
         key = f"probes/{COORDINATOR_ID}-{secrets.token_hex(8)}"
         self.store.put(key, b"can this coordinator write?")
         self.store.delete(key)
+
+
+class _NoJournal(NamedTuple):
+    ledger: Ledger
+
+    def keep(self, entry: str) -> None:
+        raise AssertionError(f"nobody leads, so nobody proposes {entry}")
+
+    def close(self) -> None:
+        """No file is open."""
 
 
 class _Alone:

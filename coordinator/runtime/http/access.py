@@ -144,7 +144,7 @@ def access_middleware(
         # Every route names its agent in one of these two ways, or else finds it by a token and looks by itself.
         for agent in filter(None, (request.match_info.get("agent"), request.query.get("agent"))):
             demand_agent(request, agent)
-        if grant.role == "metrics":
+        if grant.role == "metrics" and at_host is None:
             request[PASSED_TOKEN_KEY] = keys.token("viewer")  # metrics are made of the leader's status
         if request.path.startswith("/v1/keys"):
             return await handler(request)  # it may revoke its own token, and its answer has the next one

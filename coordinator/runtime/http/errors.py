@@ -80,10 +80,12 @@ class ApiError(Exception):
         super().__init__(f"{status} {code}: {message}")
 
 
-def json_answer(document: object, *, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:
-    """A JSON document; never cached."""
+def json_answer(
+    document: object, *, status: int = 200, headers: dict[str, str] | None = None, has_raw: bool = False
+) -> web.Response:
+    """A JSON document; never cached. `has_raw`: parts of it may be JSON already (`msgspec.Raw`)."""
     return web.Response(
-        body=_encode(document).encode(),
+        body=exact_json.dumps(document) if has_raw else _encode(document).encode(),
         status=status,
         content_type="application/json",
         headers={"Cache-Control": "no-store", **(headers or {})},

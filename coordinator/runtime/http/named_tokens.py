@@ -58,7 +58,10 @@ class NamedTokens:
         @lru_cache(_REMEMBERED_MAX)
         def granted(token: str) -> Grant | None:
             grant = grant_of(keys.public_key(), token)
-            return grant if grant is not None and (grant.cluster, grant.host) == (cluster, host) else None
+            if grant is None or grant.cluster != cluster:
+                return None
+            # A scraper cannot fetch tickets. A host that passed its token on could read other metrics, and nothing else.
+            return grant if grant.host == host or (grant.role == "metrics" and not grant.host) else None
 
         self.grant_of = granted
 

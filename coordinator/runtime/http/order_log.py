@@ -59,7 +59,8 @@ class OrderLog:
             response = await handler(request)
             return response
         finally:
-            await self._record(request, response)
+            if response is None or response.status >= 400 or self._audit is not None or REFUSAL_KEY in request:
+                await self._record(request, response)
 
     @web.middleware
     async def ahead(self, request: web.Request, handler: _Handler) -> web.StreamResponse:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from protocol.control.alerts import (
     BLOCKED_LOOP,
     CANNOT_WAKE,
+    DATABASE_AWAY,
     DEAD_LETTERS,
     DEADLOCK,
     DISK_FULL,
@@ -20,6 +21,8 @@ from protocol.control.alerts import (
     MISSING_AGENT,
     OUTPUT_IN_DOUBT,
     RETRYING,
+    RULE_BROKEN,
+    RULE_UNKNOWN,
     STOPPED,
     SUSPENDED,
     UNDONE_CALLS,
@@ -36,7 +39,7 @@ if TYPE_CHECKING:
 
 LISTED_MAX: Final = 100
 """Alerts of one kind that the cluster's status names. It names as many participants whose alerts are not known."""
-KINDS_MAX: Final = 16
+KINDS_MAX: Final = 20
 """Kinds that are taken from one heartbeat."""
 
 
@@ -50,6 +53,11 @@ class Words(NamedTuple):
 
 _WORDS: Final = {
     DISK_FULL: Words("full or failing disk", "full or failing disks", WAY_OUT),
+    DATABASE_AWAY: Words(
+        "participant waits for its database",
+        "participants wait for their database",
+        "bring PostgreSQL back, promote its standby, or mend the network; {participant} then goes on by itself",
+    ),
     BLOCKED_LOOP: Words(
         "blocked event loop",
         "blocked event loops",
@@ -60,6 +68,16 @@ _WORDS: Final = {
         "channels do not work",
         "messages between {participant} and {peer} wait; mend the network or the broker, "
         "or give each an address that the other can reach, with `listen=` and `advertise=`",
+    ),
+    RULE_BROKEN: Words(
+        "broken rule",
+        "broken rules",
+        "`cleancut rules list` names the last epoch in which it held; `cleancut rules release NAME` lets held outputs go",
+    ),
+    RULE_UNKNOWN: Words(
+        "rule is not known to hold",
+        "rules are not known to hold",
+        "see the log of {participant}, or start it; `cleancut rules forget NAME` removes a rule that nobody has any more",
     ),
     FAILED_START: Words(
         "agent cannot start",
@@ -145,7 +163,7 @@ def alert(participant: str, found: Alert) -> dict[str, Any]:
     """Something that holds work up, and what to do about it."""
     hint = words_of(found.kind).hint.format(participant=participant, agent=shlex.quote(found.agent), peer=found.peer)
     return {
-        # disk-full, blocked-loop, unreachable-peer, failed-start, cannot-wake, stopped, dead-letters, output-in-doubt, lost-input, undone-calls, deadlock, suspended, missing-agent or retrying
+        # disk-full, database-away, blocked-loop, unreachable-peer, rule-broken, rule-unknown, failed-start, cannot-wake, stopped, dead-letters, output-in-doubt, lost-input, undone-calls, deadlock, suspended, missing-agent or retrying
         "kind": found.kind,
         "participant": participant,  # that reports it
         "agent": found.agent or None,  # that it concerns; null: none

@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from protocol.control.busy import Busy
-    from protocol.control.messages import Consult, Ingest, Inspect, Revoked, ToCoordinator, ToParticipant
+    from protocol.control.messages import Consult, FromLeader, Ingest, Inspect, Revoked, ToCoordinator
     from protocol.control.restarts import Restart
 else:
     aiohttp = LazyModule("aiohttp")
@@ -254,7 +254,7 @@ class ParticipantHub:
 
     # --- what the driver orders ---
 
-    def send(self, connection: int, message: ToParticipant) -> bool:
+    def send(self, connection: int, message: FromLeader) -> bool:
         """Send on a connection; `Registered` binds it to its session. False: it is gone."""
         found = self._connections.get(connection)
         if found is None:
@@ -281,7 +281,7 @@ class ParticipantHub:
                 found.put(self._orders.encode(message))
         return True
 
-    def send_to_session(self, session: int, message: ToParticipant) -> bool:
+    def send_to_session(self, session: int, message: FromLeader) -> bool:
         """Send on the session's present connection. False: it has none."""
         found = self._by_session.get(session)
         return found is not None and self.send(found.id, message)
@@ -567,7 +567,9 @@ class ParticipantHub:
     def _take_register(self, connection: Connection, message: Register) -> bool:
         if connection.participant:
             return self._malformed(connection, "registered twice on one connection")
-        if connection.bound_to and not is_named(message.participant, connection.bound_to):
+        # The leader takes a stand-in only from a host that it has asked for one.
+        names = message.participant, message.stands_in or message.participant
+        if connection.bound_to and not any(is_named(name, connection.bound_to) for name in names):
             text = f"this token is {connection.bound_to}'s"
             log.warning("connection %d: %s, not %a's", connection.id, text, message.participant[:64])
             self.send(connection.id, RegisterRefused(code="wrong-token", sentence=text))

@@ -14,7 +14,7 @@ import msgspec
 from protocol.control.messages import Restore, TopologyChanged, encode_control
 
 if TYPE_CHECKING:
-    from protocol.control.messages import ToParticipant
+    from protocol.control.messages import FromLeader
     from protocol.members import Member
 
 _encoder: Final = msgspec.msgpack.Encoder()
@@ -27,7 +27,7 @@ class OrderEncoder:
         self._members: tuple[Member, ...] = ()
         self._encoded = msgspec.Raw(_encoder.encode(()))
 
-    def encode(self, message: ToParticipant) -> bytes:
+    def encode(self, message: FromLeader) -> bytes:
         """The message as bytes."""
         if not isinstance(message, TopologyChanged | Restore):
             return encode_control(message)

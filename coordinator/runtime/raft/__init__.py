@@ -11,9 +11,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from coordinator.runtime.raft.config import TIMINGS, RaftConfig, RaftTiming, TlsFiles, timing_preset
-
 if TYPE_CHECKING:
+    from coordinator.runtime.raft.config import TIMINGS, RaftConfig, RaftTiming, TlsFiles, timing_preset
     from coordinator.runtime.raft.group import RaftGroup
     from coordinator.runtime.raft.journal import CorruptJournal, JournalPoisoned
     from coordinator.runtime.raft.snapshot_file import CorruptSnapshot
@@ -31,6 +30,7 @@ __all__ = [
 ]
 
 _HOMES = {
+    **dict.fromkeys(("TIMINGS", "RaftConfig", "RaftTiming", "TlsFiles", "timing_preset"), "config"),
     "CorruptJournal": "journal",
     "CorruptSnapshot": "snapshot_file",
     "JournalPoisoned": "journal",

@@ -16,7 +16,7 @@ from coordinator.runtime.raft.messages import (
     encode_frame,
     frame_length,
 )
-from coordinator.runtime.raft.tls import explained, peer_name, validity
+from coordinator.runtime.raft.tls import explained, generation, peer_name, validity
 from protocol.control.same_version import PROTOCOL_VERSION, other_version
 from protocol.errors import MalformedFrame, RemoteProtocolError, SnapshotError
 from protocol.ids import coordinator_id
@@ -32,8 +32,8 @@ class ConnectionOwner(Protocol):
     id: CoordinatorId
     cluster: str
 
-    def admits(self, name: str, version: int) -> bool:
-        """Whether to talk to a coordinator that knows this version of the group."""
+    def refusal(self, name: str, connection: Connection) -> str:
+        """Why not to talk to the coordinator at the other end; "": it is admitted."""
         ...
 
     def members_version(self) -> int:
@@ -77,7 +77,7 @@ class Connection(asyncio.Protocol):
         self.peer: CoordinatorId | None = None
         """Who is at the other end, once certificate and hello agree."""
         self.peer_rejoining = False
-        self.peer_members = 0
+        self.peer_members = self.peer_generation = 0
         self.peer_validity = 0, 0
         self.heard_at = self.spoke_at = loop.time()
         self.closed: asyncio.Future[None] = loop.create_future()
@@ -93,6 +93,7 @@ class Connection(asyncio.Protocol):
         try:
             self._certified = peer_name(transport.get_extra_info("peercert"))
             self.peer_validity = validity(transport.get_extra_info("peercert"))
+            self.peer_generation = generation(transport.get_extra_info("peercert"))
             if self._dialled is not None and self._certified != self._dialled:
                 raise RemoteProtocolError(f"{self._dialled}'s address shows the certificate of {self._certified!a}")
         except SnapshotError as error:
@@ -198,8 +199,8 @@ class Connection(asyncio.Protocol):
                 f"{self._certified!a} claims to be {hello.source[:80]!a} and to want {hello.target[:80]!a}"
             )
         self.peer_members = hello.members or 0
-        if not self._owner.admits(hello.source, self.peer_members):
-            raise RemoteProtocolError(f"certificate of {self._certified!a}, who is not in this group")
+        if refusal := self._owner.refusal(hello.source, self):
+            raise RemoteProtocolError(refusal)
         self.peer = coordinator_id(hello.source)
         self.peer_rejoining = hello.rejoining
         if self._dialled is None:

@@ -39,6 +39,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from msgspec.structs import replace
+
 from coordinator.runtime.raft import pinned
 from coordinator.runtime.raft.commands import check_text
 from coordinator.runtime.raft.pinned import FAIL_REASON
@@ -582,7 +584,7 @@ class _Core:
         if (members := replica.membership.current) is not self._members:
             self._members = members
             seats = {name: self._config.seat(name, seat) for name, seat in members.seats.items()}
-            self._group.members = Members(version=members.version, seats=seats or dict(self._config.seats))
+            self._group.members = replace(members, seats=seats or dict(self._config.seats))
         # A newcomer may read of an earlier coordinator with its id.
         self._group.removed = replica.membership.role == "leaving" and not replica.journal.rejoining
         if self._raw_leads and not raw_leads:

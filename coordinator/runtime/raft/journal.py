@@ -30,6 +30,7 @@ from __future__ import annotations
 import json
 import struct
 import zlib
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias, overload
 
 from protocol.errors import StoreError
@@ -161,7 +162,8 @@ def _batch_at(data: bytes, offset: int) -> _Batch | None:
         position += _RECORD.size
         entries.append((body[position : position + size], entry_term))
         position += size
-    assert body[position:] == _END_MARK, "a batch with a valid checksum was written by us"
+    if body[position:] != _END_MARK:
+        raise ValueError("its entries do not fill it")
     return _Batch(keep, commit, term, vote, bool(rejoining), entries, start + length)
 
 
@@ -381,10 +383,13 @@ class DurableJournal:
     def _load(self, data: bytes, identity: dict[str, object]) -> int:
         offset = self._check_head(data, identity)
         batches = 0
-        while offset < len(data) and (batch := _batch_at(data, offset)) is not None:
-            self._replay(batch, offset)
-            offset = batch.end
-            batches += 1
+        try:
+            while offset < len(data) and (batch := _batch_at(data, offset)) is not None:
+                self._replay(batch, offset)
+                offset = batch.end
+                batches += 1
+        except (ValueError, struct.error) as error:
+            raise CorruptJournal(self._where, offset, f"a batch verifies, and is none of ours ({error})") from None
         if not batches:
             # Header and first batch come into being with one rename, so a file always has both.
             raise CorruptJournal(self._where, offset, "the first batch is unreadable")
@@ -403,9 +408,11 @@ class DurableJournal:
             raise CorruptJournal(self._where, 0, "not a journal of this program, or of another format version")
         end: int = _FILE_HEADER.size + length
         text = data[_FILE_HEADER.size : end]
-        if len(text) != length or zlib.crc32(text) != crc:
+        owner = None
+        with suppress(ValueError, RecursionError):
+            owner = json.loads(text)
+        if len(text) != length or zlib.crc32(text) != crc or not isinstance(owner, dict):
             raise CorruptJournal(self._where, 0, "its header is unreadable")
-        owner = json.loads(text)
         if {**owner, "members": None} != {**identity, "members": None}:
             raise StoreError(
                 "open",

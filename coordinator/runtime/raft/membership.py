@@ -15,6 +15,9 @@ by an older one again if that entry is cut off. Without one it goes by its snaps
    earlier and the leader died, its longer log would also keep it from voting for those who need its vote.
 7. *A stranger is heard if it knows a later version of the group.* A coordinator that was down for long may know none of
    today's members. One that was removed meanwhile knows only an earlier version, so nobody listens to it.
+8. *A removal revokes the certificates of that id.* A removed coordinator could lie about its version, or wait until its id is
+   used again. So the group counts the removals of each id, and a certificate names the count at which it was made: its
+   generation. That needs no clock and no list of keys, and one that was down for long still accepts the id's next holder.
 """
 
 from __future__ import annotations
@@ -86,6 +89,10 @@ class Membership:
     def admits(self, name: str, version: int) -> bool:
         """Rule 7: whether to talk to a coordinator that knows this version of the group."""
         return name != self._me and (name in self.peers or version > self.current.version)
+
+    def has_revoked(self, name: str, generation: int) -> bool:
+        """Rule 8: whether a certificate was made before the last removal of its id."""
+        return generation < self.current.removals.get(name, 0)
 
     def follow(self) -> None:
         """Go by what the log says now. Call this whenever it may have changed."""

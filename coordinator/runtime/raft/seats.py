@@ -30,6 +30,8 @@ class Members(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     version: Annotated[int, msgspec.Meta(ge=0)] = 0
     """Changes so far. 0: the group is as its settings have founded it."""
     seats: Annotated[dict[str, Seat], msgspec.Meta(max_length=COORDINATORS_MAX)] = {}
+    removals: dict[str, int] = {}
+    """Id -> how often it was removed. Its certificates of a lower generation are revoked."""
 
     def having(self, role: str) -> list[str]:
         """The ids with this role, sorted."""
@@ -38,7 +40,11 @@ class Members(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     def changed(self, name: str, seat: Seat | None) -> Members:
         """The next version, in which `name` has this seat, or none."""
         seats = {**self.seats, name: seat}
-        return Members(version=self.version + 1, seats={key: each for key, each in sorted(seats.items()) if each})
+        return Members(
+            version=self.version + 1,
+            seats={key: each for key, each in sorted(seats.items()) if each},
+            removals=self.removals if seat else {**self.removals, name: self.removals.get(name, 0) + 1},
+        )
 
 
 def encode_members(members: Members) -> bytes:

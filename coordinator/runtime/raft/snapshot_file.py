@@ -110,19 +110,22 @@ def decode_snapshot(data: bytes, identity: dict[str, object], where: str) -> Sna
         raise CorruptSnapshot(where, "it is not a snapshot of this program, or of another format version")
     if len(body) != length or zlib.crc32(body) != crc:
         raise CorruptSnapshot(where, "its checksum does not fit")
-    document = json.loads(body)
+    try:
+        return _snapshot_in(json.loads(body), identity, where)
+    except (ValueError, TypeError, KeyError, RecursionError) as error:
+        raise CorruptSnapshot(where, f"it verifies, and is none of ours ({error!r})") from None
+
+
+def _snapshot_in(document: dict[str, Any], identity: dict[str, object], where: str) -> Snapshot:
     if document["version"] not in (1, 2):
         raise CorruptSnapshot(where, f"its version {document['version']} is unknown")
     group = {"cluster": identity["cluster"], "members": identity["members"]}
     if document["group"]["cluster"] != group["cluster"]:  # Those who came later do not know the founders.
         raise StoreError("open", where, f"it belongs to {document['group']}, the configuration says {group}")
 
-    def unpacked(entry: list[Any]) -> Entry:
-        return base64.b64decode(entry[0]), entry[1], entry[2]
-
     members = msgspec.convert(document.get("members"), Members | None)
-    last, previous = unpacked(document["last"]), unpacked(document["previous"])
-    return Snapshot(state=document["state"], last=last, previous=previous, members=members)
+    last, previous = (msgspec.convert(document[key], tuple[bytes, int, int]) for key in ("last", "previous"))
+    return Snapshot(state=msgspec.convert(document["state"], str), last=last, previous=previous, members=members)
 
 
 def read_snapshot(files: Files, identity: dict[str, object], where: str = SNAPSHOT_NAME) -> Snapshot | None:

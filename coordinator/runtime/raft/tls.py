@@ -91,11 +91,19 @@ def peer_name(certificate: dict[str, Any] | None) -> str:
     Raises:
         RemoteProtocolError: It has none, or several.
     """
-    subject = (certificate or {}).get("subject", ())
-    names = [value for part in subject for key, value in part if key == "commonName"]
+    names = _in_subject(certificate, "commonName")
     if len(names) != 1:
         raise RemoteProtocolError(f"a certificate with {len(names)} common names")
-    return str(names[0])
+    return names[0]
+
+
+def generation(certificate: dict[str, Any] | None) -> int:
+    """How often its id had been removed from the group when a verified certificate was made."""
+    return next((int(each) for each in _in_subject(certificate, "generationQualifier") if each.isdecimal()), 0)
+
+
+def _in_subject(certificate: dict[str, Any] | None, wanted: str) -> list[str]:
+    return [value for part in (certificate or {}).get("subject", ()) for key, value in part if key == wanted]
 
 
 def own_name(files: TlsFiles) -> str:

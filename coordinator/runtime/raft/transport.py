@@ -138,8 +138,8 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
             if peer not in self._dialling and address:
                 self._dialling[peer] = address, self._spawn(self._dial(peer, address))
         for peer, connection in list(self._connections.items()):
-            if not self.admits(peer, connection.peer_members):
-                connection.abort("it is not in the group any more")
+            if refusal := self.refusal(peer, connection):
+                connection.abort(refusal)
         self.certificates = {name: each for name, each in self.certificates.items() if name in membership.peers}
 
     def destroy(self) -> None:
@@ -213,9 +213,14 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
 
     # What connections call.
 
-    def admits(self, name: str, version: int) -> bool:
+    def refusal(self, name: str, connection: Connection) -> str:
         """See `ConnectionOwner`."""
-        return self._replica is not None and self._replica.membership.admits(name, version)
+        if self._replica is None or not self._replica.membership.admits(name, connection.peer_members):
+            return f"certificate of {name!a}, who is not in this group"
+        if self._replica.membership.has_revoked(name, connection.peer_generation):
+            way_out = "use a new id, or let `cleancut coordinators add --dir` make a new certificate"
+            return f"this certificate of {name!a} was revoked when that id was removed; {way_out}"
+        return ""
 
     def members_version(self) -> int:
         """See `ConnectionOwner`."""

@@ -23,7 +23,7 @@ from participant.agents.message_types import class_of, is_message_type, named
 from participant.agents.type_arguments import with_arguments
 from participant.state.encoding.message_id import PrintedId
 from participant.state.encoding.records import holds_choice
-from participant.state.encoding.schema import Schema
+from participant.state.encoding.schema import PLAIN_TYPES, Schema
 from protocol.errors import Unsavable
 
 if TYPE_CHECKING:
@@ -56,6 +56,8 @@ def encode_answer(value: object, declared: Any, agent: str) -> tuple[str, bytes]
     Raises:
         Unsavable: It would not come back as it is.
     """
+    if type(value) is declared and declared in PLAIN_TYPES:
+        return _name_of(declared), schema_of(declared).encode(value, agent, "answer")
     if type(value) is PrintedId:
         value = bytes(value)
     if is_message_type(type(value)):

@@ -18,7 +18,7 @@ import msgspec
 from participant.agents.steps.rules import QuestionExpired, StepFailed
 from participant.effects.entries import State
 from protocol.calls import CALL
-from protocol.epochs.journal import TRAIL
+from protocol.epochs.journal import ROUND, TRAIL
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -28,14 +28,13 @@ if TYPE_CHECKING:
 
 DONE_BUT: Final = "it was done, and "
 """The reason of a step begins so if it has happened, and only its result could not be saved."""
-_ROUND: Final = "round of "
 _DEPTH_MAX: Final = 16
 
 
 def round_of(journal: Mapping[Position, FinishedStep], position: Position) -> int:
     """How often the step at this position was begun anew."""
     kind, name, ordinal, key = position
-    noted = journal.get((_ROUND + kind, name, ordinal, key))
+    noted = journal.get((ROUND + kind, name, ordinal, key))
     return 0 if noted is None else msgspec.msgpack.decode(noted.result, type=int)
 
 
@@ -43,7 +42,7 @@ def next_round(journal: dict[Position, FinishedStep], failed: FinishedStep) -> N
     """Have a failed step done anew when the turn comes to it again."""
     number = round_of(journal, failed.position) + 1
     journal.pop(failed.position, None)
-    noted = msgspec.structs.replace(failed, kind=_ROUND + failed.kind, result=msgspec.msgpack.encode(number))
+    noted = msgspec.structs.replace(failed, kind=ROUND + failed.kind, result=msgspec.msgpack.encode(number))
     journal[noted.position] = noted
 
 
@@ -51,7 +50,7 @@ def give_up(journal: dict[Position, FinishedStep], error: BaseException) -> None
     """Prepare the journal of a message for a retry, after its last attempt has raised this error."""
     if not _comes_from_step(error, _DEPTH_MAX):
         return
-    for step in reversed([step for step in journal.values() if not step.kind.startswith((_ROUND, CALL, TRAIL))]):
+    for step in reversed([step for step in journal.values() if not step.kind.startswith((ROUND, CALL, TRAIL))]):
         if step.state == State.DONE.value or step.reason.startswith(DONE_BUT):
             return
         next_round(journal, step)

@@ -62,6 +62,7 @@ from protocol.limits import (
     STEP_SECONDS,
     STEPS_PER_TURN_MAX,
 )
+from protocol.outputs.output import FencingToken
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Collection
@@ -331,6 +332,8 @@ class Call(msgspec.Struct, kw_only=True):
     """Its token, once the call has begun."""
     turn_id: bytes = b""
     """Of its turn, from then on. A step that was given up may run on after a commit."""
+    begun_by: FencingToken | None = None
+    """The life in which its turn ran, from then on. A step may run on after a rollback, too."""
     holds: bytes = b""
     """This and the next three: see `Traits`."""
     owner: str = ""
@@ -648,6 +651,8 @@ def finished_of(entry: Entry) -> FinishedStep:
         intent=entry.intent,
         shown=entry.shown,
         key=entry.key,
+        began=entry.claimed_at,
+        ended=entry.ended_at,
     )
 
 

@@ -18,17 +18,20 @@ whole      payload: what the agent's `capture` gave, encoded
 cloudpickle values are byte strings.
 """
 
-from __future__ import annotations
+# No postponed annotations here: msgspec would compile each of them at every start.
 
+from collections.abc import Iterable, Iterator
 from typing import TypeAlias
 
 import msgspec
 
+from participant.logs.segment import Batch
 from participant.state.changes import Change
 from protocol.control.messages import Resume
 from protocol.epochs.dead_letters import Letter
 from protocol.epochs.journal import FinishedStep
 from protocol.epochs.manifest import StopCause
+from protocol.history.records import TAG
 from protocol.shards import Shards
 
 Send: TypeAlias = tuple[str, int, msgspec.Raw]
@@ -260,8 +263,13 @@ class ForgottenRecord(msgspec.Struct, array_like=True, tag=21, gc=False):
     """Otherwise the messages of others begin a new one."""
 
 
+class HistoryRecord(msgspec.Struct, array_like=True, tag=TAG, gc=False):
+    """A `protocol.history.records.Turn`, whose fields a replay skips."""
+
+
 Record: TypeAlias = (
     TurnRecord
+    | HistoryRecord
     | CommitRecord
     | WokenRecord
     | ForgottenRecord
@@ -286,5 +294,23 @@ Record: TypeAlias = (
 )
 
 encode_record = msgspec.msgpack.Encoder().encode
-decode_records = msgspec.msgpack.Decoder(list[Record]).decode
-"""A batch's body."""
+_decode = msgspec.msgpack.Decoder(list[Record]).decode
+
+
+def decode_records(body: bytes | memoryview) -> list[Record]:
+    """The records in a batch's body. Raises `ValueError` if it has anything else."""
+    try:
+        return _decode(body)
+    except RecursionError:
+        raise ValueError("a value is nested too deeply") from None
+
+
+_split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+
+
+def history_in(batches: Iterable[Batch], after: int = 0) -> Iterator[bytes]:
+    """The encoded records of the history among those after this number. Raises `ValueError`."""
+    for batch in batches:
+        for record in map(bytes, _split(batch.body)[max(0, after + 1 - batch.first) :]):
+            if record[1 if record[0] < 0xA0 else 3] == TAG:  # the header of an array has one byte or three
+                yield record

@@ -42,6 +42,7 @@ from participant.logs.turns.records import (
     EndedRecord,
     FailedRecord,
     ForgottenRecord,
+    HistoryRecord,
     LifeRecord,
     PositionRecord,
     ReceivedRecord,
@@ -73,6 +74,7 @@ if TYPE_CHECKING:
     from participant.logs.turns.records import EmittedOutput, Send
     from participant.logs.turns.shards import ReplayedShards
     from participant.state.encoding.serializers import PickleAllowed
+    from protocol.envelope import Envelope
 
 
 Unacknowledged: TypeAlias = tuple[int, bytes, bool]
@@ -108,6 +110,8 @@ class Replayed(NamedTuple):
     """The record of the process that wrote last; None: there is none."""
     inputs: list[TokenPair]
     """Outside input with tokens that the agents have received."""
+    has_history: bool
+    """Whether there were records of the history among them."""
     stepped: frozenset[tuple[int, bytes]]
     """Turns that are over and may have made steps: session, and id of the message."""
     hosts: dict[str, AgentHost]
@@ -210,6 +214,8 @@ class Replay:
         self._waiting = Counter(identity for identity, _ in self._unrouted)
         """By id: how many of them still wait."""
         self._outputs: dict[bytes, tuple[str, EmittedOutput]] = {}
+        self._early: dict[str, list[tuple[Envelope, bytes]]] = {}
+        """Signals for agents that had not begun. A message without a record of its own may have begun one just before."""
         self._delivered: dict[bytes, None] = {}
         """Ids of outputs in the epoch that sinks have taken since."""
         self._boot = boot
@@ -218,6 +224,7 @@ class Replay:
         """Timers that logged turns set, by message id: agent, clocks when it was set, delay, encoded envelope."""
         self._input_position = 0
         self._inputs: dict[bytes, bytes] = {}
+        self._has_history = False
         self._stepped: set[tuple[int, bytes]] = set()
         self._last: LifeRecord | None = None
 
@@ -241,6 +248,8 @@ class Replay:
         for record in records:
             if type(record) is TurnRecord:
                 self._turn(record)
+            elif type(record) is HistoryRecord:
+                self._has_history = True
             else:
                 self._other(record)
 
@@ -299,6 +308,7 @@ class Replay:
             last=self._last,
             inputs=list(self._inputs.items()),
             stepped=frozenset(self._stepped),
+            has_history=self._has_history,
             hosts={name: agent.host for name, agent in self._hosts.items()},
         )
 
@@ -440,6 +450,8 @@ class Replay:
             agent.mailbox.append((envelope, data))
             if came_with_token(envelope.source, envelope.id):
                 self._inputs[envelope.id] = message_digest(envelope, digests_with(agent.host.registry))
+        else:
+            self._early.setdefault(envelope.target, []).append((envelope, data))
 
     def _is_here(self, name: str) -> bool:
         """As `Router.is_here`."""
@@ -598,6 +610,8 @@ class Replay:
     def _signals(self, record: SignalsRecord) -> None:
         host = self._agent(record.agent, loaded=False).host
         signals = call_journal.pop_signals(host, record.count)
+        if missing := record.count - len(signals):
+            signals[:0] = self._early.pop(record.agent, [])[-missing:]
         if len(signals) < record.count:
             raise RecoveryError(f"agent {record.agent} has taken an answer, and neither epoch nor log has it")
         for message, _ in signals:

@@ -2,24 +2,20 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
+import msgspec
+
+from participant.agents.host import AgentHost
 from participant.agents.shard_notes import ShardNotes
+from participant.logs.inputs import TokenPair
 from participant.snapshots.filed import Filed
+from protocol.epochs.manifest import AgentSnapshot
+from protocol.ids import ClusterIdentity
 from protocol.shards import NO_SHARDS, Shards
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
-    from participant.agents.host import AgentHost
-    from participant.logs.inputs import TokenPair
-    from protocol.epochs.manifest import AgentSnapshot
-    from protocol.ids import ClusterIdentity
-
-
-@dataclass(kw_only=True)
-class ReplayedShards:
+class ReplayedShards(msgspec.Struct, kw_only=True):
     """Begins as the log's base says. The replay changes it."""
 
     make: Callable[[str], AgentHost]
@@ -27,15 +23,15 @@ class ReplayedShards:
     load: Callable[[AgentHost], None]
     """Gives a waking agent its state. Blocks."""
     cluster: ClusterIdentity
-    asleep: dict[str, AgentSnapshot] = field(default_factory=dict)
+    asleep: dict[str, AgentSnapshot] = msgspec.field(default_factory=dict)
     """Agents that no record has needed so far."""
-    filed: Filed = field(default_factory=Filed)
+    filed: Filed = msgspec.field(default_factory=Filed)
     """More of them."""
     held: Shards = NO_SHARDS
     closed: Shards = NO_SHARDS
     """Those that are about to leave. Messages to them wait for a route."""
-    notes: ShardNotes = field(default_factory=ShardNotes)
-    tokens: list[TokenPair] = field(default_factory=list)
+    notes: ShardNotes = msgspec.field(default_factory=ShardNotes)
+    tokens: list[TokenPair] = msgspec.field(default_factory=list)
     """Outside input with tokens that the base, and agents that came later, had received."""
 
     def lift(self, agent: str) -> AgentSnapshot | None:

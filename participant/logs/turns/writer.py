@@ -196,6 +196,10 @@ class TurnLogWriter:
         """An agent has changed outside of a turn."""
         self._waiting.append(encode_record(record))
 
+    def add_encoded(self, record: bytes) -> None:
+        """See `HistoryRecord`."""
+        self._waiting.append(record)
+
     def called(self, agent: str, entry: FinishedStep | None, sends: Iterable[tuple[str, int, bytes]]) -> None:
         """See `CallRecord`; `sends` is as for `turn`."""
         ways = [(target, on, msgspec.Raw(data)) for target, on, data in sends]

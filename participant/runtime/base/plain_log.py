@@ -23,7 +23,9 @@ LOGGERS: Final = (
     ),
     *(
         f"cleancut.participant.{name}"
-        for name in "capture control hooks inputs log loop mqtt outputs restore steps tasks turns websocket".split()  # noqa: SIM905
+        for name in (  # noqa: SIM905
+            "capture control history hooks inputs log loop mqtt outputs restore rules steps tasks turns websocket"
+        ).split()
     ),
     # With ``folder=`` the coordinator writes to the program's log, too.
     *(f"cleancut.{name}" for name in "access api collector connections driver ledger refusals service".split()),  # noqa: SIM905

@@ -8,7 +8,6 @@ from __future__ import annotations
 import logging
 import os
 import secrets
-import tempfile
 import weakref
 from typing import TYPE_CHECKING, Final
 
@@ -70,6 +69,8 @@ class ScratchFile:
 
     def _write(self) -> None:
         if self._descriptor is None:
+            import tempfile
+
             with tempfile.TemporaryFile(dir=self._folder, prefix=".tmp-") as file:
                 self._descriptor = os.dup(file.fileno())
             weakref.finalize(self, os.close, self._descriptor).atexit = False

@@ -13,7 +13,9 @@ import contextlib
 import os
 import threading
 import weakref
+from collections import deque
 from concurrent.futures import Executor, Future
+from contextvars import Context
 from functools import partial
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
@@ -22,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from contextlib import AbstractContextManager
 
-    _Work = tuple[asyncio.Future[Any], Callable[..., Any], tuple[Any, ...]]
+    _Work = tuple[asyncio.Future[Any], Callable[..., Any], tuple[Any, ...], Callable[..., object]]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -120,11 +122,15 @@ class SerialThread(Executor):
         """Run a function after all earlier ones. Call this on the event loop."""
         if not self._end.alive:
             raise RuntimeError(f"the thread {self._thread.name} has ended")
-        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        self._work.put((future, fn, args))
+        loop = asyncio.get_running_loop()
+        future: asyncio.Future[T] = loop.create_future()
         if self._thread.ident is None:
             self._thread.start()
+        self._work.put((future, fn, args, self._way_to(loop)))  # last, since the thread that it wakes needs the GIL
         return future
+
+    def _way_to(self, loop: asyncio.AbstractEventLoop) -> Callable[..., object]:
+        return loop.call_soon_threadsafe
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:  # noqa: FBT001, FBT002 - as its base
         """End the thread once its work is done."""
@@ -133,13 +139,85 @@ class SerialThread(Executor):
             self._thread.join()
 
 
+class PromptThread(SerialThread):
+    """A `SerialThread` with a quicker way back to its loop, for work that a caller waits for.
+
+    The loop's own way is a socket, two reads and an exception, and a future's callback waits for another round. Together
+    that is a tenth of a call. This has an eventfd, where the system has those, and calls back at once.
+    """
+
+    def __init__(self, name: str) -> None:
+        super().__init__(name)
+        self._bell: _Bell | None = None
+
+    def run(self, work: Callable[[], T], then: Callable[[asyncio.Future[T]], None]) -> None:
+        """Run `work`, and call `then` on the loop with its outcome."""
+        loop = asyncio.get_running_loop()
+        future = loop.run_in_executor(self, work)  # a simulated loop uses no real thread
+        if self._bell is not None and self._bell.loop is loop:
+            self._bell.then[future] = then
+        else:
+            future.add_done_callback(then)
+
+    def _way_to(self, loop: asyncio.AbstractEventLoop) -> Callable[..., object]:
+        if self._bell is None and hasattr(os, "eventfd"):
+            with contextlib.suppress(OSError, NotImplementedError):  # no descriptor is left, or the loop watches none
+                self._bell = _Bell(loop, self)
+        return self._bell.ring if self._bell is not None and self._bell.loop is loop else loop.call_soon_threadsafe
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:  # noqa: FBT001, FBT002 - as its base
+        """End the thread. Call this on the loop, after the last outcome has come."""
+        super().shutdown(wait)
+        if (bell := self._bell) is not None:
+            self._bell = None
+            bell.remove()
+
+
+class _Bell:
+    """Lets a thread call functions on a loop. Its descriptor is closed when neither of them can use it any more."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, owner: object) -> None:
+        self.loop = loop
+        self.then: dict[asyncio.Future[Any], Callable[[asyncio.Future[Any]], None]] = {}
+        """What to call as soon as one of the functions has ended a future."""
+        self._calls: deque[tuple[Any, ...]] = deque()
+        self._descriptor = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        weakref.finalize(self, os.close, self._descriptor).atexit = False
+        Context().run(loop.add_reader, self._descriptor, self._answer)
+        self._orphaned = weakref.finalize(owner, self.ring, self.remove)
+        self._orphaned.atexit = False
+
+    def remove(self) -> None:
+        """Let the loop forget this."""
+        self._orphaned.detach()
+        self.loop.remove_reader(self._descriptor)
+
+    def ring(self, *call: object) -> None:
+        """As ``call_soon_threadsafe``."""
+        self._calls.append(call)
+        os.eventfd_write(self._descriptor, 1)
+
+    def _answer(self) -> None:
+        os.eventfd_read(self._descriptor)
+        while self._calls:
+            function, *arguments = self._calls.popleft()
+            function(*arguments)
+        for future in [each for each in self.then if each.done()]:
+            self.then.pop(future)(future)
+
+
 def _serve(work: SimpleQueue[_Work | None]) -> None:
     while (item := work.get()) is not None:
         _do(*item)
         del item  # it holds the log, which must be free to go
 
 
-def _do(future: asyncio.Future[Any], function: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
+def _do(
+    future: asyncio.Future[Any],
+    function: Callable[..., Any],
+    arguments: tuple[Any, ...],
+    to_loop: Callable[..., object],
+) -> None:
     if future.cancelled():
         return
     end: Callable[[Any], None]
@@ -147,8 +225,10 @@ def _do(future: asyncio.Future[Any], function: Callable[..., Any], arguments: tu
         end, outcome = future.set_result, function(*arguments)
     except BaseException as error:  # noqa: BLE001 - it is given to whoever waits
         end, outcome = future.set_exception, error
-    with contextlib.suppress(RuntimeError):  # the loop is closed, so nobody waits
-        future.get_loop().call_soon_threadsafe(_end_if_awaited, future, end, outcome)
+    try:  # noqa: SIM105 - `suppress` makes three calls, while a caller waits for its sync
+        to_loop(_end_if_awaited, future, end, outcome)
+    except RuntimeError:
+        pass  # the loop is closed, so nobody waits
 
 
 def _end_if_awaited(future: asyncio.Future[Any], end: Callable[[Any], None], outcome: object) -> None:

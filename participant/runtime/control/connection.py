@@ -29,7 +29,6 @@ from participant.runtime.base.backoff import Backoff
 from participant.runtime.base.tasks import TaskSet
 from participant.runtime.control.silence import outwait
 from participant.runtime.transports.websocket.framing import Closed
-from participant.runtime.transports.websocket.opening import NotUpgraded, connect
 from protocol.control.messages import (
     Consulted,
     Coordinators,
@@ -211,6 +210,9 @@ class WebSocketDialer:
         return None if spare is None else spare[1]
 
     async def _open(self, url: str) -> WebSocket:
+        # A program with one folder makes no connection.
+        from participant.runtime.transports.websocket.opening import NotUpgraded, connect
+
         try:
             return await connect(f"{url}/v1/participant", bytes_max=CONTROL_BYTES_MAX, token=self._token, tls=self._tls)
         except NotUpgraded as error:

@@ -10,6 +10,7 @@ import msgspec
 from participant.events import EpochPartFailed, Lost
 from participant.machine.events import ControlArrived
 from protocol.control.messages import (
+    AskRule,
     Consult,
     Coordinators,
     EpochCommitted,
@@ -19,9 +20,11 @@ from protocol.control.messages import (
     LeaseRenewed,
     Left,
     LocalReport,
+    OutputsCleared,
     Register,
     Registered,
     Revoked,
+    StandIn,
     StartEpoch,
 )
 from protocol.errors import RecoveryError, Refused
@@ -29,6 +32,8 @@ from protocol.system.failpoints import fp
 from protocol.version import __version__
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from participant.config import ParticipantConfig
     from participant.machine.events import SendControl
     from participant.runtime.build import Resources
@@ -38,9 +43,11 @@ if TYPE_CHECKING:
     from participant.runtime.control.retention import Retention
     from participant.runtime.core import Core
     from participant.runtime.event_stream import EventStream
+    from participant.runtime.history import Recorder
     from participant.runtime.hosting.departure import Departure
     from participant.runtime.lease import LeaseKeeper
     from participant.runtime.outside.input_log import InputLog
+    from participant.runtime.outside.output_delivery import OutputDelivery
     from participant.runtime.program import Program
     from participant.runtime.turn_log.log import TurnLog
     from protocol.control.messages import FromCoordinator, Heartbeat
@@ -62,8 +69,10 @@ class CoordinatorLink:
         requests: Requests,
         retention: Retention,
         activity: ActivityReporter,
+        history: Recorder,
         lease: LeaseKeeper,
         departure: Departure,
+        output_delivery: OutputDelivery,
         input_log: InputLog | None,
         turn_log: TurnLog | None,
         events: EventStream,
@@ -77,8 +86,18 @@ class CoordinatorLink:
         self._requests = requests
         self._retention = retention
         self._activity = activity
+        self._history = history
         self._lease = lease
         self._departure = departure
+        self._output_delivery = output_delivery
+        self._rules = {}
+        if program.rules:
+            from participant.runtime.control.rules import RuleHost
+
+            self._rules = {
+                rule.name: RuleHost(core, rule, program.registry, resources.store, resources.control)
+                for rule in program.rules
+            }
         self._input_log = input_log
         self._turn_log = turn_log
         self._events = events
@@ -86,6 +105,9 @@ class CoordinatorLink:
         self._wire = resources.wire
         self._dry_run = resources.dry_run
         self._boot_id = boot_id
+        self._shared_log = resources.shared_log
+        self.stand_in: Callable[[StandIn], None] = lambda _: None
+        """Carries out such an order. Only a participant with a shared log gets one."""
 
     # --- to them ------------------------------------------------------------------------------------------------------
 
@@ -111,6 +133,9 @@ class CoordinatorLink:
             error = RecoveryError(f"{core.id}: another process has begun a log of turns here meanwhile; start again")
             core.end(error)
             raise error
+        if self._shared_log is not None and not machine.session and machine.resumption is not None:
+            # A stand-in may have gone on meanwhile. What this process has read would then cost a rollback.
+            self._shared_log.check()
         return Register(
             cluster=config.cluster,
             participant=core.id,
@@ -128,6 +153,9 @@ class CoordinatorLink:
             durability=config.durability,
             written=machine.found,
             resumes=machine.resumption if not machine.session else None,
+            shared_log=self._shared_log is not None,
+            stands_in=program.stands_in,
+            rules={rule.name: rule.otherwise == "hold" for rule in program.rules},
         )
 
     def heartbeat_message(self) -> Heartbeat | None:
@@ -143,6 +171,17 @@ class CoordinatorLink:
         if isinstance(message, Ingest | Inspect | Consult):
             if message.session == core.machine.session and not core.lifetime.closed:
                 self._requests.serve(message)
+            return
+        if isinstance(message, StandIn):
+            if message.session == core.machine.session and not core.lifetime.ended.is_set():
+                self.stand_in(message)
+            return
+        if isinstance(message, AskRule | OutputsCleared):
+            if (message.term, message.session) == (core.machine.term, core.machine.session):
+                if isinstance(message, OutputsCleared):
+                    self._output_delivery.cleared(message.clearance)
+                elif message.rule in self._rules:
+                    self._rules[message.rule].ask(message)
             return
         if isinstance(message, Revoked):
             self._lease.guard.told(message)
@@ -162,10 +201,13 @@ class CoordinatorLink:
             and (message.term, message.session) == (core.machine.term, core.machine.session)
             and not core.lifetime.closed
         ):
+            if isinstance(message, Registered):
+                self._output_delivery.cleared(message.clearance)
             if not isinstance(message, StartEpoch):
                 self._lease.told(message)
             if not isinstance(message, LeaseRenewed):
                 self._activity.watch(message.triggers)
+                self._history.switch(on=message.history)
 
     def control_disconnected(self, reason: str) -> None:
         """The connection is lost. It comes back by itself."""

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from participant.runtime.control.connection import CONNECT_SECONDS, ControlClient
-from participant.runtime.transports.websocket.opening import NotUpgraded, connect
 from protocol.errors import ConfigError
 from protocol.system.folder import read_description
 
@@ -90,6 +89,8 @@ async def _ask_all(control: ControlClient, token: str) -> str:
 
 async def _ask(url: str, token: str, tls: ssl.SSLContext | None) -> str:
     """The answer of one coordinator. If it refuses us, the control connection will say why."""
+    from participant.runtime.transports.websocket.opening import NotUpgraded, connect
+
     with suppress(OSError):  # `TimeoutError` is one
         async with asyncio.timeout(CONNECT_SECONDS):
             while True:

@@ -16,6 +16,8 @@ import threading
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
+import msgspec
+
 from participant.logs.parts import Life
 from participant.logs.segment import CorruptLog
 from protocol.errors import FencedError, StoreError
@@ -29,7 +31,7 @@ from protocol.system.temp_files import remove_old
 if TYPE_CHECKING:
     from pathlib import Path
 
-__all__ = ["OWNER_NAME", "Life", "LocalFolder", "Owner", "store_error"]
+__all__ = ["OWNER_NAME", "Elsewhere", "Life", "LocalFolder", "Owner", "elsewhere_of", "store_error"]
 
 OWNER_NAME: Final = "owner.json"
 ASIDE_MAX: Final = 3
@@ -46,6 +48,35 @@ class Owner(Protocol):
     def check(self) -> None:
         """Raise `FencedError` if somebody else has taken the folder over."""
         ...
+
+
+class Elsewhere(msgspec.Struct, frozen=True):
+    """Stands in the owner's file of a folder whose log is in a database. So writing it fences the last owner."""
+
+    sentence: str = msgspec.field(name="incarnation")
+    """Earlier versions expect a number here, and refuse the folder with this text."""
+    log: str
+    move: str
+    """Names the move that has copied the log; "": it has never been here."""
+    life: Life
+    """The last owner."""
+    whole: bool
+
+    @classmethod
+    def of(cls, log: str, *, move: str = "", life: Life = Life(0, 0), whole: bool = True) -> Elsewhere:  # noqa: B008 - a tuple
+        """The note for the log at this place."""
+        way_out = (
+            "start the participant with log=, and give commands no --local" if whole else "finish `cleancut log move`"
+        )
+        return cls(f"its log {'is in' if whole else 'is on its way to'} {log}: {way_out}", log, move, life, whole)
+
+
+def elsewhere_of(path: Path) -> Elsewhere | None:
+    """Where the log of a participant's folder is; None: the folder names no other place."""
+    try:
+        return msgspec.json.decode(read_small(path / OWNER_NAME), type=Elsewhere)
+    except (OSError, ValueError, RecursionError, msgspec.MsgspecError):
+        return None
 
 
 class LocalFolder:
@@ -65,8 +96,12 @@ class LocalFolder:
     def __init__(self, root: Path, participant: str) -> None:
         self.path = root / participant
         self._owner_path = self.path / OWNER_NAME
+        self._owner_text = str(self._owner_path)
+        """For the look after each sync, which a caller waits for."""
         self.space = DiskSpace()
         self._owner: int | None = None
+        self._inode = 0
+        """Of the open file `_owner`."""
         self._life: Life | None = None
         self._taking = threading.Lock()
         """Needed because several parts take the folder over, each in a thread of its own."""
@@ -144,7 +179,7 @@ class LocalFolder:
 
         Raises:
             CorruptLog: The owner's file cannot be read.
-            StoreError: The system's error.
+            StoreError: The system's error, or the log is in a database.
         """
         path = self._owner_path
         try:
@@ -155,6 +190,8 @@ class LocalFolder:
         except OSError as error:
             raise store_error("get", str(path), error) from error
         except (ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
+            if (note := elsewhere_of(self.path)) is not None:
+                raise StoreError("open", str(self.path), note.sentence) from None
             raise CorruptLog(str(path), 0, f"not what it must be: {error}") from None
 
     def take_over(self, life: Life) -> None:
@@ -182,6 +219,7 @@ class LocalFolder:
             self._close_owner()
             # Keep this file open. As long as it is, no other file gets its inode number.
             self._owner = os.open(self._owner_path, os.O_RDONLY | os.O_CLOEXEC)
+            self._inode = os.fstat(self._owner).st_ino
         except OSError as error:
             raise store_error("put", str(self._owner_path), error) from error
         self._life = life
@@ -196,11 +234,10 @@ class LocalFolder:
         assert self._owner is not None, "taken over before"
         assert self._life is not None, "taken over before"
         try:
-            mine = os.fstat(self._owner).st_ino
-            now = os.stat(self._owner_path).st_ino
+            now = os.stat(self._owner_text).st_ino
         except OSError as error:
-            raise store_error("get", str(self._owner_path), error) from error
-        if now != mine:
+            raise store_error("get", self._owner_text, error) from error
+        if now != self._inode:
             raise self._fenced(self._life, self.highest())
 
     def close(self) -> None:

@@ -22,10 +22,10 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from participant.logs.parts import PartName, Run
-from participant.runtime.base.threads import SerialThread
+from participant.logs.parts import PartName, Run, WritesAtOnce
+from participant.runtime.base.threads import PromptThread
 from protocol.errors import FencedError, LimitExceeded, StoreError
-from protocol.limits import LOG_BATCH_TARGET_BYTES, LOG_RECORD_BYTES_MAX, LOG_UNSYNCED_SECONDS
+from protocol.limits import KIB, LOG_BATCH_TARGET_BYTES, LOG_RECORD_BYTES_MAX, LOG_UNSYNCED_SECONDS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -39,7 +39,10 @@ _GATHER_ROUNDS: Final = 12
 """Before a sync, work that is ready gets so many rounds of the event loop to add its records. A handler needs about half of
 them from its input to the claim of its first step."""
 _GATHER_RECORDS: Final = 32
-"""With so many records a batch has enough company."""
+"""With so many records a batch has enough company, unless turns are about to follow its inputs. A caller whose turn comes
+with the next batch is woken twice, and waits for two syncs."""
+_AT_ONCE_BYTES: Final = 16 * KIB
+"""The event loop itself writes up to so many bytes that need no sync. That takes it less time than to wake the thread."""
 
 
 class _Batch:
@@ -53,25 +56,34 @@ class _Batch:
         self.anew: PartName | None = None
         self.count = self.size = 0
 
+    def runs(self) -> dict[PartName, Run]:
+        runs = {}
+        for part, (first, records) in self.records.items():
+            runs[part] = Run(first, len(records), b"".join(records), part is self.anew)
+        return runs
+
 
 class Log:
     """One log and its thread. Call its methods on the event loop."""
 
     def __init__(self, home: LogHome) -> None:
         self.home = home
+        self._at_once = home.write_at_once if isinstance(home, WritesAtOnce) else None
         self.inputs, self.turns, self.effects = self._parts = tuple(LogPart(self, name) for name in PartName)
         self.failure: StoreError | FencedError | None = None
         """Why nothing can be appended any more."""
         self.has_turns = False
         """Turns are logged, so all that they let out of the process waits for the log."""
         self.syncs = 0
-        self._thread = SerialThread("cleancut log")
+        self._thread = PromptThread("cleancut log")
         self._waiting: deque[_Batch] = deque()
         self._write_due = self._sync_due = False
         self._sync_timer: asyncio.TimerHandle | None = None
         self.syncing: dict[PartName, Run] = {}
         """What the write that is under way makes durable."""
-        self._task: asyncio.Task[None] | None = None
+        self.writing = False
+        """Whether a batch is on its way to the disk. Callbacks take it there, since a task for each would cost more."""
+        self._idle = asyncio.Event()
         self._closed = False
 
     async def open(self) -> None:
@@ -90,11 +102,6 @@ class Log:
                 part.next = part.extent.next
                 part.durable = part.written = part.next - 1
 
-    @property
-    def writing(self) -> bool:
-        """Whether a batch is on its way to the disk."""
-        return self._task is not None
-
     def add(self, part: PartName, first: int, records: Sequence[bytes], *, anew: bool) -> None:
         """Put records into the next batch that has room. They stay together."""
         waiting, size = self._waiting, sum(map(len, records))
@@ -111,14 +118,16 @@ class Log:
         """Begin to write what waits. Without `sync`, it becomes durable with the next record that must, or in a moment."""
         self._write_due = True
         self._sync_due |= sync
-        if self._task is None and not self._closed and self.failure is None:
-            self._task = asyncio.get_running_loop().create_task(self._run(), name="log", context=contextvars.Context())
+        if not self.writing and not self._closed and self.failure is None:
+            self.writing = True
+            asyncio.get_running_loop().call_soon(self._gather, 0, context=contextvars.Context())
 
     async def wait_idle(self) -> None:
         """Wait until all that waits is durable, and nothing is being written; or until the log has failed."""
         self.start()
-        while self._task is not None:
-            await asyncio.wait({self._task})
+        while self.writing:
+            self._idle.clear()
+            await self._idle.wait()
 
     async def close(self) -> None:
         """Write waiting records, unless the log has failed, then end. A second call does nothing."""
@@ -133,50 +142,68 @@ class Log:
         await asyncio.get_running_loop().run_in_executor(self._thread, self.home.close)
         self._thread.shutdown(wait=True)
 
-    async def _run(self) -> None:
+    def _gather(self, rounds: int) -> None:
+        """Let work that is ready add its records. Otherwise a turn would wait for the sync of its input, and then for its own."""
+        loop, waiting = asyncio.get_running_loop(), self._waiting
+        # No public interface says whether the loop has more to do. A loop without this field gets all rounds.
+        gathers = self._sync_due and rounds < _GATHER_ROUNDS and getattr(loop, "_ready", True) and len(waiting) == 1
+        if gathers and (
+            waiting[0].count < _GATHER_RECORDS or (self.has_turns and PartName.INPUTS in waiting[0].records)
+        ):
+            loop.call_soon(self._gather, rounds + 1)
+        else:
+            self._step(self._write)
+
+    def _step(self, work: Callable[..., bool], *arguments: object) -> None:
+        """Do a part of the writing, which returns whether the thread has work now. If not, go on or come to rest."""
         try:
-            while self._write_due:
-                if self._sync_due:
-                    await self._gather()
-                await self._write()
+            if work(*arguments):
+                return
         except (StoreError, FencedError) as error:
             self._failed(error)
         except Exception as error:  # a bug of ours; callers that wait must get an error
             logger.critical("writing %s failed", self.home.where, exc_info=error)
             self._failed(StoreError("put", self.home.where, f"{type(error).__name__}: {error}", definite=False))
-        finally:
-            self._task = None
+        if self._write_due and self.failure is None:
+            self._gather(0)
+        else:
+            self.writing = False
+            self._idle.set()
 
-    async def _gather(self) -> None:
-        """Let work that is ready add its records. Otherwise a turn would wait for the sync of its input, and then for its own."""
-        # No public interface says whether the loop has more to do. A loop without this field gets all rounds.
-        ready = getattr(asyncio.get_running_loop(), "_ready", True)
-        for _ in range(_GATHER_ROUNDS):
-            if not ready or len(self._waiting) != 1 or self._waiting[0].count >= _GATHER_RECORDS:
-                return
-            await asyncio.sleep(0)
-
-    async def _write(self) -> None:
-        loop, sync = asyncio.get_running_loop(), self._sync_due
-        batch = self._waiting.popleft() if self._waiting else _Batch()
+    def _write(self) -> bool:
+        sync, batch = self._sync_due, self._waiting.popleft() if self._waiting else _Batch()
         if not self._waiting:
             self._write_due = self._sync_due = False
         if not batch.records and not (sync and self._sync_timer is not None):
-            return
-        runs = {
-            part: Run(first, len(records), b"".join(records), part is batch.anew)
-            for part, (first, records) in batch.records.items()
-        }
+            return False
+        runs = batch.runs()
         self.syncing = runs if sync else {}
-        await loop.run_in_executor(self._thread, partial(self.home.write, runs, sync=sync))
+        self._thread.run(partial(self.home.write, runs, sync=sync), partial(self._step, self._returned, runs, sync))
+        return True
+
+    def _returned(self, runs: dict[PartName, Run], sync: bool, write: asyncio.Future[None]) -> bool:  # noqa: FBT001
+        write.result()
         self.syncing = {}
+        self._written(runs, sync=sync)
+        return False
+
+    def write_at_once(self) -> None:
+        """Write what waits, without a sync, if that is little and the thread has nothing to do."""
+        waiting = self._waiting
+        if self._at_once is None or self.writing or self.failure is not None or len(waiting) != 1:
+            return
+        if waiting[0].size <= _AT_ONCE_BYTES and self._at_once(runs := waiting[0].runs()):
+            waiting.clear()
+            self._written(runs, sync=False)
+
+    def _written(self, runs: dict[PartName, Run], *, sync: bool) -> None:
         for part, run in runs.items():
             self._parts[part].written = run.first + run.records_count - 1
         if sync:
             self.syncs += 1
             self._no_timer()
         elif self._sync_timer is None:
-            self._sync_timer = loop.call_later(LOG_UNSYNCED_SECONDS, self.start)
+            self._sync_timer = asyncio.get_running_loop().call_later(LOG_UNSYNCED_SECONDS, self.start)
         for each in self._parts:
             each.reached(sync=sync)
 
@@ -300,6 +327,8 @@ class LogPart:
     async def wait_written(self, number: int) -> None:
         """Wait until a record outlives this process, though not yet a power cut. Raises as `wait_durable`."""
         if number > self.written:
+            self.log.write_at_once()
+        if number > self.written:
             await self._wait(number, sync=False)
 
     async def wait_settled(self) -> None:
@@ -328,6 +357,8 @@ class LogPart:
         news = sync and self.durable != self.written
         if news:
             self.durable = self.written
+        elif not self._waiters:
+            return
         waiters, self._waiters = self._waiters, []
         for waiter in waiters:
             number, synced, future = waiter

@@ -11,6 +11,7 @@ Rules:
     * Each process begins a segment of its own, which is created together with its first batch. The header says where
       the segment before ends. So a torn tail is cut off without touching the file. A part that begins anew does so in a new
       segment, too.
+    * A long segment grows by zeros ahead of its batches, so that most syncs need not write its length. They count as not there.
     * A part drops its records segment by segment. The segment is then written again with what the other parts still need, as one
       with the segment before if both are small. So input that is kept for a month does not keep that month's turns.
 """
@@ -102,7 +103,7 @@ class LogFiles:
         files: The log's folder.
         identity: To whom the log belongs; None: to anybody, and it is only read.
         owner: Has the folder; None: nobody else can have it.
-        tidying: The same folder, for `drop`, which must not wait for room: the log needs that more.
+        tidying: The same folder, for `write_at_once` and `drop`, which must not wait for room.
         segment_bytes: After a segment has reached this size, the next one begins.
         input_bytes: The same, for the input in it.
         now: Wall clock, nanoseconds: for people.
@@ -139,6 +140,12 @@ class LogFiles:
         """Where the durable bytes of the newest segment end."""
         self._newest: Contents | None = None
         """What `open` has found in the newest segment. Each part reads it at the start."""
+        self._effects: tuple[Segment, Contents] | None = None
+        """The effects of the segment that was the newest at the start. Their ledger reads them after the first write."""
+        self._verified: dict[tuple[Segment, Segment | None], Contents] = {}
+        """Older segments that a start has read for one part. Otherwise it would verify each again for each other part."""
+        self._verified_room = LOG_SEGMENT_BYTES
+        """So many more bytes of them may be kept."""
         self._damage: dict[PartName, CorruptLog] = {}
         """The parts that are damaged there."""
         self._writes_as: Life | None = None
@@ -146,6 +153,8 @@ class LogFiles:
         self._unsynced: list[Mapping[PartName, Run]] = []
         self._written: list[End] = []
         """Where those of them end that the file has."""
+        self._fault: OSError | None = None
+        """Of `write_at_once`. The next `write` meets it."""
 
     # --- the way back -------------------------------------------------------------------------------------------------
 
@@ -184,7 +193,9 @@ class LogFiles:
         if not segments:
             return
         last, newest = segments[-1], self._newest
-        data = self._fetch(last)
+        if (data := self._fetch(last)).endswith(b"\0"):
+            # A writer may be filling these zeros, and one read can miss a batch and get a later one. A second read has both.
+            data = self._fetch(last)[: len(data.rstrip(b"\0"))]
         if newest is None or last != self._segments[-1] or len(data) != newest.end.size:
             newest = contents_of(data, last, None, None, f"{self.where}/{last.name}")
         counted = {each.name for each in segments}
@@ -213,7 +224,7 @@ class LogFiles:
         return Extent(floor.first, end.first, end.offset - floor.offset, part in self._damage)
 
     def read(self, part: PartName, after: int, before: int | None = None) -> Iterator[Batch]:
-        """See `LogHome.read`. Only one segment is in memory at a time, and none is read that begins at `before` or later."""
+        """See `LogHome.read`. It goes segment by segment, and reads none that begins at `before` or later."""
         if part in self._damage:
             raise self._damage[part]
         end, looks = self._ends[part].first, 0
@@ -227,7 +238,7 @@ class LogFiles:
                 if (first := self._floors[part].first) > after + 1 or span is None:
                     raise CorruptLog(self.where, 0, f"its {part} begin with record {first}; {after + 1} is needed")
                 try:
-                    contents = self._contents(span)
+                    contents = self._kept_effects(span, part) or self._contents(span)
                 except FileNotFoundError:
                     if self._life is not None or (looks := looks + 1) > _LOOKS_MAX:
                         raise
@@ -237,6 +248,8 @@ class LogFiles:
                 if run.first + run.records_count > after + 1:
                     yield Batch(run.first, run.records_count, 0, memoryview(array_header(run.records_count) + run.data))
             after = span.ends[part].first - 1
+        if part is PartName.EFFECTS:
+            self._verified, self._verified_room = {}, 0  # a start reads them last
 
     def beginnings(self, part: PartName) -> list[int]:
         """The number of a part's first record in each segment that has some."""
@@ -255,8 +268,28 @@ class LogFiles:
         """Fetch a segment. The caller holds the lock, and decodes it without."""
         if span.following is None and (newest := self._newest) is not None:
             return lambda: newest
-        data, size = self._fetch(span.segment), self._end.size
-        return lambda: contents_of(data, span.segment, size, span.following, f"{self.where}/{span.segment.name}")
+        (segment, following, _), verified = span, self._verified
+        if (known := verified.get((segment, following))) is not None:
+            return lambda: known
+        data, size = self._fetch(segment), self._end.size
+        keeps = following is not None and len(data) <= self._verified_room
+        self._verified_room -= keeps * len(data)
+
+        def decode() -> Contents:
+            found = contents_of(data, segment, size, following, f"{self.where}/{segment.name}")
+            if keeps:
+                verified[segment, following] = found
+            return found
+
+        return decode
+
+    def _kept_effects(self, span: _Span, part: PartName) -> Callable[[], Contents] | None:
+        """Give them away once, so that a start need not verify a segment twice. The caller holds the lock."""
+        if part is not PartName.EFFECTS or self._effects is None or self._effects[0] != span.segment:
+            return None
+        (_, kept), self._effects = self._effects, None
+        behind = span.following and (span.following.header.size, span.following.header.chain)
+        return (lambda: kept) if behind == (kept.end.size, kept.end.chain) else None
 
     def _runs(self, span: _Span, contents: Contents, part: PartName) -> Iterator[Run]:
         name, header, _ = span.segment
@@ -277,6 +310,18 @@ class LogFiles:
         except (OSError, StoreError) as error:
             raise self._poisoned(error) from error
 
+    def write_at_once(self, runs: Mapping[PartName, Run]) -> bool:
+        """See `WritesAtOnce`."""
+        if self._fault is not None or not self._fits(runs):
+            return False
+        try:
+            self._append(self._tidying, runs)
+        except OSError as error:
+            self._fault = error
+            return False
+        self._unsynced.append(runs)
+        return True
+
     def _attempt(self, *, sync: bool) -> None:
         try:
             self._write(sync=sync)
@@ -287,25 +332,40 @@ class LogFiles:
             raise
 
     def _write(self, *, sync: bool) -> None:
+        if (fault := self._fault) is not None:
+            self._fault = None
+            raise fault
         while len(self._written) < len(self._unsynced):
             runs = self._unsynced[len(self._written)]
-            fp("log.before_append")
-            if self._writes_as != self._life or self._is_full() or any(run.anew for run in runs.values()):
-                self._sync()
-                self._begin_segment(runs)
+            if self._fits(runs):
+                self._append(self._files, runs)
             else:
-                end = self._written[-1] if self._written else self._end
-                batch, end = encode_batch(end, encode_runs(runs), self._now(), synced=not self._written)
-                self._files.append(self._segments[-1].name, batch)
-                self._written.append(end)
+                self._before_append()
+                self._sync()
+                self._tidying.close()  # `write_at_once` must not keep a file open that may be dropped
+                self._begin_segment(runs)
         if sync:
             self._sync()
 
-    def _is_full(self) -> bool:
+    def _fits(self, runs: Mapping[PartName, Run]) -> bool:
+        """Whether the newest segment takes these records."""
+        if self._writes_as is None or self._writes_as != self._life or True in [run.anew for run in runs.values()]:
+            return False
         inputs = self._ends[PartName.INPUTS].offset - self._segments[-1].header.marks[PartName.INPUTS].offset
-        return (
-            self._written[-1] if self._written else self._end
-        ).size >= self._segment_bytes or inputs >= self._input_bytes
+        size = (self._written[-1] if self._written else self._end).size
+        return size < self._segment_bytes and inputs < self._input_bytes
+
+    @staticmethod
+    def _before_append() -> None:
+        """For a batch in the newest segment, and for the first one of a new segment."""
+        fp("log.before_append")
+
+    def _append(self, files: Files, runs: Mapping[PartName, Run]) -> None:
+        self._before_append()
+        end = self._written[-1] if self._written else self._end
+        batch, new_end = encode_batch(end, encode_runs(runs), self._now(), synced=not self._written)
+        files.append(self._segments[-1].name, batch, end.size)
+        self._written.append(new_end)
 
     def _sync(self) -> None:
         if self._written:
@@ -348,6 +408,9 @@ class LogFiles:
         self._files.create(segment_name(ordinal), head + batch)
         fp("log.after_rotate")
         with self._lock:
+            if (found := self._newest) is not None:
+                only = tuple(found.runs[part] if part is PartName.EFFECTS else [] for part in PartName)
+                self._effects = self._segments[-1], found._replace(runs=only)
             self._segments.append(Segment(segment_name(ordinal), header, start))
             self._durable(1, end)
             for part in anew:
@@ -388,6 +451,7 @@ class LogFiles:
         with self._dropping, self._errors("delete"):
             self._check_owner()
             with self._lock:
+                self._verified, self._verified_room = {}, 0
                 sealed = list(self._spans())[:-1]
                 start = self._floors[part].start
                 for span in sealed:
@@ -482,3 +546,4 @@ class LogFiles:
         """See `LogHome.close`."""
         with self._dropping:
             self._files.close()
+            self._tidying.close()

@@ -137,7 +137,7 @@ def _fill(draft: Path, paths: list[Path], identity: LogIdentity, input_bytes: in
             if not path.is_dir() or (part is PartName.TURNS and not with_turns):
                 continue
             try:
-                for run in _joined(old_batches(FolderFiles(path), part, identity), input_bytes // 4):
+                for run in joined(old_batches(FolderFiles(path), part, identity), input_bytes // 4):
                     home.write({part: run}, sync=True)
             except CorruptLog as error:
                 if part is not PartName.TURNS:
@@ -149,7 +149,7 @@ def _fill(draft: Path, paths: list[Path], identity: LogIdentity, input_bytes: in
     return True
 
 
-def _joined(batches: Iterator[Batch], size: int) -> Iterator[Run]:
+def joined(batches: Iterator[Batch], size: int) -> Iterator[Run]:
     """The same records, in runs of about this size. The part begins with the first."""
     data, count, end, anew = bytearray(), 0, 0, True
     for batch in batches:

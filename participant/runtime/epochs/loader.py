@@ -25,10 +25,9 @@ from participant.runtime.base.backoff import Backoff
 from participant.runtime.base.python_gc import collector_off
 from participant.runtime.base.scratch import ScratchFile
 from participant.runtime.base.threads import in_thread
-from participant.snapshots.capture import Capturer
 from participant.snapshots.file_writer import NewScratch
 from participant.snapshots.filed import Filed
-from participant.snapshots.loading import load_agent, read_agent, split_envelopes
+from participant.snapshots.loading import read_agent, split_envelopes
 from participant.snapshots.sleepers import is_forgotten, load_stored, samples, waking, was_quiet, with_ledgers
 from participant.snapshots.takeover import (
     Placed,
@@ -41,7 +40,6 @@ from participant.snapshots.takeover import (
     renamed_delivery,
 )
 from participant.state.encoding.serializers import allow_own_pickle, allow_pickle, refuse_foreign_pickles
-from participant.state.fields import CutClock
 from protocol.calls import renamed_calls
 from protocol.control.messages import Restore
 from protocol.epochs.contents import decode_envelope, decode_tokens
@@ -58,7 +56,6 @@ from protocol.restore.ancestry import identity_of
 from protocol.restore.damage import epoch_without, find_damage
 from protocol.restore.renames import renamed_envelope
 from protocol.shards import NO_SHARDS, Shards
-from protocol.storage.memory import MemoryStore
 from protocol.system.failpoints import fp_store
 
 if TYPE_CHECKING:
@@ -146,43 +143,6 @@ class _Sources(NamedTuple):
     """See `SuspendedPart.need_ledger`. After a rollback all do, since they may have run on with that ledger."""
     stays: tuple[Stay, ...] = ()
     """See `Restore.stays`; without the hosts whose effect ledgers the epoch names."""
-
-
-class Beginning:
-    """Keeps the state that agents got from their ``__init__``. A restore to the start of the cluster gives it back to them.
-
-    Args:
-        hosts: Hosts of the agents, before their first turn.
-        clock: Counts the participant's cuts. It is left as it was.
-    """
-
-    def __init__(self, hosts: Sequence[AgentHost], clock: CutClock) -> None:
-        own = CutClock()
-        for host in hosts:
-            _on_clock(host, own)
-        frozen = Capturer(own).freeze(1, hosts, now=0)
-        store = MemoryStore(ClusterName("beginning"))
-        for slices in (frozen.slices(), frozen.channel_slices(())):
-            for pack in slices:
-                if pack is not None:
-                    store.put(pack.key, pack.data)
-        for host in hosts:
-            _on_clock(host, clock)
-        self._snapshots = {snapshot.id: snapshot for snapshot in frozen.agent_snapshots()}
-        self._reader = ChunkReader(store)
-
-    def load(self, host: AgentHost, *, now: int, allowed: PickleAllowed | None) -> None:
-        """Give an agent its first state back."""
-        load_agent(host, self._snapshots[host.id], self._read, now=now, allowed=allowed)
-
-    def _read(self, refs: Iterable[ChunkRef]) -> bytes:
-        return self._reader.join(refs, size_max=CONTENT_BYTES_MAX)
-
-
-def _on_clock(host: AgentHost, clock: CutClock) -> None:
-    host.state.clock = clock
-    for cell in host.state.cells.values():
-        cell.start(clock)
 
 
 class EpochLoader:

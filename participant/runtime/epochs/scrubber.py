@@ -22,11 +22,13 @@ from protocol.errors import ObjectCorrupt, ObjectMissing, SnapshotError
 from protocol.limits import (
     PACK_OBJECT_BYTES_MAX,
     SCRUB_AT_REST,
+    SCRUB_AT_REST_ON_BUCKET,
     SCRUB_BYTES,
     SCRUB_NS,
     SCRUB_REQUEST_BYTES,
     SNAPSHOT_OBJECT_BYTES_MAX,
 )
+from protocol.ports import distant
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator
@@ -71,6 +73,8 @@ class Scrubber(Part):
         """Packs are read in the order of their digests."""
         self._unused: set[str] = set()
         """Missing or damaged packs that only old records in sleeper files name."""
+        self._alarmed = False
+        """The last round has found damage, or has failed."""
         self.rounds = 0
 
     def committed(self, epoch: Epoch) -> None:
@@ -85,7 +89,8 @@ class Scrubber(Part):
     def look(self) -> None:
         """Call this now and then. A cluster at rest takes no epochs, and its objects can be damaged all the same."""
         if self._scheduler.running:
-            self._begin(SCRUB_AT_REST * SCRUB_NS)
+            rarely = distant(self._store) is not None and not self._alarmed
+            self._begin((SCRUB_AT_REST_ON_BUCKET if rarely else SCRUB_AT_REST) * SCRUB_NS)
 
     def _begin(self, delay: int) -> None:
         if self._due is not None and self._core.clock.now() >= self._due + delay:
@@ -94,13 +99,15 @@ class Scrubber(Part):
 
     async def _round(self, capturer: Capturer) -> None:
         # To list the packs costs time for each record. With many agents, rounds are longer and rarer.
-        spent = capturer.table_bytes
+        spent, self._alarmed = capturer.table_bytes, False
         try:
             await self._check_layers(capturer)
             spent += await self._check_packs(capturer, max(SCRUB_BYTES, spent))
         except SnapshotError as error:
+            self._alarmed = True
             log.info("the objects of the last epoch were not checked: %s", error)
         except TimeoutError:
+            self._alarmed = True
             log.warning(
                 "the objects of the last epoch were not checked: the store has not answered in %.0f s",
                 STORE_SECONDS_MAX,
@@ -148,6 +155,7 @@ class Scrubber(Part):
 
     def _ask_for_epoch(self, capturer: Capturer, error: SnapshotError) -> None:
         if self._is_current(capturer):
+            self._alarmed = True
             log.warning(
                 "%s; the next epoch writes its content anew. `cleancut store check` names the epochs that need it",
                 error,

@@ -120,11 +120,14 @@ class EpochWriter(Part):
         listener: EpochWriterListener,
         ledger: Callable[[], str] = str,
         before_report: Callable[[], Awaitable[None]] | None = None,
+        history: Callable[[int, int], asyncio.Task[None] | None] = lambda *_: None,
     ) -> None:
         self._hosts = hosts
         self._ledger = ledger
         """Name of the effect ledger at hand, for the local snapshots."""
         self._before_report = before_report
+        self._history = history
+        """Begins to store the history up to an epoch's cut. That goes beside the epoch's own objects."""
         self._cut_clock = cut_clock
         self._limits = EncodingLimits(salt=secrets.token_bytes(16) if getattr(store, "encrypted", False) else b"")
         self.capturer = Capturer(cut_clock, self._limits)
@@ -172,6 +175,9 @@ class EpochWriter(Part):
         part.shards, part.shard_notes = shards, dict(shard_notes or {})
         self._counts["parts_begun"] += 1
         part.task = self._tasks.spawn(self._complete(part), name=f"epoch {record.epoch}")
+        if (history := self._history(record.epoch, _give_up_at(record, began))) is not None:
+            history.add_done_callback(_retrieve)
+            part.uploads.append(history)
         part.timings["record"] = self._clock.now() - began
         fp("local.frozen")
 
@@ -362,8 +368,7 @@ class EpochWriter(Part):
             StoreError: The store did not work, with errno if there is one.
         """
         backoff = Backoff(first=0.05, most=1.0)
-        now = self._clock.now()
-        give_up = now + min(UPLOAD_RETRY_NS, max(0, part.record.deadline - now) // 2)
+        give_up = _give_up_at(part.record, self._clock.now())
         while True:
             try:
                 await in_thread(lambda: self._put_once(key, join(data)))
@@ -377,6 +382,11 @@ class EpochWriter(Part):
                 await asyncio.sleep(backoff.next())
             else:
                 return
+
+
+def _give_up_at(record: RecordLocal, now: int) -> int:
+    """Early enough for the epoch to fail with the store's error, and not by its deadline."""
+    return now + min(UPLOAD_RETRY_NS, max(0, record.deadline - now) // 2)
 
 
 def _positions(part: _Part) -> Positions:

@@ -1,31 +1,49 @@
-"""Loads suspended agents into a running participant, as `participant.machine.arrivals` orders."""
+"""Loads suspended agents into a running participant, as `participant.machine.arrivals` orders.
+
+The coordinators place them here before the log of turns has them. If the process died in between, everybody would go back.
+So with a shared log the order is written down before it is answered, and the next process loads its agents again.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import logging
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
+
+import msgspec
 
 from participant.machine.events import SuspendedLoaded
 from participant.runtime.base.part import Part
 from participant.snapshots.filed import Filed
+from protocol.control.messages import Resume
 from protocol.errors import SnapshotError
+from protocol.system.uptime import Clocks, read_clocks
 
 if TYPE_CHECKING:
-    import asyncio
-
     from participant.agents.host import AgentHost
     from participant.machine.events import AnnounceEarly, LoadSuspended, ResumeAgents
     from participant.runtime.core import Core
+    from participant.runtime.disk.folder import LocalFolder
     from participant.runtime.hosting.restorer import Restorer
     from participant.runtime.hosting.sleepers import Sleepers
     from participant.runtime.outside.output_delivery import OutputDelivery
     from participant.runtime.steps.runner import StepRunner
     from participant.runtime.turn_log.log import TurnLog
-    from protocol.control.messages import Resume
     from protocol.epochs.manifest import AgentSnapshot
     from protocol.shards import Shards
 
 log = logging.getLogger("cleancut.participant")
+
+ORDER_NAME: Final = "arriving"
+
+
+class _Noted(msgspec.Struct):
+    """The order that was answered last."""
+
+    order: Resume
+    came: Clocks
+    after: str
+    """Ticket of the last agents that the log had by then."""
 
 
 class Arrival(Part):
@@ -40,7 +58,9 @@ class Arrival(Part):
         output_delivery: OutputDelivery,
         steps: StepRunner | None,
         turn_log: TurnLog | None,
+        shared_log: LocalFolder | None,
     ) -> None:
+        self._shared_log = shared_log
         self._core = core
         self._restorer = restorer
         self._sleepers = sleepers
@@ -68,7 +88,37 @@ class Arrival(Part):
         if self._loading is not None:
             self._loading.cancel()
 
+    async def recover(self) -> None:
+        """Load the agents of the last process's order, unless its log has them. Call this before the participant registers."""
+        machine, turn_log = self._core.machine, self._turn_log
+        if self._shared_log is None or turn_log is None or machine.resumption is None:
+            return
+        data = await asyncio.to_thread(self._shared_log.get, ORDER_NAME)
+        try:
+            noted = msgspec.msgpack.decode(data or b"", type=_Noted)
+        except msgspec.MsgspecError:
+            return
+        order, log_ends = noted.order, machine.resumption
+        if (order.incarnation, noted.after) == (
+            log_ends.incarnation,
+            log_ends.resumed,
+        ) and order.session >= log_ends.line:
+            order = msgspec.structs.replace(order, elapsed_ns=order.elapsed_ns + read_clocks().since(noted.came))
+            turn_log.resume_ordered()
+            if not (event := await self._loaded(order)).failure:
+                machine.resume_arrival(order, event)
+
     async def _load(self, order: Resume) -> None:
+        came, event = read_clocks(), await self._loaded(order)
+        if self._shared_log is not None and self._turn_log is not None and not event.failure:
+            try:
+                noted = _Noted(order, came, await self._turn_log.arrived_durably())
+                await asyncio.to_thread(self._shared_log.replace, ORDER_NAME, msgspec.msgpack.encode(noted))
+            except SnapshotError as error:
+                self._core.end(error)
+        self._core.feed(event)
+
+    async def _loaded(self, order: Resume) -> SuspendedLoaded:
         try:
             loaded = await self._restorer.load_suspended(order)
         except Exception as error:  # an agent's own restore() may raise anything
@@ -83,11 +133,10 @@ class Arrival(Part):
                 exc_info=None if ours else error,
             )
             self._failure = failure
-            self._core.feed(SuspendedLoaded(ticket=order.ticket, failure=failure))
-        else:
-            self.loaded, self._notes, self.asleep = loaded.hosts, loaded.notes.all, loaded.asleep
-            self.filed = loaded.filed
-            self._core.feed(SuspendedLoaded(ticket=order.ticket, unrouted=loaded.unrouted, inputs=loaded.input_tokens))
+            return SuspendedLoaded(ticket=order.ticket, failure=failure)
+        self.loaded, self._notes, self.asleep = loaded.hosts, loaded.notes.all, loaded.asleep
+        self.filed = loaded.filed
+        return SuspendedLoaded(ticket=order.ticket, unrouted=loaded.unrouted, inputs=loaded.input_tokens)
 
     def resume(self, effect: ResumeAgents) -> None:
         """Let the loaded agents run."""

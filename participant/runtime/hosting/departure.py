@@ -10,7 +10,7 @@ import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from participant.effects.reach import SHARED
+from participant.effects.reach import is_shared
 from participant.machine.events import EpochWanted, LeaveRequested, SuspendRequested
 from protocol.shards import NO_SHARDS, Shards
 
@@ -35,6 +35,8 @@ _TURNS_UNTIL: Final = 2 / 3
 _OUTPUTS_UNTIL: Final = 5 / 6
 _FOLLOW_UP_SECONDS: Final = 1.0
 """Messages that come after the call are handled for so long. Under load they never end."""
+_PASS_ON_SECONDS: Final = 20.0
+"""A stand-in takes at most so long to put many agents to sleep."""
 _ALONE_NS: Final = 5 * 10**9
 """A process that ends waits so long for coordinators that do not answer. An election or a restart takes less."""
 _LOOK_SECONDS: Final = 0.1
@@ -133,6 +135,19 @@ class Departure:
             self._gate.closed = self._scheduler.paused = self.waits = False
             self._core.wake()
 
+    async def pass_on(self) -> None:
+        """Leave as soon as this is a member, without a turn or an output (`participant.runtime.stand_in`)."""
+        machine, loop = self._core.machine, asyncio.get_running_loop()
+        self._gate.closed = self._scheduler.paused = self.waits = True
+        while await self._until(lambda: self._settled() and not machine.suspending):
+            incarnation, end = machine.incarnation, loop.time() + _PASS_ON_SECONDS
+            # The next host must find in the effect ledger which turns the log has lost.
+            await self._until(lambda: self._steps is None or not self._steps.busy)
+            await self._file_agents(end)
+            need_ledger = await self._need_ledger(end)
+            if machine.incarnation == incarnation and not self._core.lifetime.ended.is_set():
+                self._suspend(need_ledger)
+
     def _in_vain(self) -> bool:
         """Whether the process is to end, its turns have ended, and no epoch can be expected."""
         since = self.alone_since
@@ -167,12 +182,12 @@ class Departure:
             self._core.feed(
                 EpochWanted(reason=f"{self._core.id} leaves, and {outputs.waiting} outputs are to be released")
             )
-        await self._until(lambda: not outputs.waiting, end)
+        await self._until(lambda: not outputs.waiting or outputs.withheld, end)
 
     async def _need_ledger(self, end: float) -> tuple[str, ...] | None:
         """See `SuspendedPart.need_ledger`. Without it, each step at a host with another ledger would be in doubt."""
         steps, ancestry = self._steps, self._core.machine.ancestry
-        if steps is None or steps.extras.ledger_name == SHARED or ancestry is None or ancestry.named:
+        if steps is None or is_shared(steps.extras.ledger_name) or ancestry is None or ancestry.named:
             return None
         if not await self._until(lambda: not steps.busy, end):
             return None
@@ -181,7 +196,8 @@ class Departure:
     @property
     def has_own_ledger(self) -> bool:
         """Whether the steps here are in an effect ledger that other participants cannot ask."""
-        return self._steps is not None and self._steps.extras.ledger_name not in {"", SHARED}
+        name = "" if self._steps is None else self._steps.extras.ledger_name
+        return bool(name) and not is_shared(name)
 
     async def agents_in_ledger(self) -> tuple[str, ...]:
         """Agents that may still ask the effect ledger here for a step, if they begin no further turn."""

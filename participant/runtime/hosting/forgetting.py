@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from participant.agents.host import AgentHost
     from participant.machine.events import Delivery
     from participant.runtime.core import Core
+    from participant.runtime.history import Recorder
     from participant.runtime.hosting.sleepers import Sleepers
     from participant.runtime.observer import Observer
     from participant.runtime.outside.replies import Replies
@@ -38,6 +39,7 @@ class Forgetting(Part):
         sleepers: Sleepers,
         replies: Replies,
         turn_log: TurnLog | None,
+        history: Recorder,
         observer: Observer | None,
     ) -> None:
         self._core = core
@@ -45,6 +47,7 @@ class Forgetting(Part):
         self._sleepers = sleepers
         self._replies = replies
         self._turn_log = turn_log
+        self._history = history
         self._observer = observer
         self._holders: dict[str, AgentHost] = {}
         """Hosts that keep the outputs of forgotten agents."""
@@ -81,6 +84,7 @@ class Forgetting(Part):
             self._observer.forgotten(agent)
         if self._turn_log is not None:
             self._turn_log.forgotten(agent, dropped)
+        self._history.forgotten(agent)
         if not core.roster.notes.renewed(agent):
             core.roster.notes.add(RENEWED, Shards.around((agent,)))
         self._sleepers.remove(agent)

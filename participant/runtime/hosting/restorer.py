@@ -17,7 +17,8 @@ from participant.logs.inputs import digests_with
 from participant.machine.events import IncarnationPersisted, LocalNotRestored, LocalRestored
 from participant.runtime.base.part import Part
 from participant.runtime.disk.folder import Life
-from participant.runtime.epochs.loader import Beginning, EpochLoader, failure_kind
+from participant.runtime.epochs.beginning import Beginning
+from participant.runtime.epochs.loader import EpochLoader, failure_kind
 from participant.runtime.program import make_agent
 from participant.snapshots.filed import Filed
 from participant.snapshots.takeover import Numbers
@@ -105,7 +106,9 @@ class Restorer(Part):
         """All agents that were ever here. If an agent leaves and comes back, its object is used again."""
         self._taken: dict[str, None] = {}
         """Agents that came from other participants."""
-        self._beginnings = dict.fromkeys(self._known, Beginning(hosts, program.cut_clock))
+        self.beginning = Beginning.of(hosts, program.cut_clock)
+        """Of the agents that the program declares."""
+        self._beginnings = dict.fromkeys(self._known, self.beginning)
         self._allow_cloudpickle = config.allow_cloudpickle
         self.loader = EpochLoader(
             store=store,
@@ -261,6 +264,10 @@ class Restorer(Part):
         except FencedError as error:
             self._core.end(error)
         except SnapshotError as error:
+            if self._core.machine.joining:
+                # There is no order that could be answered, and no epoch starts until each member has accepted the topology.
+                self._core.end(error)
+                return
             log.warning("incarnation %d is not on the disk: %s", life.incarnation, error)
             self._core.feed(LocalNotRestored(incarnation=life.incarnation, kind="store", cause=str(error)))
         else:
@@ -329,7 +336,7 @@ class Restorer(Part):
         host = AgentHost(make_agent(factory, agent), self._program.registry, self._program.cut_clock)
         self._known[host.id] = host
         self._taken[host.id] = None
-        self._beginnings[host.id] = Beginning([host], self._program.cut_clock)
+        self._beginnings[host.id] = Beginning.of([host], self._program.cut_clock)
         return host
 
     def _make_again(self, host: AgentHost, now: int) -> None:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import contextvars
 import logging
 from collections import deque
-from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
+
+import msgspec
 
 from participant.agents.restoration import Restoration
 from participant.logs.turns.records import WokenRecord
@@ -47,8 +48,7 @@ _READERS_KEPT_NS: Final = 10_000_000_000
 _WARNED_MAX: Final = 10
 
 
-@dataclass(slots=True)
-class _Wait:
+class _Wait(msgspec.Struct):
     since: int
     pause: int = 0
     reason: str = ""

@@ -112,6 +112,7 @@ class OpenFolder:
         """
         if self._coordinator is None:
             return
+        self._coordinator.add_metrics(driver.host_api.measure)
         driver.tasks.spawn(_first_epoch(driver), name="first epoch")
         if wait:
             with driver.events.kept():

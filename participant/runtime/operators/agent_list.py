@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from heapq import nsmallest
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final
@@ -12,18 +13,23 @@ from protocol.control.operator_requests import page_of
 from protocol.errors import Refused
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from participant.agents.host import AgentHost
     from participant.runtime.core import Core
     from participant.runtime.hosting.sleepers import Sleepers
     from participant.runtime.turns.calls import CallRunner
     from participant.runtime.turns.scheduler import TurnScheduler
     from protocol.control.operator_requests import ListAgents
+    from protocol.envelope import Envelope
 
 WAITS_LISTED_MAX: Final = 8
 """Of each kind, for one agent: a turn may call a thousand others."""
+_SEARCHED_AT_ONCE: Final = 4_000
+"""Ids in sleeper files, between which turns go on."""
 
 
-def list_agents(core: Core, scheduler: TurnScheduler, sleepers: Sleepers, what: ListAgents) -> dict[str, Any]:
+async def list_agents(core: Core, scheduler: TurnScheduler, sleepers: Sleepers, what: ListAgents) -> dict[str, Any]:
     """One page, in the order of the ids.
 
     Raises:
@@ -31,22 +37,38 @@ def list_agents(core: Core, scheduler: TurnScheduler, sleepers: Sleepers, what: 
     """
     if not scheduler.running:
         raise Refused("not-running", f"the agents of {core.id} do not run at the moment")
-    if what.declared:
+    if what.busy:
+        hosts = (host for host in core.roster.hosts if _current(host) is not None)
+        what = replace(what, asleep=False)
+    elif what.declared:
         hosts = (host for host in core.roster.declared if host.turn is not None or host.questions)
         what = replace(what, asleep=False)
     else:
         hosts = (host for host in core.roster.hosts if host.on_demand and not host.forgotten)
     start = max(what.after, f"{what.kind}/" if what.kind else "")
-    asleep = () if what.asleep is False else sleepers.asleep.after(start)
-    wanted = chain(
-        (host.id for host in hosts if what.wants(host.id, asleep=host.stored is not None)),
-        (agent for agent in islice(asleep, what.limit + 1) if what.wants(agent, asleep=True)),
-    )
+    asleep: Iterable[str] = ()
+    if what.asleep is not False and what.search:
+        asleep = chain(await _search_files(sleepers, what, start), sleepers.asleep.recent)
+    elif what.asleep is not False:
+        asleep = islice(sleepers.asleep.after(start), what.limit + 1)
+    wanted = {
+        *(host.id for host in hosts if what.wants(host.id, asleep=host.stored is not None)),
+        *(agent for agent in asleep if what.wants(agent, asleep=True)),
+    }
     page = page_of(
         (_row(agent, core.roster.get(agent), sleepers, scheduler.calls) for agent in nsmallest(what.limit + 1, wanted)),
         what.limit,
     )
     return {"agents": page.rows, "more": page.more}
+
+
+async def _search_files(sleepers: Sleepers, what: ListAgents, start: str) -> list[str]:
+    found: list[str] = []
+    while len(found) <= what.limit and (ids := list(islice(sleepers.asleep.filed.after(start), _SEARCHED_AT_ONCE))):
+        found += (agent for agent in ids if what.wants(agent, asleep=True))
+        start = ids[-1]
+        await asyncio.sleep(0)
+    return [agent for agent in found[: what.limit + 1] if agent in sleepers.asleep]
 
 
 def quiet_row(agent: str, state_version: int) -> dict[str, Any]:
@@ -65,13 +87,32 @@ def quiet_row(agent: str, state_version: int) -> dict[str, Any]:
 def _row(agent: str, host: AgentHost | None, sleepers: Sleepers, calls: CallRunner) -> dict[str, Any]:
     if host is None:
         return quiet_row(agent, sleepers.record(agent).state_version)
-    turn = host.parked
+    turn, message = host.parked, _current(host)
     return quiet_row(agent, (host.stored or host.agent).state_version) | {
         "asleep": host.stored is not None,
         "waiting": None if turn is None else {"step": turn.step, "token": turn.token, "cause": turn.cause},
         "waits_for": _waits_for(host, calls),
         "stopped": host.dead,
         "dead_letters": len(host.letters),
+        **({} if message is None else {"turn": _turn(message)}),
+    }
+
+
+def _current(host: AgentHost) -> Envelope | None:
+    """The message of the turn that runs, or that waits for a decision."""
+    if host.turn is not None:
+        return host.turn.envelope
+    return None if host.parked is None else host.parked.message
+
+
+def _turn(message: Envelope) -> dict[str, Any]:
+    """The message of a running turn."""
+    return {
+        "message": message.id.hex(),  # its id
+        "type": message.type,  # registered name
+        "source": message.source,  # agent
+        "token": message.token or None,  # of the input that it is, or that has begun its chain of calls
+        "attempt": message.attempts + 1,  # from 1
     }
 
 

@@ -16,9 +16,11 @@ import msgspec
 from participant.agents.steps.rules import DidNotHappen, encode_given
 from participant.effects.entries import Kind, State
 from participant.effects.shown import cursor, shown_effect, shown_question, standing
+from participant.runtime.operators.agent_now import agent_now
 from participant.runtime.operators.failure_answers import answer_failures
 from participant.runtime.steps.left_over import LEFT_OVER
 from participant.runtime.steps.settlement import Happened, TakeRecorded, input_token_of, settle
+from participant.state.encoding.json_schema import json_schema
 from participant.state.encoding.schema import type_name
 from protocol.control.messages import Consulted, WaitingAgent
 from protocol.control.operator_requests import (
@@ -35,7 +37,9 @@ from protocol.control.operator_requests import (
     ListEffects,
     ListLetters,
     ListQuestions,
+    ReadAgent,
     ReadHistory,
+    ReadRecords,
     ReadReply,
     ReadStreams,
     ResumeAgent,
@@ -47,7 +51,7 @@ from protocol.errors import FencedError, LimitExceeded, Refused, SnapshotError, 
 from protocol.limits import CONSULT_BYTES_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Awaitable, Callable, Iterable, Iterator
     from pathlib import Path
 
     from participant.agents.host import AgentHost
@@ -89,7 +93,7 @@ class OperatorAnswers:
         folder: Path | None,
         resume: Callable[[AgentId], None],
         failures: Failures,
-        list_agents: Callable[[ListAgents], dict[str, Any]],
+        list_agents: Callable[[ListAgents], Awaitable[dict[str, Any]]],
         clock: Clock,
     ) -> None:
         self._hosts = hosts
@@ -100,6 +104,8 @@ class OperatorAnswers:
         self._failures = failures
         self._list_agents = list_agents
         self._clock = clock
+        self.records: Callable[[str, str, int, int], Awaitable[dict[str, Any]]] | None = None
+        """Gives the records of the history that the store lacks."""
         self._reading = asyncio.Lock()
         """Logs are read one at a time, since each reading may need memory for a whole segment."""
 
@@ -152,8 +158,15 @@ class OperatorAnswers:
                 return await self._take_answer(what)
             case ReadHistory():
                 return await self._history(what)
+            case ReadRecords():
+                return (
+                    {} if self.records is None else await self.records(what.agent, what.origin, what.before, what.limit)
+                )
             case ListAgents():
-                return self._list_agents(what)
+                return await self._list_agents(what)
+            case ReadAgent():
+                host = next((each for each in self._hosts if each.id == what.agent), None)
+                return {**await agent_now(host, what, self._clock.now()), "participant": self._participant}
             case ListLetters() | DecideLetters() | ResumeAgent() | ForgetAgent():
                 return await answer_failures(self._failures, what)
             case _:
@@ -192,7 +205,8 @@ class OperatorAnswers:
                 if what.in_doubt and stands not in {IN_DOUBT, DIVERGED, CLAIMED}:
                     continue
                 if before is None or cursor(entry) < before:
-                    yield shown_effect(entry, stands, parked.get(entry.token))
+                    turn = parked.get(entry.token)
+                    yield shown_effect(entry, stands, turn, None if turn is None else json_schema(turn.result))
 
         page = page_of(rows(), what.limit)
         return {"effects": page.rows, "more": page.more}
@@ -226,7 +240,8 @@ class OperatorAnswers:
             deadline = None if question is None else question.deadline
             left = None if deadline is None else max(0, deadline - now) / 1e9
             token = inputs.get(entry.token, "")
-            return shown_question(entry, waits=question is not None, expires_in=left, input_token=token)
+            wanted = None if question is None or question.answer is None else json_schema(question.answer)
+            return shown_question(entry, waits=question is not None, expires_in=left, input_token=token, schema=wanted)
 
         page = page_of(map(row, entries), what.limit)
         return {"questions": page.rows, "more": page.more}
@@ -241,7 +256,7 @@ class OperatorAnswers:
             raise Refused(
                 "no-turn-log",
                 f"{self._participant} keeps no log of turns on its disk: they are logged with durability turn, "
-                "and cannot be shown from PostgreSQL",
+                "and cannot be shown from PostgreSQL; `cleancut policy set --keep-history 30d` keeps a history",
             )
         async with self._reading:
             page = await asyncio.to_thread(
@@ -299,7 +314,7 @@ class OperatorAnswers:
         question = next((host.questions[token] for host in self._hosts if token in host.questions), None)
         schema = None if question is None else question.answer
         value = _value(schema, what.answer, "answer")
-        before = await steps.questions.answer(token, value)
+        before = await steps.questions.answer(token, value, what.by)
         if before is not None:
             if before.state is State.EXPIRED:
                 raise Refused("expired", f"question {token} has expired; its turn went on without an answer")

@@ -110,6 +110,16 @@ class Failures(Part):
         """A message has left its mailbox unhandled, or has stopped its agent."""
         host, turn_log = self._core.roster.by_id[outcome.agent], self._turn_log
         reason = one_line(outcome.reason, REASON_CHARS_MAX)
+        if host.history is not None:
+            dead = isinstance(outcome, DeadLettered)
+            steps = (
+                outcome.steps
+                if isinstance(outcome, DeadLettered)
+                else host.journals.get(outcome.message.turn_id, {}).values()
+            )
+            host.history.ended(
+                host, outcome.message, "dead-letter" if dead else "stopped", reason, outcome.attempts, steps
+            )
         if isinstance(outcome, DeadLettered):
             letter = Letter(outcome.message, reason, outcome.attempts, read_clocks().wall, outcome.at, outcome.steps)
             if turn_log is not None:

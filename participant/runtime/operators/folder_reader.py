@@ -6,7 +6,7 @@ records are dropped meanwhile, the log is read again. The folder may still have 
 
 from __future__ import annotations
 
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import closing, contextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from participant.effects.entries import Kind, State
@@ -15,8 +15,8 @@ from participant.effects.shown import cursor, shown_effect, shown_question, stan
 from participant.logs.parts import PartName
 from participant.logs.segment import CorruptLog
 from participant.logs.turns.history import agent_history
-from participant.logs.turns.records import EndedRecord, TurnRecord, decode_records
-from participant.runtime.disk.folder import OWNER_NAME, store_error
+from participant.logs.turns.records import EndedRecord, HistoryRecord, TurnRecord, decode_records, history_in
+from participant.runtime.disk.folder import OWNER_NAME, elsewhere_of, store_error
 from participant.runtime.disk.log_files import LogFiles
 from participant.runtime.disk.old_logs import old_batches
 from participant.runtime.steps.archiver import ARCHIVE_FILE
@@ -25,6 +25,7 @@ from participant.runtime.steps.view import LedgerView
 from participant.runtime.turn_log.base import BASE_NAME
 from protocol.control.operator_requests import Page, cursor_of, page_of
 from protocol.errors import ObjectCorrupt, StoreError
+from protocol.history.records import FORGOTTEN, Turn, decode_turn
 from protocol.system.files import FolderFiles
 from protocol.system.folder import LOG_NAME, OLD_LOG_NAMES
 
@@ -201,6 +202,24 @@ def history_document(folder: Path, agent: str, *, before: int = 0, limit: int = 
     return None
 
 
+def history_records(folder: Path, name: str) -> list[Turn]:
+    """Records of the history in the logs under a folder, which the store may lack: tombstones, and those with this text.
+
+    Raises:
+        ObjectCorrupt: A log is damaged.
+        StoreError: It cannot be read.
+    """
+    words: tuple[bytes, ...] = name.encode(errors="replace"), FORGOTTEN.encode()
+    with suppress(ValueError):  # an input without a token has only its id
+        words += (bytes.fromhex(name),)
+
+    def read(files: _Records) -> list[Turn]:
+        return [decode_turn(each) for each in history_in(files.batches()) if any(word in each for word in words)]
+
+    logs = [each for each in participants_in(folder) if _has(each, TURNS)] if folder.is_dir() else []
+    return [turn for each in logs for turn in _read(each, TURNS, read)]
+
+
 def logged_agents(folder: Path) -> list[dict[str, Any]]:
     """Agents that have turns in the logs under a folder.
 
@@ -223,7 +242,7 @@ def records_after(participant: Path, position: int) -> list[Record]:
             record
             for batch in files.batches()
             for number, record in enumerate(decode_records(batch.body), batch.first)
-            if number > position and not isinstance(record, TurnRecord)
+            if number > position and not isinstance(record, TurnRecord | HistoryRecord)
         ]
 
     return _read(participant, TURNS, read)
@@ -231,7 +250,7 @@ def records_after(participant: Path, position: int) -> list[Record]:
 
 def has_turn_log(participant: Path) -> bool:
     """Whether a participant's folder has a log of turns."""
-    return _has(participant, TURNS)
+    return elsewhere_of(participant) is None and _has(participant, TURNS)
 
 
 def _agents(files: _Records) -> dict[str, tuple[int, int]]:
@@ -276,6 +295,8 @@ def _folder_of(participant: Path, part: PartName) -> Path:
 
 
 def _has(participant: Path, part: PartName) -> bool:
+    if (note := elsewhere_of(participant)) is not None:
+        raise StoreError("open", str(participant), note.sentence)
     folder = _folder_of(participant, part)
     if folder.name != LOG_NAME:
         return folder.is_dir()

@@ -46,5 +46,5 @@ class Inspection:
             factories=program.factories | {kind: cls for cls in program.classes for kind in cls.__cleancut_kinds__},
             sinks=self._sinks,
             steps=self._steps,
-            check=partial(self._check_states, asked.epoch, asked.agents, shards=asked.shards),
+            check=partial(self._check_states, asked.epoch, asked.agents, shards=asked.shards, samples=asked.samples),
         )

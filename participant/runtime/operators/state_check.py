@@ -50,6 +50,7 @@ def check_states(
     registry: MessageRegistry,
     allow_cloudpickle: bool,
     shards: Shards = NO_SHARDS,
+    samples: bool = False,
 ) -> Unfit:
     """Check agents of an epoch. Blocks.
 
@@ -62,12 +63,13 @@ def check_states(
         registry: Message types known here.
         allow_cloudpickle: The participant's setting.
         shards: Their agents are checked, too.
+        samples: See `EpochReader`.
     """
     if not agents and not shards:
         return Unfit()
     end = monotonic() + SECONDS_MAX
     try:
-        reader = EpochReader.open(store, Epoch(epoch))
+        reader = EpochReader.open(store, Epoch(epoch), samples=samples)
         wanted = {*agents, *(agent for agent in (reader.agents() if shards else ()) if agent in shards)}
         allowed = None
         if allow_cloudpickle:

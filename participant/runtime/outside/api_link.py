@@ -219,6 +219,8 @@ class ApiLink:
         headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
         if to_host is not None and to_host.directory.hosts is not None:
             headers[CLUSTER_HEADER] = to_host.directory.hosts.cluster
+        if to_host is not None and url.endswith("/v1/hosts"):
+            headers["Connection"] = "close"  # a host serves a connection more cheaply if it has brought only posts
         response = await (await self._session(entrance)).request(
             method,
             url,

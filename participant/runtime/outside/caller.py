@@ -37,8 +37,10 @@ if TYPE_CHECKING:
     from participant.runtime.outside.input_gate import InputGate
     from participant.runtime.outside.replies import Replies
     from participant.runtime.outside.streams import Streams
+    from protocol.headers import Headers
 
 
+_NOT_YET: Final = Outcome(PENDING)
 _PAUSE_SECONDS: Final = 0.2
 _POST_SECONDS: Final = 30
 """So long an agent's host is looked for. That covers an election, and the restart of a participant."""
@@ -69,18 +71,25 @@ class OutsideCaller(Part):
         hosts = None if host_api.keys.separate else lambda plain: host_api.hosts(plain=plain)
         self._link = ApiLink(self._entrance, hosts=hosts)
 
-    async def take(self, agent: str, message: object, token: str, when_busy: WhenBusy, *, call: bool = False) -> Taken:
+    async def take(
+        self, agent: str, message: object, token: str, when_busy: WhenBusy, *, call: bool = False, headers: Headers = ()
+    ) -> Taken:
         """See `Participant.ingest`."""
         if when_busy != "wait":
             check_when_busy(when_busy)
             if await self._is_elsewhere(agent):
                 taken = await self._remote(agent).post(
-                    self._gate.encoded(message), seconds=_POST_SECONDS, call=call, token=token, when_busy=when_busy
+                    self._gate.encoded(message),
+                    seconds=_POST_SECONDS,
+                    call=call,
+                    token=token,
+                    when_busy=when_busy,
+                    headers=headers,
                 )
                 if not isinstance(taken, Taken):
                     raise Refused("a-read", f"{agent} has taken the message as a read: call it without when_busy")
                 return taken
-        return await self._gate.take(agent, message, token, call=call, when_busy=when_busy)
+        return await self._gate.take(agent, message, token, call=call, when_busy=when_busy, headers=headers)
 
     async def cancel(self, agent: str, token: str | None) -> bool:
         """See `Participant.cancel`."""
@@ -101,6 +110,7 @@ class OutsideCaller(Part):
         seconds: float | None,
         wanted: object,
         when_busy: WhenBusy,
+        headers: Headers = (),
         told: Callable[[bytes], None] | None = None,
         feed: Feed | None = None,
     ) -> Any:  # noqa: ANN401 - any type
@@ -114,18 +124,21 @@ class OutsideCaller(Part):
         if wanted is not None:
             schema_of(wanted)
         again = "Call again with the same token" if token else "With token=... you could ask for the reply again"
-        outcome, taken = Outcome(PENDING, reason=f"{core.id} is no member yet"), None
+        outcome, taken = _NOT_YET, None
         try:
             async with asyncio.timeout(seconds):
-                await core.lifetime.wait(core.lifetime.member)
+                if not core.lifetime.member.is_set():
+                    outcome = Outcome(PENDING, reason=f"{core.id} is no member yet")
+                    await core.lifetime.wait(core.lifetime.member)
+                    outcome = _NOT_YET
+                core.lifetime.check()
                 self._demand_way(agent)
-                outcome = Outcome(PENDING)
                 while outcome.state == PENDING and not core.lifetime.ended.is_set():
-                    if taken is None and (read := await self._read(agent, message)) is not None:
+                    if taken is None and (read := await self._read(agent, message, headers)) is not None:
                         outcome, again = read, "It is a read, so you can just call again"
                         continue
                     if taken is None:
-                        taken = await self.take(agent, message, token, when_busy, call=True)
+                        taken = await self.take(agent, message, token, when_busy, call=True, headers=headers)
                         if told is not None:
                             told(taken.id)
                     outcome = await self._replies.wait(
@@ -146,7 +159,7 @@ class OutsideCaller(Part):
             self._replies.arrived(agent, outcome.answer, surely=True)
         return value_of(outcome.answer, agent, wanted=wanted, request=type(message), module="__main__")
 
-    async def _read(self, agent: str, message: object) -> Outcome | None:
+    async def _read(self, agent: str, message: object, headers: Headers) -> Outcome | None:
         """Try to answer a call as a read. None: it is none. A pending one is to be tried again."""
         reads, router = self._gate.reads, self._core.machine.router
         if not reads.may_be_read(agent, type(message)):
@@ -157,12 +170,12 @@ class OutsideCaller(Part):
             return None
         reason = f"{agent} is between two hosts"
         if self._is_here(agent):
-            if (answer := await reads.answer(reads.request(agent, name, version, body))) is not None:
+            if (answer := await reads.answer(reads.request(agent, name, version, body, headers))) is not None:
                 failed = Outcome(FAILED, reason=failure_sentence(agent, b"", answer.reason, read=True))
                 return Outcome(ANSWERED, answer) if answer.value or answer.error else failed
         else:
             try:
-                found = await self._remote(agent).post((name, version, body), seconds=0, read=True)
+                found = await self._remote(agent).post((name, version, body), seconds=0, read=True, headers=headers)
             except (Overloaded, Refused) as error:
                 code, reason = getattr(error, "code", ""), str(error)
                 if code == "not-a-read":

@@ -16,6 +16,8 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
+import msgspec
+
 from participant.runtime.base.part import Part
 from participant.runtime.base.threads import in_thread
 from participant.runtime.outside.health import answer_probe
@@ -23,12 +25,13 @@ from participant.runtime.transports.shared_port import Shares
 from protocol.calls import ELSEWHERE
 from protocol.channels.addresses import process_of
 from protocol.control.hosts import NOT_HERE, Hosts, hosts_of, keeps, needs_authority
-from protocol.control.messages import CallsAnswered, Consult, Ingested
+from protocol.control.messages import CallsAnswered, Ingested
 from protocol.lazy import import_quickly
+from protocol.measures import Measures
 
 if TYPE_CHECKING:
     import socket
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from participant.machine.events import EnterTopology
     from participant.runtime.build import Resources
@@ -64,6 +67,8 @@ class HostApi(Part):
         self.id: str = core.id
         self.cluster: str = core.cluster
         self.keys = resources.keys
+        self.measure: Callable[[], Measures] = lambda: Measures({}, {}, {}, {})
+        """See `Hosting`. The participant sets it."""
         self._core = core
         self._control = resources.control
         self._wire = resources.wire
@@ -139,8 +144,9 @@ class HostApi(Part):
 
     async def reply(self, what: ReadReply) -> dict[str, Any]:
         """See `Hosting`."""
-        answer = await self._replies.read(Consult(session=0, request=0, what=what), what)
-        found: dict[str, Any] = json.loads(answer.body.decode())
+        found = await self._replies.document(what)
+        if "data" in found:
+            found["data"] = json.loads(msgspec.json.encode(found["data"]))
         if not await self._is_current():
             return {"state": ELSEWHERE}
         self._counts["direct_replies"] += "reply" in found

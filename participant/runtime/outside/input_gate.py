@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from participant.agents.cancelling import Named, WhenBusy, in_the_way, work_of
 from participant.agents.context import encode_envelope, too_long
-from participant.logs.inputs import check_token, process_message_id, token_hash, token_message_id
+from participant.logs.inputs import check_token, process_message_ids, token_hash, token_message_id
 from participant.machine.events import MessageIngested
 from participant.runtime.disk.folder import Life
 from participant.runtime.outside.input_log import InputLog, Taken, TakenInVain, refusal_code
@@ -28,8 +28,7 @@ from protocol.ids import AgentId, MessageId, agent_id
 from protocol.limits import MESSAGE_BYTES_MAX, RELAY_END_SECONDS
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine, Mapping
-    from typing import Any
+    from collections.abc import Awaitable, Callable, Mapping
 
     from participant.config import ParticipantConfig
     from participant.machine.events import Delivery
@@ -41,6 +40,7 @@ if TYPE_CHECKING:
     from participant.runtime.program import Program
     from participant.runtime.turn_log.log import TurnLog
     from protocol.control.messages import Ingest
+    from protocol.headers import Headers
 
 log = logging.getLogger("cleancut.participant")
 
@@ -58,11 +58,12 @@ class InputGate:
         about: See `Failures.about`.
         taken: Called when an input does not wait for the log any more.
         wait_idle: See `Participant.wait_idle`.
-        deliver_here: A shortcut for input without a token to an agent here; None: the machine gets that, too.
+        deliver_here: A shortcut for input without a token to an agent here.
         config: The participant's settings.
         folder: The participant's own folder; None: there is none, and input is not kept.
         log: The log in it.
         boot_id: Hex digits that name this process.
+        vouched: Waits until the leader is known not to have given this session up; None: the log is not shared.
     """
 
     def __init__(
@@ -75,13 +76,15 @@ class InputGate:
         about: Callable[[str, bytes], str],
         taken: Callable[[], None],
         wait_idle: Callable[[], Awaitable[None]],
-        deliver_here: Callable[[Delivery], None] | None,
+        deliver_here: Callable[[Delivery], None],
         config: ParticipantConfig,
         folder: LocalFolder | None,
         log: Log | None,
         boot_id: str,
+        vouched: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self._core = core
+        self._vouched = vouched
         self._program = program
         self._backpressure = backpressure
         self._turn_log = turn_log
@@ -89,18 +92,19 @@ class InputGate:
         self._taken = taken
         self._wait_idle = wait_idle
         self._deliver_here = deliver_here
-        self._boot_id = boot_id
         self.closed = False
         """The participant is leaving, and takes no new input."""
         self.taking = 0
         """Inputs that were let in, and wait for the log."""
-        self._minted = 0
-        """How many ids were made for inputs without a token."""
+        self._ids = process_message_ids(boot_id)
+        """For inputs without a token."""
         self.renames: Mapping[str, str] = {}
         """Agents that the last rollback has renamed -> their new names."""
         self.reads: Reads
         """Answers calls that are no input. The driver sets it."""
         self.log: InputLog | None = None
+        self.turns = None if log is None or turn_log is None else log.turns
+        """The part of the log that has the turns on this input; None: they are not logged."""
         self._relay: Relay | None = None
         if folder is not None and log is not None:
             self.log = InputLog(
@@ -121,16 +125,24 @@ class InputGate:
             )
             if program.agentless:
                 self._relay = Relay(core, self.log)
+                self._ids = map(token_message_id, self._ids)
 
     # --- from users and coordinators ----------------------------------------------------------------------------------
 
     async def take(
-        self, agent: str, message: object, token: str, *, call: bool = False, when_busy: WhenBusy = "wait"
+        self,
+        agent: str,
+        message: object,
+        token: str,
+        *,
+        call: bool = False,
+        when_busy: WhenBusy = "wait",
+        headers: Headers = (),
     ) -> Taken:
         """See `Participant.ingest`. With `call`, the agent keeps its reply."""
         self._demand_room(agent)
         name, version, body = self._program.registry.encode(message)
-        return await self._take(agent, name, -version if call else version, body, token, when_busy)
+        return await self._take(agent, name, -version if call else version, body, token, when_busy, headers)
 
     async def cancel(self, agent: str, token: str) -> bytes:
         """See `Participant.cancel`. Returns the id of the message, if that runs or waits here."""
@@ -179,18 +191,18 @@ class InputGate:
         """Registered name and version of a message's type, and its body."""
         return self._program.registry.encode(message)
 
-    def take_volatile(self, agent: str, message: object) -> None:
+    def take_volatile(self, agent: str, message: object, headers: Headers = ()) -> None:
         """See `Participant.ingest_nowait`."""
         self._demand_staying()
         self._backpressure.demand_room(agent)
         name, version, body = self._program.registry.encode(message)
-        self._enter_volatile(agent, name, version, body)
+        self._enter_volatile(agent, name, version, body, headers)
 
-    def take_volatile_or_log(self, agent: str, name: str, version: int, body: bytes) -> None:
+    def take_volatile_or_log(self, agent: str, name: str, version: int, body: bytes, headers: Headers = ()) -> None:
         """`take_volatile` for a thread that has encoded the message, and has not waited."""
         try:
             self._demand_room(agent)
-            self._enter_volatile(agent, name, version, body)
+            self._enter_volatile(agent, name, version, body, headers)
         except SnapshotError as error:
             log.warning("a message that a thread has given to ingest_nowait for %a is lost: %s", agent, error)
 
@@ -213,7 +225,7 @@ class InputGate:
                     session=asked.session, request=asked.request, message=read[0], reply=read[1], ignored=tuple(ignored)
                 )
             version = -version if asked.call else version
-            taken = await self._take(asked.agent, name, version, body, asked.token, asked.when_busy)
+            taken = await self._take(asked.agent, name, version, body, asked.token, asked.when_busy, asked.headers)
         except SnapshotError as error:
             code = refusal_code(error)
             if not code:
@@ -229,7 +241,9 @@ class InputGate:
             ignored=tuple(ignored),
         )
 
-    async def _take(self, agent: str, name: str, version: int, body: bytes, token: str, when_busy: WhenBusy) -> Taken:
+    async def _take(
+        self, agent: str, name: str, version: int, body: bytes, token: str, when_busy: WhenBusy, headers: Headers
+    ) -> Taken:
         self._demand_room(agent)
         target = agent_id(agent)
         cancels = None if when_busy == "wait" else partial(self._in_the_way, target, when_busy)
@@ -241,11 +255,13 @@ class InputGate:
                 )
             if cancels is not None:
                 self._order_volatile(target, cancels())
-            return Taken(self._enter_volatile(agent, name, version, body), 0, duplicate=False)
+            return Taken(self._enter_volatile(agent, name, version, body, headers), 0, duplicate=False)
         refusal = self._core.machine.refusal(target, len(body))
         if refusal is not None:
             raise refusal
-        taken = await self._logged(self.log.add(target, name, version, body, token=token, cancels=cancels))
+        taken = await self._logged(
+            self.log.add(target, name, version, body, token=token, cancels=cancels, headers=headers)
+        )
         if taken.duplicate and (sentence := self._about(target, taken.id)):
             log.warning("input with token %a: %s", token, sentence)
             taken = TakenInVain(*taken)
@@ -276,21 +292,25 @@ class InputGate:
 
     # --- to the machine -----------------------------------------------------------------------------------------------
 
-    def _enter_volatile(self, agent: str, name: str, version: int, body: bytes) -> MessageId:
+    def _enter_volatile(self, agent: str, name: str, version: int, body: bytes, headers: Headers = ()) -> MessageId:
         core = self._core
-        machine, router = core.machine, core.machine.router
-        target = AgentId(agent) if agent in router.routes else agent_id(agent)  # the topology has only legal ids
+        router = core.machine.router
+        here = router.routes.get(agent, router) is None
+        # The topology has only legal ids. `AgentId(...)` is a call, and each input comes here.
+        target: AgentId = agent if here or agent in router.routes else agent_id(agent)  # type: ignore[assignment]
         identity = self._mint()
-        envelope = Envelope(identity, OUTSIDE, target, name, version, body, machine.incarnation)
+        envelope = Envelope(
+            identity, OUTSIDE, target, name, version, body, core.machine.incarnation, 0, 0, "", None, "", headers
+        )
         data = encode_envelope(envelope)
         if len(data) > MESSAGE_BYTES_MAX:
             raise too_long(name, len(data))
-        here = router.is_here(target)
+        here = here or router.is_here(target)
         if not here and (refusal := router.refusal(target, len(data))) is not None:
             raise refusal
         if self._turn_log is not None:
             self._turn_log.taken(0, data)
-        if here and self._deliver_here is not None:
+        if here and not core.lifetime.closed:
             self._deliver_here((envelope, data))
         else:
             core.feed(MessageIngested((envelope, data)))
@@ -300,9 +320,7 @@ class InputGate:
 
     def _mint(self) -> MessageId:
         """Make the id of the message for an input without a token."""
-        self._minted += 1
-        identity = process_message_id(self._boot_id, self._minted)
-        return identity if self._relay is None else token_message_id(identity)
+        return next(self._ids)
 
     def _enters(self, delivery: Delivery, taken_in: int) -> None:
         """Give a logged input to the machine. If it enters again after a rollback, its agent may have another name by now."""
@@ -355,12 +373,17 @@ class InputGate:
         else:
             ticket = self.log.hold(epoch=epoch, position=position, began=began, ancestry=machine.ancestry)
         life = Life(machine.incarnation, machine.session)
-        restoring = self.log.restore(life, ticket, newest_epoch=machine.newest_epoch)
-        self._core.tasks.spawn(self._let_in(restoring), name="input begins" if epoch is None else "input comes again")
+        restore = partial(self.log.restore, life, ticket, newest_epoch=machine.newest_epoch)
+        name = "input begins" if epoch is None else "input comes again"
+        self._core.tasks.spawn(self._let_in(restore, joins=epoch is None), name=name)
 
-    async def _let_in(self, work: Coroutine[Any, Any, int]) -> None:
+    async def _let_in(self, restore: Callable[[], Awaitable[int]], *, joins: bool) -> None:
+        if joins and self._vouched is not None and self._turn_log is not None:
+            # If a stand-in finds no log of turns, the cluster goes on as if this process had never joined.
+            await self._turn_log.wait_begun()
+            await self._vouched()
         try:
-            count = await work
+            count = await restore()
         except RecoveryError as error:
             log.info("%s", error)
         except SnapshotError as error:

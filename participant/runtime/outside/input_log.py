@@ -69,6 +69,7 @@ if TYPE_CHECKING:
     from participant.runtime.disk.folder import Life, LocalFolder
     from participant.runtime.disk.log import Log
     from protocol.errors import FencedError, SnapshotError, StoreError
+    from protocol.headers import Headers
     from protocol.ids import AgentId, ClusterIdentity, MessageId
     from protocol.restore.ancestry import Ancestry
 
@@ -529,6 +530,7 @@ class InputLog(Part):
         *,
         token: str = "",
         cancels: Callable[[], list[Named]] | None = None,
+        headers: Headers = (),
     ) -> Taken:
         """Take an input. When this returns, the input is durable and has entered.
 
@@ -539,6 +541,7 @@ class InputLog(Part):
             body: Encoded message.
             token: The client's token; "": none.
             cancels: Names the messages that are cancelled for this input, or raises. It is not asked for a repetition.
+            headers: A repetition may have others; the first ones stay.
 
         Raises:
             Refused: ``token-conflict``: the token came before with something else. ``ended``: the log was closed
@@ -549,11 +552,13 @@ class InputLog(Part):
         """
         if token:
             check_token(token)
-        digests = (self._digests if token else digests_as_sent)(target, type_name, version, body)
-        await self._wait_open()
+        if self._closed or not self._open.is_set():
+            await self._wait_open()
         hashed = token_hash(self._cluster(), token) if token else b""
         identity = token_message_id(hashed) if hashed else None
-        if identity is not None:
+        again = identity is not None and (self._index.has(hashed) or self._had(identity) is not None)
+        digests = (self._digests if token else digests_as_sent)(target, type_name, version, body, old=again)
+        if identity is not None and again:
             known = self._index.look_up(hashed, *digests) or self._known_here(identity, digests)
             if known is not None:
                 await self._log.wait_durable(known.position)
@@ -561,7 +566,7 @@ class InputLog(Part):
                 return Taken(identity, known.position, duplicate=True)
         identity = identity or self._mint()
         taken_in = self._index.taken_in(self._log.next)
-        envelope = Envelope(identity, OUTSIDE, target, type_name, version, body, taken_in, token=token)
+        envelope = Envelope(identity, OUTSIDE, target, type_name, version, body, taken_in, token=token, headers=headers)
         data = encode_envelope(envelope)
         if len(data) > MESSAGE_BYTES_MAX:
             raise too_long(type_name, len(data))
@@ -698,7 +703,8 @@ class InputLog(Part):
         if position is None or self._log.log.failure is not None or not self._open.is_set() or self._closed:
             return
         record = MarkRecord(epoch, position)
-        self._index.apply(self._log.append(encode_record(record)), record)
+        self._index.apply(self._log.append(encode_record(record), start=False), record)
+        self._log.log.start(sync=False)  # nobody waits for it, and the next call would have to wait behind its sync
         if self._log.appended_bytes >= self._truncate_at or self.size > self._bytes_max // 2:
             self._truncate()
 

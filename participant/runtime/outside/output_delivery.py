@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, Protocol, assert_never
 from participant.machine.outbox import (
     BatchDelivered,
     BatchFailed,
+    ClearanceChanged,
     CutTaken,
     DeliverBatch,
     EndFenced,
@@ -42,12 +43,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from participant.agents.host import AgentHost
+    from participant.machine.events import EnterTopology
     from participant.machine.outbox import Durability, OutboxEffect, OutboxEvent, Receipt
     from participant.runtime.base.clock import Cancellable, Clock
     from participant.runtime.base.tasks import TaskSet
     from participant.runtime.lease import LeaseKeeper
     from participant.runtime.roster import Roster
     from participant.sinks.base import Sink
+    from protocol.control.rules import Clearance
     from protocol.ids import ClusterIdentity
     from protocol.outputs.output import Output
 
@@ -166,6 +169,26 @@ class OutputDelivery(Part):
     def dropped(self, epoch: int) -> None:
         """The epoch has ended without being committed."""
         self._step(EpochDropped(epoch=Epoch(epoch)))
+
+    def cleared(self, clearance: Clearance | None) -> None:
+        """The leader has said how far rules let outputs leave."""
+        self._step(ClearanceChanged(clearance=clearance))
+
+    def entered(self, effect: EnterTopology) -> None:
+        """Outputs that came with their agents need a new epoch, if they wait for a rule."""
+        del effect
+        if self._outbox.holds:
+            self._tasks.spawn(self._want_epoch(), name="epoch for a rule")
+
+    async def _want_epoch(self) -> None:
+        """A task, because the machine takes no event before all effects of the topology are carried out."""
+        if self._outbox.lacks_epoch:
+            self._listener.epoch_wanted("outputs wait for a rule")
+
+    @property
+    def withheld(self) -> bool:
+        """See `Outbox.withheld`."""
+        return self._outbox.withheld
 
     def logged(self, through: int) -> None:
         """The write-ahead log has the turns that emitted the outputs up to this number. See `newest`."""

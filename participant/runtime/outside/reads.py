@@ -17,7 +17,7 @@ import os
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     from participant.runtime.turns.scheduler import TurnScheduler
     from protocol.control.messages import Ingest
     from protocol.epochs.manifest import AgentSnapshot
+    from protocol.headers import Headers
     from protocol.ports import ObjectStore
 
 log = logging.getLogger("cleancut.participant")
@@ -73,6 +74,7 @@ _HEAD_BYTES_MAX: Final = 4096
 class _Asked:
     def __init__(self, request: Envelope, wall: Callable[[], int]) -> None:
         self.message_id, self.source, self._wall = request.id, request.source, wall
+        self.origin, self.headers = request.origin, dict(request.headers)
 
     def now(self) -> datetime:
         return datetime.fromtimestamp(self._wall() / 1e9, UTC)
@@ -219,9 +221,9 @@ class Reads(Part):
 
     # --- from outside -------------------------------------------------------------------------------------------------
 
-    def request(self, agent: str, name: str, version: int, body: bytes) -> Envelope:
+    def request(self, agent: str, name: str, version: int, body: bytes, headers: Headers) -> Envelope:
         """The request of a caller outside."""
-        return Envelope(os.urandom(MESSAGE_ID_BYTES), OUTSIDE, agent_id(agent), name, -version, body)
+        return Envelope(os.urandom(MESSAGE_ID_BYTES), OUTSIDE, agent_id(agent), name, -version, body, headers=headers)
 
     async def asked(self, asked: Ingest, name: str, version: int, body: bytes) -> tuple[str, bytes] | None:
         """Answer a coordinator with `Ingested.message` and `Ingested.reply`. None: the message is no read.
@@ -231,13 +233,13 @@ class Reads(Part):
             Overloaded: The agent cannot be read now.
         """
         cls, agent = self.class_of(asked.agent), asked.agent
-        if cls is not None and not self.is_read(agent, name, version) and asked.read:
+        if asked.read and cls is not None and not self.is_read(agent, name, version):
             raise Refused("not-a-read", f"{agent} has no read-only handler for {name!a:.80}")
-        if not asked.read and not (cls and self.is_read(agent, name, version)):
+        if not asked.read and not (cls and _has_reads(cls) and self.is_read(agent, name, version)):
             return None
         try:
             async with asyncio.timeout(2 * READ_SECONDS):
-                answer = await self.answer(self.request(agent, name, version, body))
+                answer = await self.answer(self.request(agent, name, version, body, asked.headers))
         except TimeoutError:
             raise Overloaded(f"{agent} cannot be read now: its state is being loaded or migrated") from None
         if answer is None or cls is None:
@@ -304,8 +306,11 @@ def _entry(cls: type[Agent], message: type) -> Handler | None:
     return None if base is None else handlers[base]
 
 
-def _has_reads(cls: type[Agent]) -> bool:
+def _any_read(cls: type[Agent]) -> bool:
     return any(entry.read_only for entry in cls.__cleancut_handlers__.values())
+
+
+_has_reads: Final[Callable[[Any], bool]] = lru_cache(1024)(_any_read)
 
 
 @lru_cache(1024)

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from participant.runtime.outside.api_link import ApiLink
+    from protocol.headers import Headers
 
 _ENDS: Final = {"call-cancelled": CANCELLED, "call-failed": FAILED, "read-failed": FAILED, NO_REPLY: FAILED}
 _LOOK_SECONDS: Final = 1.0
@@ -53,6 +54,7 @@ class Remote:
         seconds: float | None,
         wait: float = 0,
         once: bool = False,
+        headers: Headers = (),
         **settings: str | bool,
     ) -> Taken | Outcome | Awaited:
         """Give the agent a message. A read has its outcome at once.
@@ -61,7 +63,8 @@ class Remote:
         already, the input must still get in, since it may be what they wait for. `once`: nobody else knows the token.
         """
         name, version, body = encoded
-        document = {"type": name, "version": version, "encoded": base64.b64encode(body).decode(), **settings}
+        document: dict[str, object] = {"type": name, "version": version, "encoded": base64.b64encode(body).decode()}
+        document |= {**settings, "headers": dict(headers)} if headers else settings
         repeatable = bool(settings.get("token") or settings.get("read"))
         query = {"wait": f"{wait * 1000:.0f}ms", "raw": "1", "once": f"{once:d}"} if wait else None
         try:

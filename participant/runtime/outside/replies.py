@@ -103,8 +103,8 @@ class Replies(Part):
         """Open epoch -> number of calls that had ended at its cut."""
         self._ask_at = 0.0
         self._cut = 0
-        self._logged: dict[bytes, int] = {}
-        """Calls whose end only the log of turns has, each with the newest cut before it."""
+        self._logged: dict[bytes, tuple[int, int]] = {}
+        """Calls whose end only the log of turns has: the newest cut before it, and a record that is written with it or later."""
         self.answered = AnsweredCalls()
         self._stored = StoredReplies(core, sleepers, store)
         self._left: OrderedDict[bytes, _Left] = OrderedDict()
@@ -127,6 +127,9 @@ class Replies(Part):
         Raises:
             SnapshotError: The log of turns does not work.
         """
+        if self._is_logged(request) and (outcome := self._look(agent, request, new=new)).state == ANSWERED:
+            self._note_answered(agent, request, token)
+            return outcome
         loop, news = asyncio.get_running_loop(), asyncio.Event()
         began = loop.time()
         end = began + seconds
@@ -207,12 +210,19 @@ class Replies(Part):
             return Outcome(PENDING)
         return Outcome(NO_REPLY, reason=NO_REPLY_REASON)
 
+    def _is_logged(self, request: bytes) -> bool:
+        """Whether the log has this call's reply durably. Later turns of others need not be durable for that."""
+        logged, turns = self._logged.get(request), self._gate.turns
+        return bool(logged and turns and logged[1] <= turns.durable and not self._core.lifetime.ended.is_set())
+
     async def _is_safe(self, request: bytes) -> bool:
         """Whether no crash undoes the end of this call. If an epoch is needed for that, it is asked for."""
         halts = self._halts
         if self._turn_log is not None:
             if self._core.lifetime.ended.is_set():
                 return False
+            if self._turn_log.is_covered():
+                return True
             try:
                 async with asyncio.timeout(_LOG_SECONDS):
                     await self._turn_log.covered()
@@ -226,22 +236,27 @@ class Replies(Part):
         return not number
 
     def _note_answered(self, agent: str, request: bytes, token: str) -> None:
-        if (after := self._logged.get(request)) is not None:
+        if (logged := self._logged.get(request)) is not None:
             core, name = self._core, token or request.hex()
-            call = AnsweredCall(core.id, core.machine.session, core.machine.incarnation, after, agent, name)
+            call = AnsweredCall(core.id, core.machine.session, core.machine.incarnation, logged[0], agent, name)
             self.answered.add(request, call)
 
     # --- over the coordinators' API -----------------------------------------------------------------------------------
 
     async def read(self, asked: Consult, what: ReadReply) -> Consulted:
         """Answer a coordinator."""
+        body = msgspec.json.encode(await self.document(what))
+        return Consulted(session=asked.session, request=asked.request, body=body)
+
+    async def document(self, what: ReadReply) -> dict[str, Any]:
+        """How a call stands. The agent's values in it are `msgspec.Raw`."""
         try:
             document = await self._find(what.token) if what.token else await self._read(what)
         except SnapshotError:
             document = {"state": PENDING}  # the participant ends with this error, and the next one is asked
         if document["state"] in {ANSWERED, FAILED, REJECTED} and what.message in self.answered.unsaved:
-            document["unsaved"] = tuple(self.answered.unsaved[what.message])
-        return Consulted(session=asked.session, request=asked.request, body=msgspec.json.encode(document))
+            document["unsaved"] = self.answered.unsaved[what.message]
+        return document
 
     async def _find(self, token: str, *, may_read: bool = True) -> dict[str, Any]:
         """Which agent here has the call with this token."""
@@ -283,8 +298,8 @@ class Replies(Part):
         if self._turn_log is None:
             self._ended += 1
             self._unsaved[request] = self._ended
-        elif len(self._logged) < ANSWERED_CALLS_MAX:
-            self._logged[request] = self._cut
+        elif len(self._logged) < ANSWERED_CALLS_MAX or request in self._logged:
+            self._logged[request] = self._cut, self._turn_log.position + 1
         self._wake((request,))
 
     def failing(self, request: bytes, reason: str) -> None:
@@ -345,7 +360,7 @@ class Replies(Part):
         saved = self._cuts.pop(epoch, 0)
         self._wake(self._unsaved)
         self._unsaved = {request: number for request, number in self._unsaved.items() if number > saved}
-        self._logged = {request: after for request, after in self._logged.items() if after >= epoch}
+        self._logged = {request: logged for request, logged in self._logged.items() if logged[0] >= epoch}
         self._settle(epoch)
 
     def _settle(self, committed: int) -> None:

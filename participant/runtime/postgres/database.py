@@ -11,22 +11,31 @@ Rules:
 from __future__ import annotations
 
 import logging
+import re
 import secrets
 import threading
 import time
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
+from participant.effects.reach import IN_DATABASE
 from participant.logs.parts import Life
+from participant.runtime.postgres.schema import FORMAT, SCHEMA
 from protocol.errors import ConfigError, FencedError, StoreError
-from protocol.system.disk_space import DiskSpace
+from protocol.system.disk_space import SERVER_AWAY, DiskSpace
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
 
 log = logging.getLogger("cleancut.participant.log")
 
-FORMAT: Final = 1
+# ruff: noqa: S608 - statements are made of constants
+
 _RETRY_SECONDS: Final = 0.2
+SILENT_SECONDS: Final = 5.0
+"""After so long without an answer the server counts as away. The statement goes on waiting."""
 _DEFAULTS: Final = {
     "application_name": "cleancut",
     "connect_timeout": "10",
@@ -36,34 +45,33 @@ _DEFAULTS: Final = {
     "keepalives_count": "5",
     "tcp_user_timeout": "15000",
 }
-_TABLES: Final = """
-DO $$ BEGIN
-  IF to_regclass('cleancut_logs') IS NULL THEN
-    PERFORM pg_advisory_xact_lock(hashtext('cleancut_logs'));
-    CREATE TABLE IF NOT EXISTS cleancut_logs (
-      log text PRIMARY KEY, format integer NOT NULL, writer text NOT NULL DEFAULT '',
-      incarnation bigint NOT NULL DEFAULT 0, session bigint NOT NULL DEFAULT 0, commits bigint NOT NULL DEFAULT 0
-    ) WITH (fillfactor = 10);
-    CREATE TABLE IF NOT EXISTS cleancut_records (
-      log text, part smallint, first bigint NOT NULL, last bigint, commit bigint, checksum bigint NOT NULL,
-      data bytea NOT NULL, PRIMARY KEY (log, part, last, commit)
-    );
-    CREATE TABLE IF NOT EXISTS cleancut_files (log text, name text, data bytea NOT NULL, PRIMARY KEY (log, name));
-  END IF;
-END $$"""
+_WRONG_SETTING: Final = re.compile(
+    "authentication|password|does not exist|no such (user|database)|pg_hba|permission denied|not permitted|certificate|"
+    "not support SSL|invalid .*value|invalid command-line|unrecognized|unsupported startup"
+)
+_LAGS: Final = """
+SELECT FROM pg_stat_replication WHERE pid NOT IN (SELECT active_pid FROM pg_replication_slots WHERE active AND slot_type = 'logical')
+AND (current_setting('synchronous_standby_names') = '' OR current_setting('synchronous_commit') = 'local') LIMIT 1"""
 _UNSAFE: Final = """CASE WHEN current_setting('fsync') = 'off' THEN 'fsync'
   WHEN current_setting('synchronous_commit') = 'off' THEN 'synchronous_commit' ELSE '' END"""
 _COMMIT: Final = f"""
 WITH allowed AS (
-  UPDATE cleancut_logs SET commits = commits + 1, incarnation = %(incarnation)s, session = %(session)s
+  UPDATE cleancut_logs
+  SET commits = commits + 1, incarnation = %(incarnation)s, session = %(session)s, steps = greatest(steps, %(steps)s)
   WHERE log = %(log)s AND writer = %(writer)s AND commits = %(commits)s AND {_UNSAFE} = '' RETURNING log, commits
-)"""  # noqa: S608 - made of constants
+)"""
 _TAKE_OVER: Final = """
 UPDATE cleancut_logs SET commits = commits + 1, writer = %(writer)s, incarnation = %(incarnation)s, session = %(session)s
 WHERE log = %(log)s AND writer = %(before)s AND (incarnation, session) <= (%(incarnation)s, %(session)s)"""
 _HEAD: Final = f"""
 SELECT pg_is_in_recovery(), {_UNSAFE}, format, writer, incarnation, session, commits
-FROM (SELECT) AS one LEFT JOIN cleancut_logs ON log = %(log)s"""  # noqa: S608 - made of constants
+FROM (SELECT) AS one LEFT JOIN cleancut_logs ON log = %(log)s"""
+_OUR_LEDGER: Final = "cluster = split_part(%(log)s, '/', 1)"
+_GAP: Final = f"""
+WITH noted AS (UPDATE cleancut_ledgers SET gap = %(gap)s WHERE {_OUR_LEDGER} AND gap = '' RETURNING fences, gap),
+unsure AS (DELETE FROM cleancut_steps WHERE state = 'released' AND ledger IN (SELECT jsonb_object_keys(fences) FROM noted))
+SELECT gap FROM noted UNION SELECT gap FROM cleancut_ledgers WHERE {_OUR_LEDGER} ORDER BY 1 DESC"""
+"""A step that had not happened may have been claimed again in the lost commits."""
 
 
 class _Head(NamedTuple):
@@ -85,10 +93,14 @@ class Outage(DiskSpace):
 
     reason = ""
     """Why a statement waits now; "": none does."""
+    asked: tuple[str, float] | None = None
+    """Whom a statement that is under way has asked, and when."""
 
     @property
     def lacking(self) -> str:
         """See `DiskSpace.lacking`."""
+        if not self.reason and (asked := self.asked) is not None and time.monotonic() - asked[1] > SILENT_SECONDS:
+            return f"{asked[0]}: it does not answer; it may be waiting for a synchronous standby, or for a lock"
         return self.reason or super().lacking
 
     def wait(self, where: str, reason: str) -> bool:
@@ -108,13 +120,14 @@ class Database:
     Args:
         url: The setting ``log``.
         name: Of the log, among those in the database.
+        reads_only: Only `run` will be used, to read. So nothing is made, and a standby will do.
 
     Raises:
         ConfigError: The URL is wrong, or the server would lose commits.
         StoreError: The server cannot be reached, or refuses us.
     """
 
-    def __init__(self, url: str, name: str) -> None:
+    def __init__(self, url: str, name: str, *, reads_only: bool = False) -> None:
         self._options = _options_of(url)
         host, port, database = (self._options.get(each, "") for each in ("host", "port", "dbname"))
         self.where = f"postgresql://{host}{':' if port else ''}{port}/{database}#{name}"
@@ -128,7 +141,9 @@ class Database:
         self._life: Life | None = None
         self._commits = 0
         self._failure: StoreError | FencedError | None = None
-        self._closed = False
+        self._closed, self._reads_only = False, reads_only
+        if reads_only:
+            return
         try:
             self._prepare()
         except BaseException:
@@ -138,7 +153,16 @@ class Database:
     def _prepare(self) -> None:
         if unsafe := self.run(f"SELECT {_UNSAFE}")[0][0]:
             raise ConfigError("log", f"{self.where}: {_loses_commits(unsafe)}")
-        self.run(_TABLES)
+        if (isolation := self.run("SHOW transaction_isolation")[0][0]) != "read committed":
+            way_out = "ALTER ROLE ... SET default_transaction_isolation = 'read committed'"
+            raise ConfigError("log", f"{self.where}: a commit that is {isolation} may miss a rollback: {way_out}")
+        if self.run(f"SELECT EXISTS ({_LAGS})")[0][0]:
+            log.warning(
+                "%s has a standby for which commits do not wait, so a failover may lose what was acknowledged: "
+                "set synchronous_standby_names, and synchronous_commit=on",
+                self.where,
+            )
+        self.run(SCHEMA)
         self.run("INSERT INTO cleancut_logs (log, format) VALUES (%(log)s, %(n)s) ON CONFLICT DO NOTHING", n=FORMAT)
         self._head()
 
@@ -149,7 +173,7 @@ class Database:
                 raise StoreError("open", self.where, "the log is closed")
             try:
                 while True:
-                    was_open = self._connection is not None
+                    was_open, self.outage.asked = self._connection is not None, (self.where, time.monotonic())
                     try:
                         rows = self._attempt(statement, {"log": self._name, **values})
                     except psycopg.Error as error:
@@ -157,18 +181,19 @@ class Database:
                         reason = self._without_password(error)
                         # A server or pooler may have closed an idle connection. That is no outage.
                         if not (_may_pass(error) and (was_open or self.outage.wait(self.where, reason))):
-                            raise StoreError("open", self.where, reason, definite=False) from None
+                            name = SERVER_AWAY if _is_away(error) else None
+                            raise StoreError("open", self.where, reason, errno_name=name, definite=False) from None
                     else:
                         if self.outage.reason:
                             log.warning("%s can be written again", self.where)
                         return rows
             finally:
-                self.outage.reason = ""
+                self.outage.reason, self.outage.asked = "", None
 
     def _attempt(self, statement: str, values: dict[str, object]) -> list[tuple[Any, ...]]:
         if self._connection is None:
             self._connection = psycopg.connect(autocommit=True, prepare_threshold=None, **self._options)
-            if self._connection.execute("SELECT pg_is_in_recovery()").fetchall()[0][0]:
+            if not self._reads_only and self._connection.execute("SELECT pg_is_in_recovery()").fetchall()[0][0]:
                 raise _Standby
         cursor = self._connection.execute(statement.encode(), values, binary=True)
         rows = [] if cursor.description is None else cursor.fetchall()
@@ -185,6 +210,7 @@ class Database:
         if unsafe:
             raise StoreError("put", self.where, _loses_commits(unsafe))
         if version is None or commits < self._commits + (self._life is not None and writer != self._writer):
+            self.note_gap()
             raise StoreError(
                 "put",
                 self.where,
@@ -194,6 +220,32 @@ class Database:
         if version != FORMAT:
             raise StoreError("open", self.where, f"its format is {version}, and this version reads {FORMAT}: upgrade")
         return _Head(writer, Life(incarnation, session), commits)
+
+    # --- the cluster's effect ledger ------------------------------------------------------------------------------------
+
+    def ledger_names(self, *, settled: Sequence[str] = ()) -> list[str]:
+        """The ledger's name, then those of the ledgers that were moved into it. A gap among `settled` is closed."""
+        make = (
+            "INSERT INTO cleancut_ledgers VALUES (split_part(%(log)s, '/', 1), ARRAY[%(name)s]) ON CONFLICT DO NOTHING"
+        )
+        self.run(make, name=f"{IN_DATABASE}{secrets.token_hex(8)}")
+        self.run(f"UPDATE cleancut_ledgers SET gap = '' WHERE {_OUR_LEDGER} AND gap = ANY(%(names)s)", names=[*settled])
+        return list(self.run(f"SELECT names FROM cleancut_ledgers WHERE {_OUR_LEDGER}")[0][0])
+
+    def stand_for(self, name: str) -> None:
+        """The ledger has got all steps of the one with this name."""
+        if name not in self.ledger_names():
+            self.run(f"UPDATE cleancut_ledgers SET names = names || %(name)s::text WHERE {_OUR_LEDGER}", name=name)
+
+    def note_gap(self) -> None:
+        """The database has lost commits. From now on a step that it does not know may have been done, at any participant."""
+        for (gap,) in self.run(_GAP, gap=f"postgresql/{secrets.token_hex(6)}")[:1]:
+            log.warning(
+                "%s has lost commits in a failover or a restore, so steps that it does not know are resolved or in doubt. "
+                "When you have checked the steps of that time, start a participant with settled_ledgers=%r",
+                self.where,
+                (gap,),
+            )
 
     # --- the writer ---------------------------------------------------------------------------------------------------
 
@@ -236,32 +288,36 @@ class Database:
             raise _fenced(self.where, self._life, head.life)
         return head
 
-    def commit(self, *changes: str, **values: object) -> None:
+    def commit(self, *changes: str, call: str = "", **values: object) -> list[tuple[Any, ...]] | None:
         """Make changes exactly once, all or none, if this process is the writer. Otherwise raise `FencedError`.
 
         Each change is a statement that selects from ``allowed``. That has one row (``log``, ``commits``) or none.
+        Returns the rows of `call`, a function of that row; None: they were lost on their way.
         """
         with self.lock:
             if self._failure is not None:
                 raise self._failure
             try:
-                self._commit(changes, values)
+                return self._commit(changes, call, {"steps": 0, **values})
             except (StoreError, FencedError) as error:
                 # It may yet be committed. The next one would then take its count for its own.
                 self._failure = error
                 raise
 
-    def _commit(self, changes: tuple[str, ...], values: dict[str, object]) -> None:
+    def _commit(self, changes: tuple[str, ...], call: str, values: dict[str, object]) -> list[tuple[Any, ...]] | None:
         assert self._life is not None, "taken over before"
         steps = "".join(f", change{number} AS ({change})" for number, change in enumerate(changes))
-        statement = f"{_COMMIT}{steps} SELECT commits FROM allowed"  # noqa: S608 - made of constants
-        while not self.run(statement, writer=self._writer, commits=self._commits, **self._life._asdict(), **values):
+        answer = f"called.* FROM allowed LEFT JOIN {call} AS called ON true" if call else "commits FROM allowed"
+        statement = first = f"{_COMMIT}{steps} SELECT {answer}"
+        values |= {"writer": self._writer, **self._life._asdict()}
+        while not (rows := self.run(statement, commits=self._commits, **values)):
             if self._own_head().commits > self._commits:
                 # An attempt without an answer has counted. A server that was restarted shows it before its standbys have
                 # it, so one more commit waits for them.
                 self._commits += 1
-                statement = f"{_COMMIT} SELECT commits FROM allowed"  # noqa: S608 - made of constants
+                statement = f"{_COMMIT} SELECT commits FROM allowed"
         self._commits += 1
+        return rows if statement is first else None
 
     def _disconnect(self) -> None:
         connection, self._connection = self._connection, None
@@ -296,6 +352,11 @@ def _may_pass(error: psycopg.Error) -> bool:
     if isinstance(error, psycopg.errors.ProgramLimitExceeded):
         return False
     return isinstance(error, psycopg.OperationalError | psycopg.errors.ReadOnlySqlTransaction)
+
+
+def _is_away(error: psycopg.Error) -> bool:
+    """Whether a start should wait. An error of a connection has no code; one in another language is waited for, and logged."""
+    return _may_pass(error) and not isinstance(error, _Standby) and _WRONG_SETTING.search(str(error)) is None
 
 
 def _loses_commits(setting: str) -> str:

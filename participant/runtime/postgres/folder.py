@@ -11,10 +11,12 @@ import logging
 import shutil
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
 
 from participant.logs.parts import Life
-from participant.runtime.disk.folder import OWNER_NAME, LocalFolder, store_error
+from participant.runtime.disk.folder import OWNER_NAME, Elsewhere, LocalFolder, elsewhere_of, store_error
 from participant.runtime.postgres.database import Database
 from participant.runtime.postgres.log_rows import LogRows
 from protocol.errors import ConfigError, StoreError
@@ -25,6 +27,11 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 log = logging.getLogger("cleancut.participant.log")
+
+MOVING_NAME: Final = "moving"
+"""A file that is there until a move has copied the whole log."""
+MOVED_NAME: Final = "moved"
+"""A file with the name of that move."""
 
 _INSERT: Final = """
 INSERT INTO cleancut_files (log, name, data) SELECT log, %(name)s, %(data)b FROM allowed ON CONFLICT (log, name) DO """
@@ -40,40 +47,56 @@ class DatabaseFolder(LocalFolder):
         root: The configured folder for local files. If there is none, or it cannot be written, `path` is a temporary one.
         cluster: The cluster's name.
         participant: A checked id.
+        moving: The caller moves a log here.
 
     Raises:
-        ConfigError: The folder has a log of its own; or as `Database`.
+        ConfigError: The folder has a log that is not here, or not all of it; or as `Database`.
         StoreError: As `Database`, or no folder can be made.
     """
 
     in_database = True
 
-    def __init__(self, url: str, root: Path | None, *, cluster: str, participant: str) -> None:
-        if root is not None:
-            _refuse_own_log(root / participant)
-        self._database = Database(url, f"{cluster}/{participant}")
+    def __init__(self, url: str, root: Path | None, *, cluster: str, participant: str, moving: bool = False) -> None:
+        note = None if root is None else _refuse_own_log(root / participant)
+        self.database = Database(url, f"{cluster}/{participant}")
         self._temporary: Path | None = None
         try:
+            if not moving:
+                self._refuse_half_a_move(note)
             self._make(root, participant)
             self.entered = (self.highest() or Life(0, 0)).incarnation
             """The highest incarnation that an earlier process entered; 0: none."""
         except BaseException:
             self.close()
             raise
-        self.space = self._database.outage
-        self.home = LogRows(self._database)
+        self.space = self.database.outage
+        self.home = LogRows(self.database)
+
+    def _refuse_half_a_move(self, note: Elsewhere | None) -> None:
+        if self.get(MOVING_NAME) is not None:
+            raise ConfigError("log", f"{self.database.where} is not whole yet: run `cleancut log move` again")
+        if note is not None and note.move and self.get(MOVED_NAME) != note.move.encode():
+            raise ConfigError(
+                "log",
+                f"the log in local= was moved to {note.log}, and {self.database.where} does not have it: name that "
+                "database, or move the folder away, which counts as a lost disk",
+            )
 
     def _make(self, root: Path | None, participant: str) -> None:
         if root is not None:
             try:
-                return super().__init__(root, participant)
+                super().__init__(root, participant)
+                if not super().has(OWNER_NAME):
+                    super().replace(OWNER_NAME, msgspec.json.encode(Elsewhere.of(self.database.where)))
             except StoreError as error:
                 log.info("%s uses a temporary folder for its marks of open turns: %s", participant, error)
+            else:
+                return
         try:
             self._temporary = Path(tempfile.mkdtemp(prefix="cleancut-"))
         except OSError as error:
             raise store_error("open", "a temporary folder (set TMPDIR, or give local=)", error) from error
-        return super().__init__(self._temporary, participant)
+        super().__init__(self._temporary, participant)
 
     def files(self, log: str, *, wait: bool = True) -> FolderFiles:
         """See `LocalFolder.files`. They can be listed, read, created and removed."""
@@ -82,12 +105,12 @@ class DatabaseFolder(LocalFolder):
 
     def get(self, name: str) -> bytes | None:
         """See `LocalFolder.get`."""
-        rows = self._database.run("SELECT data FROM cleancut_files WHERE log = %(log)s AND name = %(name)s", name=name)
+        rows = self.database.run("SELECT data FROM cleancut_files WHERE log = %(log)s AND name = %(name)s", name=name)
         return rows[0][0] if rows else None
 
     def names(self, prefix: str) -> list[str]:
         """The names that begin so, sorted."""
-        return sorted(name for (name,) in self._database.run(_NAMES, prefix=prefix))
+        return sorted(name for (name,) in self.database.run(_NAMES, prefix=prefix))
 
     def has(self, name: str) -> bool:
         """See `LocalFolder.has`."""
@@ -101,20 +124,20 @@ class DatabaseFolder(LocalFolder):
         """Write a file. Raises `FileExistsError` if there is one with other content."""
         self._change(_INSERT + "NOTHING", name=name, data=data)
         same = "SELECT FROM cleancut_files WHERE log = %(log)s AND name = %(name)s AND data = %(data)b"
-        if not self._database.run(f"SELECT EXISTS ({same})", name=name, data=data)[0][0]:
+        if not self.database.run(f"SELECT EXISTS ({same})", name=name, data=data)[0][0]:
             raise FileExistsError(errno.EEXIST, "it exists", name)
 
     def remove(self, names: list[str]) -> None:
         """Delete files. Missing ones are no error."""
         self._change(_DELETE, names=names)
 
-    def _change(self, change: str, **values: object) -> None:
-        with self._database.lock:
-            if self._database.taken_over:
-                self._database.commit(change, **values)
+    def _change(self, change: str, **values: Any) -> None:  # noqa: ANN401 - of the statement
+        with self.database.lock:
+            if self.database.taken_over:
+                self.database.commit(change, **values)
             else:
                 # As in a folder, a process lists itself and names the ledger while the one before may still be the writer.
-                self._database.run(f"WITH allowed AS (SELECT %(log)s::text AS log) {change}", **values)
+                self.database.run(f"WITH allowed AS (SELECT %(log)s::text AS log) {change}", **values)
 
     def set_aside(self, part: str, *, without: str, of: str = LOG_NAME) -> None:
         """See `LocalFolder.set_aside`. No copy is kept."""
@@ -123,19 +146,19 @@ class DatabaseFolder(LocalFolder):
 
     def highest(self) -> Life | None:
         """See `LocalFolder.highest`."""
-        return self._database.highest()
+        return self.database.highest()
 
     def take_over(self, life: Life) -> None:
         """See `LocalFolder.take_over`."""
-        self._database.take_over(life)
+        self.database.take_over(life)
 
     def check(self) -> None:
         """See `Owner.check`. It asks the server."""
-        self._database.check()
+        self.database.check()
 
     def close(self) -> None:
         """Close the connection, and delete the temporary folder."""
-        self._database.close()
+        self.database.close()
         if self._temporary is not None:
             shutil.rmtree(self._temporary, ignore_errors=True)
 
@@ -164,14 +187,16 @@ class _Rows(FolderFiles):
         self._rows.remove([self._prefix + name for name in names])
 
 
-def _refuse_own_log(path: Path) -> None:
+def _refuse_own_log(path: Path) -> Elsewhere | None:
+    note = elsewhere_of(path)
     try:
         found = any((path / name).exists() for name in (OWNER_NAME, *OLD_LOG_NAMES))
     except OSError as error:
         raise store_error("open", str(path), error) from error
-    if found:
+    if found and note is None:
         raise ConfigError(
             "log",
-            f"{path} has a log of its own, whose input and steps the database does not know: start without log=, "
-            "or move that folder away, which counts as a lost disk",
+            f"{path} has a log of its own, whose input and steps the database does not know: "
+            "take it along with `cleancut log move`, or start without log=",
         )
+    return note

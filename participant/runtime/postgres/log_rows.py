@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import zlib
-from typing import TYPE_CHECKING, Final
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
 
 from participant.logs.parts import Extent, PartName
 from participant.logs.segment import Batch, CorruptLog, array_header
 from protocol.limits import MIB
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
     from participant.logs.parts import Life, Run
     from participant.runtime.postgres.database import Database
@@ -20,7 +21,8 @@ PAGE_ROWS: Final = 2_000
 _PAGE_BYTES: Final = 8 * MIB
 
 _EXTENTS: Final = """
-SELECT part, min(first), max(last) + 1, sum(octet_length(data)) FROM cleancut_records WHERE log = %(log)s GROUP BY part"""
+SELECT part, min(first), max(last) + 1, sum(octet_length(data)) FROM cleancut_records WHERE log = %(log)s GROUP BY part
+UNION ALL SELECT 2::smallint, steps + 1, steps + 1, 0 FROM cleancut_logs WHERE log = %(log)s AND steps > 0 ORDER BY 3"""
 _PAGE: Final = """
 SELECT first, last, checksum, data FROM (
   SELECT *, sum(octet_length(data)) OVER (ORDER BY last) - octet_length(data) AS ahead FROM (
@@ -46,6 +48,8 @@ class LogRows:
         self.where = database.where
         self._extents = dict.fromkeys(PartName, Extent())
         self._begun = False
+        self.carry_steps: Callable[[Run, Callable[..., Any]], None] | None = None
+        """Gets the records of steps, which are then only counted here, and makes the commit of the others with its own changes."""
 
     def open(self) -> None:
         """See `LogHome.open`."""
@@ -91,14 +95,21 @@ class LogRows:
         if not runs:
             return
         changes: list[str] = []
-        values: dict[str, object] = {}
+        values: dict[str, Any] = {}
+        steps = None if self.carry_steps is None else runs.get(PartName.EFFECTS)
+        runs = {part: run for part, run in runs.items() if run is not steps}
         for part, run in runs.items():
             changes += [each.format(part=int(part)) for each in ((_DELETE, _INSERT) if run.anew else (_INSERT,))]
             last = run.first + run.records_count - 1
             row = {"first": run.first, "last": last, "checksum": zlib.crc32(run.data), "data": run.data}
             values |= {f"{column}{int(part)}": value for column, value in row.items()}
         with self._database.lock:
-            self._database.commit(*changes, **values)
+            if self.carry_steps is None or steps is None:
+                self._database.commit(*changes, **values)
+            else:
+                end = steps.first + steps.records_count
+                self.carry_steps(steps, partial(self._database.commit, *changes, steps=end - 1, **values))
+                self._extents[PartName.EFFECTS] = Extent(end, end)
             for part, run in runs.items():
                 old = Extent(run.first) if run.anew else self._extents[part]
                 self._extents[part] = Extent(old.first, run.first + run.records_count, old.size + len(run.data))
@@ -117,7 +128,8 @@ class LogRows:
             if last is None:
                 return False
             delete = _DELETE.format(part=int(part)) + " AND last BETWEEN %(first)s AND %(last)s"
-            self._database.commit(delete, first=old.first, last=last)
+            # The row before may be one without records, which a move has left to say where the numbers go on.
+            self._database.commit(delete, first=old.first - 1, last=last)
             self._extents[part] = Extent(last + 1, old.next, old.size - size)
             return True
 

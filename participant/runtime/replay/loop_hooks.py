@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakValueDictionary
 
@@ -72,11 +72,27 @@ def watch_timers(loop: asyncio.AbstractEventLoop) -> None:
     if isinstance(loop.call_at, _Setter):
         return
     keep_order_of_coroutines(_turn)
+    _see_limits_that_are_over()
     with contextlib.suppress(AttributeError):  # a loop that takes no attributes: its timers are not seen
         loop.call_at = _Setter(loop.call_at, loop.time)  # type: ignore[method-assign,assignment]
         if not isinstance(loop, asyncio.BaseEventLoop):
             # uvloop's does not go through `call_at`.
             loop.call_later = _Setter(loop.call_later, float)  # type: ignore[method-assign,assignment]
+
+
+@cache
+def _see_limits_that_are_over() -> None:
+    """`asyncio.timeout` sets no timer if its time has passed, as after a garbage collection. In a turn it gets one."""
+    reschedule = asyncio.Timeout.reschedule
+
+    def with_a_timer(self: Any, when: float | None) -> None:  # noqa: ANN401 - nothing public leads to its timer
+        reschedule(self, when)
+        handle = getattr(self, "_timeout_handler", None)
+        if handle is not None and when is not None and not isinstance(handle, _Timer) and _turn() is not None:
+            handle.cancel()
+            self._timeout_handler = asyncio.get_running_loop().call_at(when, self._on_timeout)
+
+    asyncio.Timeout.reschedule = with_a_timer  # type: ignore[method-assign]
 
 
 class _Setter:

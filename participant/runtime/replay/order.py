@@ -6,6 +6,8 @@ Rules:
     * A time limit is a batch of its own. To cancel what it limits may take more rounds of the loop in one run than in another.
     * While the trail has sights ahead, only the next ones are handed out. A timer among them fires at once, since it has
       run out before. All else is held back, so no time limit runs out that did not before.
+    * A limit that ran out is in the trail before any later step is. So a new one is held back, too, until the turn has
+      come to the steps that it had done.
     * If something is held back, and the turn neither comes to the next sight nor has anything else to do, that sight
       is passed over.
     * A cancellation comes after all ends that are recorded, and before all that is new.
@@ -18,7 +20,7 @@ import asyncio
 import contextvars
 import gc
 import inspect
-from collections import Counter
+from collections import defaultdict
 from functools import partial
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any, Final
@@ -104,11 +106,13 @@ class Order:
         """The tasks that the handler has started, by their lanes."""
         self.unseen: Callable[[], set[Position]] = set
         """The recorded ends that a cancelled turn has not seen, and the begun steps that it has not come to."""
+        self.has_steps_left: Callable[[], bool] = bool
+        """Whether an earlier run has done steps to which this one has not come, with the same to go by."""
         self.may_commit: Callable[[], bool] = bool
         """Whether a cancelled turn had come past the commit that it waits for."""
         self._ready: dict[Position, Wait] = {}
         self._ranked: dict[Position, Wait] = {}
-        self._pauses: Counter[str] = Counter()
+        self._pauses: defaultdict[str, int] = defaultdict(int)
         self._calm = self._spins = 0
         self._strayed = self._looks = self._raced_early = False
         self._stuck_since: float | None = None
@@ -217,6 +221,7 @@ class Order:
         """Serve the turn after a commit. The handler's tasks and timers go on."""
         self._seen, self.trail, self.begun, self._stuck_since = seen, None, 0, None
         self.insists = self._strayed = self._raced_early = False
+        self.has_steps_left = bool
         self._pauses.clear()
         self._ready.pop(MARK, None)
         self._give_all()
@@ -276,12 +281,19 @@ class Order:
         if self.unplaced:
             return self._when_stuck(trail, self.place)
         if self._ready:
-            return self._give_cancelled(trail) if MARK in self._ready else self._give_new(self._next_batch())
+            return self._give_cancelled(trail) if MARK in self._ready else self._give_next(trail)
         return bool(self.stalled) and self._when_stuck(trail, partial(self._unstall, condition=False))
 
-    def _next_batch(self) -> list[Wait]:
+    def _give_next(self, trail: Trail) -> bool:
         ready = self._ready.values()
-        return list(takewhile(lambda wait: wait.of[0] != LIMIT, ready)) or [next(iter(ready))]
+        if batch := list(takewhile(lambda wait: wait.of[0] != LIMIT, ready)):
+            return self._give_new(batch)
+        run_out = partial(self._give_new, [next(iter(ready))])
+        if self._strayed or not self.has_steps_left():
+            return run_out()
+        if others := [wait for wait in ready if wait.of[0] != LIMIT]:
+            return self._give_new(others)
+        return self._when_stuck(trail, run_out)
 
     def _give_cancelled(self, trail: Trail) -> bool:
         cancel, unseen = partial(self._give_new, [self._ready[MARK]]), self.unseen()
@@ -308,7 +320,8 @@ class Order:
         coming = [wait for wait in coming if not wait.parks]
         if any(self.insists or wait.rank is not None for wait in coming):
             return False
-        if self.unplaced:
+        # A pause that is left out goes first. A limit behind it may cancel the call that has no place.
+        if self.unplaced and not (missing and all(sight.of[0] == PAUSE for sight in missing)):
             return self._when_stuck(trail, self.place)
         expects = bool(coming) or any(sight.of in self.timers for sight in missing)
         return self._when_stuck(trail, partial(self._stray, trail, missing), expects=expects)
@@ -398,7 +411,8 @@ class Order:
             else:
                 self._pauses.clear()
                 raced = bool(wait.error) or len(self.calls) > 1 or (wait.racy and (wait.limited or bool(self.timers)))
-                raced = raced or wait.of is MARK
+                # A lane that pauses may come to its own next step earlier the next time.
+                raced = raced or wait.of is MARK or (bool(self.timers) and any(of[0] == PAUSE for of in self.timers))
             sight = Sight(wait.of, self.begun, raced, joins, wait.error, wait.seconds)
             self.trail.add(sight)
             joins = True

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
+from collections import defaultdict
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 from zlib import crc32
@@ -19,17 +19,23 @@ from participant.agents.lanes import LANE, NO_LANE
 from participant.agents.steps.errors import decode_error, encode_error
 from participant.agents.steps.matching import Matcher
 from participant.agents.steps.owners import is_gone
-from participant.agents.steps.rules import Parking, QuestionExpired, StepFailed, TurnSteps
+from participant.agents.steps.rules import Parking, QuestionExpired, StepFailed, TurnSteps, finished_of
 from participant.agents.trail import LIMIT, PAUSE, Made, Page, Trail, Traits, decode_page, decode_traits
 from participant.effects.entries import WITHDRAWN, Kind, State, in_step, plain_name, step_around
 from participant.runtime.replay.cancellation import Cancellation
 from participant.runtime.replay.order import Order, Wait
+from participant.runtime.turns.hooks import WAITS
 from protocol.calls import CALL, CANCELLED, decode_note
+from protocol.control.alerts import one_line
+from protocol.envelope import Envelope
 from protocol.epochs.journal import CANCEL, TRAIL
-from protocol.errors import LocalProtocolError, SnapshotError
+from protocol.errors import LocalProtocolError, SnapshotError, describe
+from protocol.history.records import Step, followed, left_out, step_of
+from protocol.limits import REASON_CHARS_MAX
+from protocol.system.uptime import read_clocks
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterator
+    from collections.abc import Callable, Coroutine, Iterable, Iterator
 
     from participant.agents.context import Context
     from participant.agents.host import AgentHost
@@ -46,6 +52,9 @@ _SWALLOWED_MAX: Final = 100
 _NO_MATCHES: Final = Matcher((), by_order=True)
 """Until the trail is read."""
 _NOWHERE: Final[Position] = ("", "", 0, b"")
+_LATE_RESULT_BYTES_MAX: Final = 4_096
+"""The results of a race's many losers may all go into one page."""
+_RUNS_ON: Final = "the turn has not waited for its end, so it may have happened"
 _OWN_RECORDS: Final = frozenset({Kind.STEP.value, Kind.QUESTION.value})
 
 
@@ -79,12 +88,16 @@ class TrailLedger(Protocol):
 class Begun(Wait):
     """A call, from when the handler makes it."""
 
-    __slots__ = ("call", "placed", "task")
+    __slots__ = ("call", "placed", "request", "sent", "task")
 
     def __init__(self, of: Position, call: Call | None) -> None:
         super().__init__(of)
         self.call = call
         """None: it is no step or question."""
+        self.request: Envelope | None = None
+        """Of a call to another agent."""
+        self.sent = False
+        """An earlier run has sent that request."""
         self.placed: asyncio.Future[None] | None = None
         """Set while it has no place yet."""
         self.task: asyncio.Task[Any] | None = None
@@ -115,13 +128,17 @@ class Run:
         """Tasks of steps and questions that were given up."""
         self._failed: set[Position] = set()
         """Those among the calls that have ended before which have no result."""
+        self._began: dict[Position, int] = {}
+        """Times of day, for the history."""
+        self._inside: list[Entry] = []
+        """Of a handler's run: what earlier runs have done inside its steps. The journal may never get these."""
         self._unread: list[Begun] = []
-        self._keyed: Counter[Position] = Counter()
+        self._keyed: defaultdict[Position, int] = defaultdict(int)
         self._raised: list[tuple[Exception, Position]] = []
         self._heard: dict[int, None] = {}
         """Each value that `Traits.heard` has had in this run."""
         self._followed = self._swallowed = 0
-        self._reads_later = False
+        self._reads_later = self._over = False
         self._same_page = False
         """A page of the trail was written from the state that the agent has now."""
         self._past = host.past
@@ -193,6 +210,7 @@ class Run:
                 }
                 # The turn may not come to these again, if the step around them has its end.
                 self.calls.tokens.update((each.token, None) for each in entries if step_around(each.name))
+                self._inside = [each for each in entries if step_around(each.name) and each.kind is not Kind.TRAIL]
             journal = {position: step for position, step in journal.items() if step_around(step.name) == within}
             entries = [each for each in entries if step_around(each.name) == within]
             trail, self.matcher = self._earlier(journal, entries, failures)
@@ -221,7 +239,7 @@ class Run:
         own = (each for each in entries if each.kind is not Kind.TRAIL and each.message_id == self._context.turn_id)
         for entry in sorted(own, key=lambda each: each.ended_at):
             position = entry.kind.value, entry.name, entry.ordinal, entry.key
-            self.tokens[position] = entry.token
+            self.tokens[position], self._began[position] = entry.token, entry.claimed_at
             if entry.state is not State.DONE:
                 self._failed.add(position)
             # A failure is an end, too, unless somebody has had the step tried again since.
@@ -243,6 +261,7 @@ class Run:
         self.order.insists = any(
             (made.traits.past, made.traits.failures) == (self._past, trail.failures) for made in trail.calls
         )
+        self.order.has_steps_left = lambda: any(True for _ in self.left_over())
         return trail, Matcher(known.values(), by_order=by_order or not ends.keys() <= known.keys())
 
     def is_behind(self) -> bool:
@@ -453,13 +472,18 @@ class Run:
                 await self._wait_for_place(begun)
             order.open(begun)
             begun.task = task
+            if self._host.history is not None:
+                self._began.setdefault(begun.of if begun.call is None else begun.call.position, read_clocks().wall)
+            if (hooks := WAITS.get()) is not None:
+                work = partial(hooks.wait, self._host.id, begun, work, again=self._came_to(begun))
             try:
                 apart = (order.tasks or order.timers) and self._ledger is not None and self._ledger.remote
                 value = await (self._apart(begun, work) if apart else work())
             except Exception as raised:  # noqa: BLE001 - it is raised again below
                 error = raised
-                if not begun.error and _is_an_end(raised):
-                    begun.error = encode_error(raised)
+                if _is_an_end(raised) or begun.error:
+                    self.mishap(begun.call or begun.request, raised, again=bool(begun.error))
+                    begun.error = begun.error or encode_error(raised)
             begun.task = None
             begun.parks = isinstance(error, Parking)
             if begun.parks or not order.passes(begun):
@@ -468,6 +492,8 @@ class Run:
             task = None  # the collector runs this, in any context
             raise
         except BaseException:
+            if begun.task is not None or begun.parks:
+                self.give_up(begun)
             order.drop(begun)
             order.changed()
             raise
@@ -479,6 +505,10 @@ class Run:
             return value
         self._raised.append((error, begun.of))
         raise error
+
+    def _came_to(self, begun: Begun) -> bool:
+        """Whether an earlier run has."""
+        return begun.sent if begun.call is None else begun.call.position in self.matcher.earlier
 
     async def _apart(self, begun: Begun, work: Callable[[], Coroutine[Any, Any, Any]]) -> Any:  # noqa: ANN401 - the call's own
         """Do a call in a task of its own. A network client may swallow a cancellation, and a lost race would go on."""
@@ -591,6 +621,78 @@ class Run:
         assert self._context.calls is not None, "a call was made"
         return self._context.calls
 
+    # --- for the history ----------------------------------------------------------------------------------------------
+
+    def mishap(self, what: Call | Envelope | None, error: BaseException, *, again: bool = False) -> None:
+        """An attempt at a step, or a call, has raised this. `again`: in an earlier run, which has most likely noted it."""
+        if what is not None and not (again and self._known(what)):
+            reason = one_line(describe(error), REASON_CHARS_MAX)
+            self._note_end(what, "failed", 0 if again else read_clocks().wall, reason)
+
+    def ended_late(self, call: Call, task: asyncio.Task[FinishedStep]) -> None:
+        """A step has ended after the handler had given up waiting for it."""
+        if task.cancelled() or isinstance(error := task.exception(), Parking):
+            return
+        if error is not None:
+            self.mishap(call, error)
+        else:
+            end = step_of(task.result(), {})
+            result = end.result if len(end.result) <= _LATE_RESULT_BYTES_MAX else left_out(end.result)
+            self._note_end(call, end.state, end.ended, end.reason, result)
+
+    def give_up(self, begun: Begun) -> None:
+        """The handler waits for a call no longer."""
+        if (what := begun.call or begun.request) is None:
+            return
+        known = self._known(what)
+        # A run that follows the trail gives it up again, but the history wants the time of the first.
+        again = 0 < self.trail.at <= self._followed and (known is not None or self._came_to(begun))
+        if known is None or not (again or known.state == "done"):
+            runs_on = begun.call is not None and begun.call.kind is Kind.STEP and not begun.call.repeatable
+            self._note_end(what, CANCELLED, 0 if again else read_clocks().wall, _RUNS_ON if runs_on else "")
+
+    def _known(self, what: Call | Envelope) -> Step | None:
+        trail = run_of(top_of(self._context)).order.trail
+        return None if trail is None else trail.mishaps.get(self.shown(what, "")[0])
+
+    def _note_end(self, what: Call | Envelope, state: str, at: int, reason: str, result: bytes = b"") -> None:
+        """Write into the handler's own trail, since that of a step's function is not kept once the step has an end."""
+        if self._host.history is None or self._over:
+            return
+        top, (of, step) = top_of(self._context), self.shown(what, state)
+        step.ended, step.reason, step.result = at, reason, result
+        run_of(top).trail.mishap(of, step)
+        if self._ledger is not None:
+            self._ledger.keep_soon(top, run_of(top).trail, durable=False)
+
+    def shown(self, what: Call | Envelope, state: str) -> tuple[Position, Step]:
+        """A call without its end, and its position in the journal."""
+        if isinstance(what, Envelope):
+            began = self._began.get((CALL, "", 0, what.id), 0)
+            step = Step(CALL, what.type, 0, state, began, 0, "", b"", "", what.target, what.id)
+            return (CALL, what.type, 0, what.id), step
+        of = what.position
+        return of, Step(of[0], what.name, what.ordinal, state, self._began.get(of, 0), 0, what.shown, b"", "")
+
+    def mishaps(self, *, over: bool) -> dict[Position, Step]:
+        """See `TurnRun`."""
+        for run, begun in self.at_work() if over else ():
+            run.give_up(begun)
+        found = {} if self.order.trail is None else {**self.order.trail.mishaps}
+        for end in (finished_of(each) for each in self._inside if each.ended and each.reason != WITHDRAWN):
+            found[end.position] = followed(found.get(end.position), step_of(end, {}))
+        for run, begun in () if over else self.at_work():
+            if (what := begun.call or begun.request) is not None:
+                of, step = run.shown(what, "open")
+                found[of] = followed(found.get(of), step)
+        return found
+
+    def at_work(self) -> Iterator[tuple[Run, Begun]]:
+        """The calls that are awaited and have no end, also inside steps."""
+        yield from ((self, each) for each in cast("Iterable[Begun]", self.order.calls.values()) if each.task)
+        for inner in self.inner:
+            yield from run_of(inner).at_work()
+
     # --- the end ------------------------------------------------------------------------------------------------------
 
     @property
@@ -634,6 +736,8 @@ class Run:
         trail = self.order.trail
         if trail is None:
             return
+        if for_good:
+            self.mishaps(over=True)
         raised = {id(each): of for each, of in self._raised}
         causes = list(_causes(error, raised, _CAUSES_MAX))
         ending = {raised[id(each)] for each in causes if id(each) in raised}
@@ -657,6 +761,7 @@ class Run:
 
     def close(self) -> None:
         """See `TurnRun`."""
+        self._over = True
         for cut_off in list(self.inner.values()):
             cut_off()
         if not self.commits:

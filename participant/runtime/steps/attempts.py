@@ -33,14 +33,17 @@ from participant.agents.steps.rules import (
 )
 from participant.agents.streaming import StepSource
 from participant.agents.trail import owner_in
-from participant.effects.entries import State
+from participant.agents.usage import noted
+from participant.effects.entries import State, plain_name
 from participant.effects.ledger import Claimed
 from participant.effects.reach import shown
 from participant.hooks import StepInfo
+from participant.runtime.replay.run import run_of
 from participant.runtime.steps.inner import InnerSteps
 from participant.runtime.steps.time_limit import TimeLimit
 from participant.runtime.turns.exits import EXITS, contained
 from protocol.errors import FencedError, Unsavable, describe
+from protocol.measures import TimesByName
 from protocol.system.failpoints import fp
 
 if TYPE_CHECKING:
@@ -95,9 +98,12 @@ class StepCaller:
     ) -> None:
         self._lease = lease
         self._hooks = hooks if hooks is not None and hooks.of_steps else None
+        self._instead = None if hooks is None else hooks.instead
         self._ledger = ledger
         self._pause = pause
         self.counts = dict.fromkeys(("steps_done", "steps_replayed", "steps_in_doubt", "steps_diverged"), 0)
+        self.times = TimesByName()
+        """Of attempts, by the step's name."""
         self.calling: set[str] = set()
         """Tokens of steps whose function is being called."""
         if lease is not None:
@@ -228,7 +234,8 @@ class StepCaller:
     async def run_again(self, context: Context, call: StepCall, token: str) -> Any:  # noqa: ANN401 - the user's own
         """Run the function of a step that has its end. It finds its inner steps, and its own end is not recorded."""
         with InnerSteps(context, call, token, self.inner) as inner, StepSource():
-            return await self._limited(call, call.function, call.arguments, self._keywords(call, token), None, inner)
+            function = self._own(call.function, call, context, token)
+            return await self._limited(call, function, call.arguments, self._keywords(call, token), None, inner)
 
     async def call_again(self, context: Context, call: StepCall, token: str) -> None:
         """Run the function of a step that has its result, for the calls that it makes. The recorded result stands."""
@@ -263,13 +270,17 @@ class StepCaller:
             doubtful = True
             if source is not None and source.number and (caller := context.host.caller) and caller.streams:
                 caller.streams.step_again(context, source, call.name)
-            source = StepSource()
+            source = StepSource(None if source is None else source.usage)
             self.calling.add(token)
+            began = self._ledger.now()
             try:
                 around = InnerSteps(context, call, token, self.inner) if call.idempotent else _NO_HOOKS
                 with self._hooked(context, call, token, attempt), around as inner, source:
-                    keywords = self._keywords(call, token)
-                    value = await self._limited(call, call.function, call.arguments, keywords, check, inner)
+                    function, keywords = self._own(call.function, call, context, token), self._keywords(call, token)
+                    try:
+                        value = await self._limited(call, function, call.arguments, keywords, check, inner)
+                    finally:
+                        self.times[plain_name(call.name)].add(self._ledger.now() - began)
                 fp("effect.called")
             except _NotBegun:
                 if token in self.elsewhere:
@@ -285,7 +296,8 @@ class StepCaller:
             except Exception as error:  # noqa: BLE001 - the user's code, or what it calls
                 failure = error
             else:
-                return await self._record(agent, call, token, claim_id, value, "" if inner is None else inner.note)
+                notes = noted("", source.usage, "", ()) if inner is None else inner.notes(source.usage)
+                return await self._record(agent, call, token, claim_id, value, notes)
             finally:
                 self.calling.discard(token)
             if attempt >= call.retry.attempts or token in self.elsewhere:
@@ -293,6 +305,8 @@ class StepCaller:
                     await self._end_anyhow(token, claim_id, State.RELEASED)
                 raise failure
             log.info("agent %s: step %s failed, attempt %d: %s", agent, call.name, attempt, describe(failure))
+            if call.turn_id == context.turn_id:  # else the turn has gone on without it, through a commit
+                run_of(context).mishap(call, failure)
             await self._pause(token, call.retry.backoff.wait_ns(attempt))
             attempt, asked_at = attempt + 1, _LONG_AGO
             if doubtful:
@@ -324,7 +338,7 @@ class StepCaller:
                 continue
             if held.entry.ended:
                 return finished_of(held.entry)
-            again = await self._claim_again(agent, context, call, token)
+            again = await self._claim_again(agent, context, call, held.entry)
             if again is None:
                 raise _taken_over(held.entry)
             claim_id = again
@@ -333,9 +347,11 @@ class StepCaller:
     async def _hold(self, token: str, claim_id: bytes) -> Claimed | Known:
         return await self._ledger.backend.take(token, self._ledger.fence(), claim_id, before=claim_id)
 
-    async def _claim_again(self, agent: str, context: Context, call: StepCall, token: str) -> bytes | None:
+    async def _claim_again(self, agent: str, context: Context, call: StepCall, released: Entry) -> bytes | None:
         """Claim a step again after an operator has said that it did not happen. None: somebody else has claimed it."""
-        entry = self._ledger.new_entry(agent, context, call, token)
+        entry = self._ledger.new_entry(agent, context, call, released.token)
+        # The call's turn may have been undone, and another turn may have taken the step over since.
+        entry.places = released.places or entry.places
         again = await self._ledger.ask(lambda: self._ledger.backend.claim(entry, self._ledger.fence()))
         return entry.claim_id if isinstance(again, Claimed) else None
 
@@ -372,7 +388,7 @@ class StepCaller:
                 return finished_of(taken.entry)
             if taken.entry.state is State.CLAIMED:
                 raise self._undecided(agent, call, token, what, "somebody else goes on with it")
-            again = await self._claim_again(agent, context, call, token)
+            again = await self._claim_again(agent, context, call, taken.entry)
             if again is None:
                 raise self._undecided(agent, call, token, what, "somebody else took it over")
             return again
@@ -385,7 +401,7 @@ class StepCaller:
             raise self._undecided(agent, call, token, what, "it has no resolve=... that could be asked")
         try:
             with self._hooked(context, call, token, attempt=0):
-                value = await self._limited(call, call.resolve, (token,), {})
+                value = await self._limited(call, self._own(call.resolve, call, context, token), (token,), {})
         except Exception as error:
             why = f"its resolver raised {describe(error)}; it is asked again, with pauses, until it answers"
             undecided = self._undecided(agent, call, token, what, why)
@@ -395,6 +411,10 @@ class StepCaller:
             reason = value.reason if isinstance(value, InDoubt) and value.reason else "its resolver cannot tell"
             raise self._undecided(agent, call, token, what, reason)
         return DidNotHappen() if value is DidNotHappen else value
+
+    def _own(self, function: Callable[..., Any], call: StepCall, context: Context, token: str) -> Callable[..., Any]:
+        """A step's function or resolver; where a recorded moment goes on, its stand-in."""
+        return function if self._instead is None else self._instead(function, call, context.self_id, token)
 
     def _hooked(self, context: Context, call: StepCall, token: str, attempt: int) -> AbstractContextManager[None]:
         if self._hooks is None:

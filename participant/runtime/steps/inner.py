@@ -7,12 +7,14 @@ step's last call. If the turn's journal lacks this call, the function runs once 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final, Self, cast
+from typing import TYPE_CHECKING, Any, Final, Self, cast
 
 from participant.agents.inner import InnerContext
+from participant.agents.usage import noted
 from participant.effects.entries import State
 from participant.runtime.replay.run import is_busy, run_of
 from protocol.calls import CALL
+from protocol.epochs.journal import note_in
 
 if TYPE_CHECKING:
     from participant.agents.context import Context
@@ -64,11 +66,12 @@ class InnerSteps:
         finally:
             self._end()
 
-    @property
-    def note(self) -> str:
+    def notes(self, usage: dict[str, Any]) -> str:
         """For the ``reason`` of the step's result."""
         last = run_of(self.context).last_call if self.used else b""
-        return f"{_LAST_CALL}{last.hex()}" if last else ""
+        journals = cast("AgentHost", self.context.host).journals if self.used else {}
+        journal = journals.get(self._call.turn_id, {}).values()
+        return noted(f"{_LAST_CALL}{last.hex()}" if last else "", usage, self._call.inside, journal)
 
     def cut_off(self) -> None:
         """The turn, or the step around this one, is over."""
@@ -106,7 +109,7 @@ def misses_calls(context: Context, finished: FinishedStep, *, taken_over: bool) 
     """Whether a rollback has undone calls of a step that has its result. `taken_over`: an undone turn has made the step."""
     if finished.state != State.DONE or not finished.reason.startswith(_LAST_CALL):
         return False
-    last = run_of(context).last_call = bytes.fromhex(finished.reason.removeprefix(_LAST_CALL))
+    last = run_of(context).last_call = bytes.fromhex(note_in(finished.reason, _LAST_CALL))
     journal = cast("AgentHost", context.host).journals.get(context.turn_id, {})
     if finished.position in journal or not (taken_over or finished.message_id == context.turn_id):
         return False

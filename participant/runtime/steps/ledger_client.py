@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import secrets
+import os
 from time import time_ns
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
@@ -152,8 +152,8 @@ class LedgerClient:
             timer.cancel()
 
     def place(self, agent: str, context: Context, call: Call) -> Place:
-        """The place of a call in the current turn."""
-        fence = self.fence()
+        """The place of a call in its turn."""
+        fence = call.begun_by or self.fence()
         return Place(
             call.place,
             agent,
@@ -165,8 +165,11 @@ class LedgerClient:
         )
 
     def new_entry(self, agent: str, context: Context, call: Call, token: str) -> Entry:
-        """A new entry that claims a step or question now."""
-        fence = self.fence()
+        """A new entry that claims a step or question now.
+
+        It names the incarnation of the call's turn. With a later one, a step of an undone turn would not count as undone.
+        """
+        fence = call.begun_by or self.fence()
         return Entry(
             token=token,
             kind=call.kind,
@@ -180,7 +183,7 @@ class LedgerClient:
             participant=fence.participant,
             incarnation=fence.incarnation,
             session=fence.session,
-            claim_id=secrets.token_bytes(_CLAIM_ID_BYTES),
+            claim_id=os.urandom(_CLAIM_ID_BYTES),
             claimed_at=time_ns(),
             key=call.key,
             arguments=call.compared,
@@ -205,7 +208,7 @@ class LedgerClient:
             participant=fence.participant,
             incarnation=fence.incarnation,
             session=fence.session,
-            claim_id=secrets.token_bytes(_CLAIM_ID_BYTES),
+            claim_id=os.urandom(_CLAIM_ID_BYTES),
             claimed_at=now,
             state=State.DONE,
             result=page,

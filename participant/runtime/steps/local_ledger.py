@@ -272,7 +272,8 @@ class LocalEffects:
             token, fence, claim_id, state, result=result, reason=reason, at=time_ns()
         )
         part = self._open_log()
-        if part.log.has_turns:
+        # An answer waits for its sync: the person is told that it is taken, and will not give it again.
+        if part.log.has_turns and answer.entry.kind is Kind.STEP:
             await part.wait_written(part.append(*map(encode_change, changes), start=False))
         else:
             await self._keep(changes)

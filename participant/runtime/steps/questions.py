@@ -14,6 +14,7 @@ from participant.agents.steps.rules import PLAIN, encode_given, finished_of
 from participant.effects.entries import WITHDRAWN, Kind, State, intent_digest, reworded_token
 from participant.effects.ledger import Claimed
 from participant.runtime.replay.run import run_of
+from protocol.epochs.journal import ANSWERED_BY
 from protocol.errors import Refused
 
 if TYPE_CHECKING:
@@ -101,8 +102,8 @@ class Questions:
         if self._checking is not None:
             await asyncio.wait({self._checking}, timeout=_CHECK_SECONDS)
 
-    async def answer(self, token: str, value: object) -> Entry | None:
-        """Answer a question.
+    async def answer(self, token: str, value: object, by: str = "") -> Entry | None:
+        """Answer a question. `by` says who does, for the history.
 
         Returns:
             None if the answer was taken. If the question had an end before, its entry.
@@ -116,8 +117,9 @@ class Questions:
         known = await self._ledger.ask(lambda: self._ledger.backend.entry(token))
         if known is None or known.kind is not Kind.QUESTION:
             raise Refused("no-question", f"there is no question {token[:64]!a}")
+        note = by and ANSWERED_BY + by
         found = await self._ledger.ask(
-            lambda: self._ledger.backend.end(token, self._ledger.fence(), b"", State.DONE, result=data)
+            lambda: self._ledger.backend.end(token, self._ledger.fence(), b"", State.DONE, result=data, reason=note)
         )
         if found.entry.reason == WITHDRAWN:
             why = "its turn was cancelled, or asks another one, with another token"

@@ -9,7 +9,7 @@ for replicas. `redis_history` notices a loss that happens anyway.
 
 Keys::
 
-    cleancut:{<cluster>}:fence         hash    incarnation, s:<participant> -> session, and the last reopening
+    cleancut:{<cluster>}:fence         hash    incarnation, s:<participant> -> session, the last reopening, and where it was moved
     cleancut:{<cluster>}:e:<token>     hash    one entry
     cleancut:{<cluster>}:all           zset    token by time of its claim
     cleancut:{<cluster>}:open          zset    the same, of those without end
@@ -38,16 +38,18 @@ from participant.runtime.steps import redis_history
 from participant.runtime.steps.redis_client import RedisClient
 from protocol.errors import FencedError, LimitExceeded, Refused, StoreError, printable
 from protocol.limits import EFFECTS_MAX, REDIS_RESULT_BYTES_MAX
+from protocol.outputs.output import FencingToken
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Sequence
     from pathlib import Path
 
     from protocol.ids import ClusterIdentity
-    from protocol.outputs.output import FencingToken
 
 _PRUNED_AT_ONCE: Final = 1_000
 _READ_AT_ONCE: Final = 500
+_NEVER: Final = FencingToken("", 2**52, 0)
+"""Closes a ledger that was moved, also for earlier versions."""
 _NOBODY: Final = b"gap"
 """The claim id of a step whose earlier claim the server may have lost."""
 
@@ -56,7 +58,10 @@ local fence, all, open, closed, prefix, moved = KEYS[1], KEYS[2], KEYS[3], KEYS[
 local op, incarnation, participant, session = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
 local highest = tonumber(redis.call('HGET', fence, 'incarnation') or '0')
 local newest = tonumber(redis.call('HGET', fence, 's:' .. participant) or '0')
-if tonumber(incarnation) < highest then return {'fenced', 'incarnation', tostring(highest)} end
+if tonumber(incarnation) < highest then
+  local moved_to = redis.call('HGET', fence, 'moved_to')
+  return moved_to and {'moved', moved_to} or {'fenced', 'incarnation', tostring(highest)}
+end
 if tonumber(session) < newest then return {'fenced', 'session', tostring(newest)} end
 if tonumber(incarnation) > highest then redis.call('HSET', fence, 'incarnation', incarnation) end
 if tonumber(session) > newest then redis.call('HSET', fence, 's:' .. participant, session) end
@@ -233,6 +238,7 @@ class RedisEffects:
     ) -> None:
         self._client = client = RedisClient(url, _SCRIPT)
         self._redis, self._call = client.redis, client.call
+        self.shown = client.shown
         self._cluster = cluster
         self._identity = identity
         self._expired_before = 0
@@ -430,6 +436,29 @@ class RedisEffects:
         """See `EffectBackend.aclose`."""
         await self._redis.aclose()
 
+    async def identities(self) -> dict[str, str]:
+        """The clusters of this name that have a ledger here, each with the place to which all of it was moved, or ""."""
+        base, found = f"cleancut:{{{self._cluster}}}:", {}
+
+        async def scan() -> list[bytes]:
+            return [key async for key in self._redis.scan_iter(f"{base}*fence", count=10_000)]
+
+        for key in await self._call(scan()):
+            identity = _text(key).removeprefix(base).removesuffix("fence").removesuffix(":") or self._cluster
+            found[identity] = _text(await self._call(self._redis.hget(key, "whole_in")) or b"")
+        return found
+
+    async def hand_over(self, to: str) -> tuple[list[Entry], set[str], bool]:
+        """Refuse all writers from now on. Returns the entries, the spared tokens, and whether writes may have been lost."""
+        await self._call(self._redis.hset(self._keys[0], "moved_to", to))
+        await self.open(_NEVER)
+        spared = await self._call(self._redis.smembers(f"{self._keys[3]}:spared"))
+        return await self.entries(tuple(State)), set(map(_text, spared)), bool(self._history.gaps)
+
+    async def handed_over(self, to: str) -> None:
+        """All has arrived. A later copy to another place would lack what is done from now on."""
+        await self._call(self._redis.hset(self._keys[0], "whole_in", to))
+
     async def _run(self, operation: str, fence: FencingToken, *arguments: object) -> list[Any]:
         keys = self._keys
         seen, client = self._history.request(keys[6])
@@ -443,6 +472,10 @@ class RedisEffects:
             raise FencedError(
                 f"the effect ledger refuses {fence.participant}: it is of incarnation {fence.incarnation}, session "
                 f"{fence.session}, and {which} {highest} has begun"
+            )
+        if what == b"moved":
+            raise StoreError(
+                "open", self.shown, f"its steps were moved to {_text(found[1])}: give log=, and no effects="
             )
         if what == b"missing":
             if await self._put_back(str(arguments[0])) is not None:

@@ -133,6 +133,7 @@ class StepRunner(Part):
         self.search = self._ledger.search
         self._places = Places(self._ledger, hosts)
         self._caller = StepCaller(self._ledger, self._pause, hooks, lease)
+        self.times = self._caller.times
         self.left_over = LeftOver(self._ledger, self._token_at)
         self.questions = Questions(self._ledger, hosts, clock, self, listener.question_asked)
         self.trails = Trails(self._ledger, self._places, cluster, self.spawn)
@@ -590,7 +591,7 @@ class StepRunner(Part):
         # The agent may have been renamed since the step began, so note its current name.
         self._doing[token] = host.id
         self._caller.elsewhere.discard(token)
-        waiter = (context, calls)
+        waiter, run = (context, calls), run_of(context)
         waiters = self._waiters.setdefault(token, [])
         waiters.append(waiter)
         if token in self._pausing:
@@ -601,6 +602,9 @@ class StepRunner(Part):
         self._ends[task].append(ended)
         try:
             await ended
+        except asyncio.CancelledError:
+            task.add_done_callback(functools.partial(run.ended_late, call))
+            raise
         finally:
             waiters.remove(waiter)
             if token in self._pausing:
@@ -850,7 +854,7 @@ class StepRunner(Part):
         if not calls.asked:
             for position, each in host.journals.get(context.turn_id, {}).items():
                 calls.recorded.setdefault((each.kind, each.name, each.intent, bool(each.key)), []).append(position)
-        position, call.turn_id = call.position, context.turn_id
+        position, call.turn_id, call.begun_by = call.position, context.turn_id, self._fence()
         number = round_of(host.journals.get(context.turn_id, {}), position)
         call.place = self._token_at(host, context, position, number)
         calls.tokens[call.place] = None
@@ -917,6 +921,8 @@ class StepRunner(Part):
     def _keep(self, host: AgentHost, context: Context, call: Call, finished: FinishedStep) -> None:
         """Add a finished step to the journal of its turn, which cuts save."""
         position = finished.position
+        if host.history is None:
+            finished = msgspec.structs.replace(finished, began=0, ended=0)
         if (finished.message_id, position) != (context.turn_id, call.position):
             # Another turn has done this step.
             finished = msgspec.structs.replace(

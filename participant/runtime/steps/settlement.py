@@ -216,7 +216,7 @@ class FolderEffects:
 
 async def answer(steps: StepRunner, token: str, value: object) -> AnswerResult:
     """See `Participant.answer`."""
-    before = await steps.questions.answer(token, value)
+    before = await steps.questions.answer(token, value, "program")
     if before is None:
         return AnswerResult.TAKEN
     return AnswerResult.LATE if before.state is State.EXPIRED else AnswerResult.DUPLICATE

@@ -68,6 +68,14 @@ def encode_hello(*, cluster: str, source: str, target: str, nonce: bytes) -> byt
     return _encoder.encode(Hello(PROTOCOL_VERSION, cluster, source, target, nonce))
 
 
+def target_of(hello: bytes) -> str:
+    """For whom a hello says to be; "": it is none."""
+    try:
+        return _hello.decode(hello).target
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        return ""
+
+
 def open_hello(data: bytes, *, cluster: str, me: str) -> ParticipantId:
     """Decode the dialer's hello, and return who dials.
 

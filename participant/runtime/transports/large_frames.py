@@ -10,6 +10,7 @@ import contextlib
 import math
 import socket
 import struct
+import sys
 from dataclasses import dataclass
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
@@ -27,12 +28,15 @@ WHOLE_BYTES_MAX: Final = MIB + 4 * KIB
 """Larger frames travel in pieces. Earlier versions know no pieces, and no larger frames either."""
 _FAST_BYTES_PER_SECOND: Final = 16 * MIB
 _PAUSE_SECONDS_MAX: Final = 120.0
+_NOTSENT_LOWAT: Final = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else None)
+"""A Python that was built for old systems, as conda's is, lacks the name."""
 
 
 def keep_buffer_short(connection: Any) -> None:  # noqa: ANN401 - a socket, or asyncio's view of one
     """Let the system take few bytes that it cannot send yet, so that `Repeats` sees how long a frame takes."""
-    with contextlib.suppress(OSError, AttributeError):  # without it, more copies are sent
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, 128 * KIB)
+    if _NOTSENT_LOWAT is not None:
+        with contextlib.suppress(OSError, AttributeError):  # without it, more copies are sent
+            connection.setsockopt(socket.IPPROTO_TCP, _NOTSENT_LOWAT, 128 * KIB)
 
 
 def pieces(frame: bytes, size: int) -> Iterator[bytes]:

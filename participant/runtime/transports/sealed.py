@@ -105,7 +105,7 @@ class SealedTransport:
     """A `Transport` around another one, and that one's `FrameSink`."""
 
     def __init__(self, inner: Transport, keys: PairKeys) -> None:
-        self._inner = inner
+        self.inner = inner
         self._keys = keys
         self._peers: dict[str, str] = {}
         self._sealed = self._refused = 0
@@ -116,20 +116,20 @@ class SealedTransport:
     @property
     def address(self) -> str:
         """With the public key of this process."""
-        return with_key(self._inner.address, self._keys.public, self._certificate)
+        return with_key(self.inner.address, self._keys.public, self._certificate)
 
     def share_port(self, serve: ServeRequests) -> None:
         """See `Shares`."""
-        if isinstance(self._inner, Shares):
+        if isinstance(self.inner, Shares):
             from protocol.host_certificates import own_context
 
             self.tls, self._certificate = own_context()
-            self._inner.share_port(serve)
+            self.inner.share_port(serve)
 
     async def start(self, sink: FrameSink) -> None:
         """See `Transport`."""
         self._sink = sink
-        await self._inner.start(self)
+        await self.inner.start(self)
 
     def set_peers(self, peers: dict[str, str]) -> None:
         """See `Transport`. A peer with a new key is a new process, even at the same address."""
@@ -137,14 +137,14 @@ class SealedTransport:
         if gone := {peer for peer, address in before.items() if peers.get(peer) != address}:
             for peer in gone:
                 self._keys.forget(peer)
-            self._inner.set_peers({peer: without_key(address) for peer, address in before.items() if peer not in gone})
+            self.inner.set_peers({peer: without_key(address) for peer, address in before.items() if peer not in gone})
         for peer, address in peers.items():
             if before.get(peer) != address:
                 try:
                     self._keys.learn(peer, address)
                 except ValueError:
                     log.warning("%s has registered no key that can be used, so it gets no messages", peer)
-        self._inner.set_peers({peer: without_key(address) for peer, address in peers.items()})
+        self.inner.set_peers({peer: without_key(address) for peer, address in peers.items()})
 
     def send(self, peer: str, frame: bytes) -> bool:
         """See `Transport`."""
@@ -154,7 +154,7 @@ class SealedTransport:
         self._sealed += 1
         nonce, end = self._sealed.to_bytes(_NONCE_BYTES), HEADER_BYTES + frame[_NAMES_AT] + frame[_NAMES_AT + 1]
         head = frame[:end]
-        return self._inner.send(peer, head + nonce + cipher.encrypt(nonce, frame[end:], head))
+        return self.inner.send(peer, head + nonce + cipher.encrypt(nonce, frame[end:], head))
 
     def frame_received(self, frame: bytes) -> None:
         """See `FrameSink`. Frames of a peer whose key has not come yet are refused, too; it sends them again."""
@@ -179,13 +179,13 @@ class SealedTransport:
 
     def silent_peers(self) -> dict[str, str]:
         """See `Watched`."""
-        silent = self._inner.silent_peers() if isinstance(self._inner, Watched) else {}
+        silent = self.inner.silent_peers() if isinstance(self.inner, Watched) else {}
         return silent | {peer: "it has registered no key" for peer in self._peers if peer not in self._keys.leaving}
 
     def statistics(self) -> dict[str, int]:
         """Those of the inner transport, and the frames that no key opens."""
-        return {**getattr(self._inner, "statistics", dict)(), "frames_unopened": self._refused}
+        return {**getattr(self.inner, "statistics", dict)(), "frames_unopened": self._refused}
 
     async def close(self) -> None:
         """See `Transport`."""
-        await self._inner.close()
+        await self.inner.close()

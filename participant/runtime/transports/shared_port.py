@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from participant.runtime.base.tasks import TaskSet
 
 _TLS: Final = b"\x16"
-_REQUEST: Final = re.compile(rb"[A-Z]{3,7} /v1/")
+_REQUEST: Final = re.compile(rb"[A-Z]{3,7} /(v1/|metrics)")
 PROBE: Final = re.compile(rb"(GET|HEAD) /(healthz|livez)[ ?]")
-_TOO_SHORT: Final = re.compile(rb"[A-Z]{1,7}( (/(v1?|[hl][a-z]{0,6})?)?)?")
+_TOO_SHORT: Final = re.compile(rb"[A-Z]{1,7}( (/(v1?|[hl][a-z]{0,6}|m[a-z]{0,5})?)?)?")
 _PAUSE_SECONDS: Final = 0.02
 
 

@@ -36,6 +36,7 @@ from participant.logs.turns.records import (
     ResumedRecord,
     ShardsRecord,
     WokenRecord,
+    history_in,
 )
 from participant.logs.turns.replay import state_versions
 from participant.logs.turns.shards import ReplayedShards
@@ -200,6 +201,8 @@ class TurnLog(Part):
         """How many there were before the base."""
         self._journaled: tuple[bytes, ...] = ()
         """See `LifeRecord.journaled`."""
+        self.history: tuple[str, list[bytes]] | None = None
+        """The cluster's identity in a log that was replayed, and the records of the history since its base."""
 
     # --- the way back -------------------------------------------------------------------------------------------------
 
@@ -237,6 +240,9 @@ class TurnLog(Part):
             life = max(life, highest or life)
             await self._log.log.begin(life)
             self.disturbed = True
+            if getattr(self._folder, "in_database", False):
+                # Its stand-in, or the participant itself, may have taken an epoch and dropped turns until now.
+                base = await asyncio.to_thread(read_base, self._folder) or base
 
             async def replay(head: Checkpoint | None, packs: dict[str, bytes]) -> Recovered:
                 start = base if head is None else head.cut
@@ -381,6 +387,17 @@ class TurnLog(Part):
             shards=shards,
             now=now(),
         )
+        # From the base on: an own checkpoint lets the replay skip records that the store may lack.
+        if replayed.has_history or head is not None:
+            kept: list[bytes] = []
+            try:
+                await asyncio.to_thread(kept.extend, history_in(self._log.read(base.position), base.position))
+            except CorruptLog as error:
+                if kept or replayed.has_history:  # without a history, nothing before the checkpoint is needed
+                    raise
+                lacks = "no turn is undone, but the history, if one is kept, lacks turns since the newest epoch"
+                log.warning("%s: its log is damaged; %s: %s", self._participant, lacks, error)
+            self.history = base.identity, kept
         hosts = replayed.hosts
         for agent, (identity, sink, payload) in replayed.outputs:
             held = hosts[agent].outputs
@@ -596,6 +613,10 @@ class TurnLog(Part):
         """An agent has changed outside of a turn."""
         self._logger.writer.add(record)
 
+    def add_encoded(self, record: bytes) -> None:
+        """Add a record of the history."""
+        self._logger.writer.add_encoded(record)
+
     def failed(self, message: Envelope, outcome: RetryAfter) -> None:
         """A message has failed, and is handled again later."""
         self._logger.writer.failed(message, reason=one_line(outcome.reason, REASON_CHARS_MAX), at=read_clocks().wall)
@@ -616,6 +637,13 @@ class TurnLog(Part):
         versions = state_versions(hosts)
         self._logger.writer.arrived(ArrivedRecord(order, versions, came.wall, came.uptime, self.ledger()))
         self._agents, self._resumed = tuple(sorted((*self._agents, *order.agents))), order.ticket
+
+    async def arrived_durably(self) -> str:
+        """Wait until the log has the agents that have come so far. Returns the last ticket."""
+        ticket = self._resumed
+        await self.wait_begun()
+        await self._log.wait_durable()
+        return ticket
 
     def shards_changed(self, effect: ChangeShards) -> None:
         """These shards are here from now on."""
@@ -794,6 +822,10 @@ class TurnLog(Part):
             self._logger.logged_bytes,
             self._stepped_before + len(self.stepped),
         )
+
+    def is_covered(self) -> bool:
+        """Whether `covered` would return at once."""
+        return self._flush() <= self._log.durable
 
     async def covered(self) -> None:
         """Wait until everything that has happened so far is durable.

@@ -96,8 +96,10 @@ class OwnCheckpoints(Part):
         """Begin a checkpoint if one is due. Call this directly after `TurnLog.tick`, when the log has all that has happened."""
         turn_log = self._log
         waiting = turn_log.replay_bytes
+        if not self._limit or waiting <= self._limit // _IDLE_SHARE:
+            return
         cost = turn_log.start.cost or (len(self._core.roster.hosts) + len(self._sleepers.asleep.recent)) * _RECORD_BYTES
-        if not self._limit or waiting <= max(self._limit // _IDLE_SHARE, cost // IDLE_FACTOR):
+        if waiting <= cost // IDLE_FACTOR:
             return
         if self._timer is None:
             self._seen = turn_log.position

@@ -14,9 +14,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
+
+import msgspec
 
 from participant.agents.calls import journal as call_journal
 from participant.agents.calls.answer_types import schema_of
@@ -24,9 +25,11 @@ from participant.agents.calls.answers import failure_sentence, signal, value_of
 from participant.agents.calls.circles import Probe, Prober, Wait, decode_probe, oldest_by_target, shown_circle
 from participant.agents.calls.errors import CallCancelled, CallDeadlock, CallFailed, CallTimeout
 from participant.agents.calls.journal import Places, Request
-from participant.agents.context import too_long
+from participant.agents.context import Context, too_long
+from participant.agents.host import AgentHost
 from participant.agents.inner import top_of
 from participant.effects.entries import intent_digest
+from participant.runtime.base.clock import Cancellable
 from participant.runtime.replay.run import Begun, is_busy, run_of
 from participant.runtime.turns.other_threads import OtherThreads
 from protocol.calls import (
@@ -61,12 +64,11 @@ from protocol.limits import (
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Iterator
 
-    from participant.agents.context import CallSettings, Context
+    from participant.agents.context import CallSettings
     from participant.agents.failures.policies import DeadLettered
-    from participant.agents.host import AgentHost
     from participant.agents.streaming import Streamer
     from participant.machine.events import Delivery
-    from participant.runtime.base.clock import Cancellable, Clock
+    from participant.runtime.base.clock import Clock
     from participant.runtime.turns.cancelling import Cancelling
     from protocol.ids import AgentId
 
@@ -125,25 +127,24 @@ class Surroundings:
         return False
 
 
-@dataclass(slots=True)
-class _Caller:
+class _Caller(msgspec.Struct):
     """A running turn that has made a call."""
 
     host: AgentHost
     context: Context
     prober: Prober
-    places: dict[Context, Places] = field(default_factory=dict)
+    places: dict[Context, Places] = msgspec.field(default_factory=dict)
     """Of the turn, and of those of its steps that call."""
     count: int = 0
     timed: int = 0
     """How many of its waits have a timeout."""
-    waits: dict[bytes, tuple[Wait, asyncio.Future[None]]] = field(default_factory=dict)
-    raised: list[tuple[Exception, str, bytes]] = field(default_factory=list)
+    waits: dict[bytes, tuple[Wait, asyncio.Future[None]]] = msgspec.field(default_factory=dict)
+    raised: list[tuple[Exception, str, bytes]] = msgspec.field(default_factory=list)
     """Errors that the handler got, each with the name and the id of its request."""
     probe_timer: Cancellable | None = None
-    reads: dict[bytes, Envelope] = field(default_factory=dict)
+    reads: dict[bytes, Envelope] = msgspec.field(default_factory=dict)
     """The requests of those waits that are reads."""
-    failing: dict[bytes, str] = field(default_factory=dict)
+    failing: dict[bytes, str] = msgspec.field(default_factory=dict)
     """By request: the error of the other agent's last attempt."""
 
     @property
@@ -220,14 +221,25 @@ class CallRunner:
             identity = places.new(request, placed=placed)
             first = partial(self._ask, caller, request.intent, lane, context.within, placed=placed)
         envelope = Envelope(
-            identity, host.id, target, name, -version, body, context.taken_in, token=context.input_token
+            identity,
+            host.id,
+            target,
+            name,
+            -version,
+            body,
+            context.taken_in,
+            0,
+            0,
+            context.input_token,
+            None,
+            context.origin,
+            context.carried,
         )
         run = run_of(context)
         begun = run.begin_other((CALL, "", 0, identity))
+        begun.request, begun.sent = envelope, first is None
         begun.limited = settings.timeout_ns is not None and settings.timeout_ns < _CALL_NS
-        return run.through(
-            begun, partial(self._answer, caller, context, begun, envelope, first, type(message), settings)
-        )
+        return run.through(begun, partial(self._answer, caller, context, begun, first, type(message), settings))
 
     def now(self, context: Context) -> int:
         """See `Caller`."""
@@ -312,13 +324,14 @@ class CallRunner:
         caller: _Caller,
         context: Context,
         begun: Begun,
-        envelope: Envelope,
         first: Callable[..., None] | None,
         request: type,
         settings: CallSettings,
     ) -> Any:  # noqa: ANN401 - the other handler's own type
         if context.closed or self.closed:
             raise asyncio.CancelledError
+        envelope = begun.request
+        assert envelope is not None, "it is a call"
         run, identity, name = run_of(context), envelope.id, envelope.type
         if first is not None:
             read = self.around.is_read(envelope, request) or _read_key(envelope) in run.trail.reads

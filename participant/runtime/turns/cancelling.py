@@ -16,7 +16,7 @@ from participant.agents.cancelling import is_due, later_turns, mark_of
 from participant.agents.host import TurnResult
 from participant.logs.turns.writer import Committed
 from participant.runtime.replay.run import run_of
-from protocol.calls import ANSWER_TYPE, CANCELLED, Answer
+from protocol.calls import ANSWER_TYPE, CANCELLED, REJECTED, Answer
 from protocol.envelope import OUTSIDE
 from protocol.errors import describe
 
@@ -202,5 +202,8 @@ class Cancelling:
             log.info("agent %s: a message of type %a is cancelled", host.id, message.type)
         else:
             self.rejected += 1
+        if host.history is not None:
+            outcome, reason = (CANCELLED, "") if rejected is None else (REJECTED, describe(rejected))
+            host.history.ended(host, message, outcome, reason, message.attempts + 1, steps)
         result = TurnResult(sends, None, (), steps=steps, past=host.past)
         self._ended(Committed(message, message.attempts + 1, result), len(delivery[1]))

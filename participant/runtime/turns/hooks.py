@@ -7,27 +7,49 @@ import inspect
 import logging
 from collections import Counter
 from collections.abc import Iterable
-from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, NamedTuple
+from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol, cast
 
-from participant.hooks import Hook, StepInfo, TurnInfo
+import msgspec
+
+from participant.agents.agent import Agent
+from participant.agents.host import START_TYPE
+from participant.agents.timers import is_tick
+from participant.effects.entries import Kind, plain_name
+from participant.hooks import Hook, StepInfo, TurnInfo, WaitInfo
 from participant.runtime.base.part import Part
+from participant.runtime.base.trace import current_trace
 from participant.runtime.turns.exits import contained
 from protocol.errors import ConfigError
+from protocol.headers import without_trace
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Iterator
     from contextlib import AbstractContextManager
 
-    from participant.agents.host import Turn
+    from participant.agents.host import AgentHost, Turn
+    from participant.agents.steps.rules import Call
+    from protocol.envelope import Envelope
+    from protocol.headers import Headers
 
 log = logging.getLogger("cleancut.participant.hooks")
+
+WAITS: Final[ContextVar[Hooks | None]] = ContextVar("hooks of waits", default=None)
+"""Set in each turn of a participant that has such hooks."""
 
 
 class _Method(NamedTuple):
     name: str
     """Such as ``Timing.turn``."""
     call: Callable[[Any], AbstractContextManager[object]]
+
+
+class Waited(Protocol):
+    """See `participant.runtime.replay.run.Begun`."""
+
+    call: Call | None
+    request: Envelope | None
 
 
 _Entered = list[tuple[str, "AbstractContextManager[object]"]]
@@ -43,14 +65,25 @@ class Hooks(Part):
     def __init__(self, hooks: object = ()) -> None:
         self.of_turns: list[_Method] = []
         self.of_steps: list[_Method] = []
+        self._of_waits: list[_Method] = []
+        self.instead: Callable[..., Callable[..., Any]] | None = None
+        """Gives what is called in place of a step's function (`participant.testing.stand_ins`)."""
         for hook in listed_hooks(hooks):
+            if hasattr(type(hook), "__cleancut_instead__"):
+                self.instead = cast("Any", hook).__cleancut_instead__
+                continue
             if isinstance(hook, type):
                 raise ConfigError("hooks", f"{hook.__name__} is a class; give an object: {hook.__name__}()")
-            turn, step = _method(hook, "turn"), _method(hook, "step")
-            if not turn and not step:
-                raise ConfigError("hooks", f"{hook!r} has neither a method turn nor a method step")
+            turn, step, wait = _method(hook, "turn"), _method(hook, "step"), _method(hook, "wait")
+            if not (turn or step or wait):
+                raise ConfigError("hooks", f"{hook!r} has neither a method turn nor a method step, nor wait")
             self.of_turns += turn
             self.of_steps += step
+            self._of_waits += wait
+        if self._of_waits:
+            self.of_turns.append(_Method("waits", lambda _: nullcontext(WAITS.set(self))))
+        self.incarnation: Callable[[], int] = int
+        """The participant sets it."""
         self._open: dict[Turn, _Entered] = {}
         self._errors: Counter[str] = Counter()
 
@@ -62,7 +95,7 @@ class Hooks(Part):
 
     def start(self, turn: Turn) -> Coroutine[Any, Any, None] | None:
         """As `Turn.start`, inside of the hooks. Give a coroutine that it returns to `finish`."""
-        context = turn.context
+        context, host = turn.context, cast("AgentHost", turn.context.host)
         info = TurnInfo(
             agent=context.self_id,
             handler=turn.handler_name,
@@ -70,8 +103,16 @@ class Hooks(Part):
             message_id=context.message_id,
             source=context.source,
             attempt=context.attempt,
+            headers=context.headers,
+            origin=context.origin,
+            internal=is_tick(turn.envelope)
+            or (turn.envelope.type == START_TYPE and type(host.agent).on_start is Agent.on_start),
+            incarnation=self.incarnation(),
+            again=bool(context.attempt > 1 or context.committed or host.journals.get(context.turn_id)),
         )
+        before = current_trace()
         self._open[turn] = self._enter(self.of_turns, info)
+        context.carried = _in_new_span(context.carried, before)
         try:
             rest = turn.start()
         except BaseException as error:
@@ -98,10 +139,32 @@ class Hooks(Part):
 
     # --- steps --------------------------------------------------------------------------------------------------------
 
-    @contextmanager
-    def step(self, info: StepInfo) -> Iterator[None]:
+    def step(self, info: StepInfo) -> AbstractContextManager[None]:
         """The hooks around one call."""
-        entered = self._enter(self.of_steps, info)
+        return self._around(self.of_steps, info)
+
+    # --- waits --------------------------------------------------------------------------------------------------------
+
+    async def wait(self, agent: str, begun: Waited, work: Callable[[], Awaitable[Any]], *, again: bool) -> Any:  # noqa: ANN401 - the wait's own
+        """Do a step, call or question inside of the hooks."""
+        call, request, before = begun.call, begun.request, current_trace()
+        if request is not None:
+            info = WaitInfo(agent=agent, kind="call", name=request.type, target=request.target, again=again)
+        elif call is not None:
+            kind: Literal["step", "question"] = "step" if call.kind is Kind.STEP else "question"
+            info = WaitInfo(agent=agent, kind=kind, name=plain_name(call.name), target="", again=again)
+        else:
+            return await work()  # a sleep
+        with self._around(self._of_waits, info):
+            if request is not None:
+                begun.request = msgspec.structs.replace(request, headers=_in_new_span(request.headers, before))
+            return await work()
+
+    # --- inside -------------------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def _around(self, methods: list[_Method], info: StepInfo | WaitInfo) -> Iterator[None]:
+        entered = self._enter(methods, info)
         try:
             yield
         except BaseException as error:
@@ -109,9 +172,7 @@ class Hooks(Part):
             raise
         self._leave(entered, info.agent, None)
 
-    # --- inside -------------------------------------------------------------------------------------------------------
-
-    def _enter(self, methods: list[_Method], info: TurnInfo | StepInfo) -> _Entered:
+    def _enter(self, methods: list[_Method], info: TurnInfo | StepInfo | WaitInfo) -> _Entered:
         entered: _Entered = []
         for name, call in methods:
             try:
@@ -145,6 +206,12 @@ class Hooks(Part):
             log.error(
                 "hook %s has raised (error %d of it); agent %s goes on without it", name, count, agent, exc_info=error
             )
+
+
+def _in_new_span(headers: Headers, before: dict[str, str]) -> Headers:
+    """If a hook has begun a span of OpenTelemetry, that is the parent of what is sent."""
+    now = current_trace()
+    return (*without_trace(headers), *now.items()) if now and now != before else headers
 
 
 def listed_hooks(hooks: object) -> tuple[Any, ...]:

@@ -47,6 +47,7 @@ from participant.runtime.turns.watch import WATCH
 from participant.state.fields import TURN_CONTEXT
 from protocol.errors import NoHost, SnapshotError
 from protocol.limits import TURN_SLICE_NS
+from protocol.measures import Times, TimesByName
 from protocol.shards import NO_SHARDS, Shards
 
 if TYPE_CHECKING:
@@ -66,7 +67,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.participant.turns")
 
-_BURST: Final = 32
+_set_turn: Final = TURN_CONTEXT.set
+_BURST: Final = range(32)
 """So many turns of one agent may run before the next agent's. That keeps its code and state in the processor's caches,
 and is still fair."""
 _SUSPECT_PAUSE_NS: Final = 200_000_000
@@ -108,10 +110,12 @@ class TurnListener(Protocol):
 class _Runner:
     """One agent's place in the queue."""
 
-    __slots__ = ("host", "queued", "wake_at", "wakes")
+    __slots__ = ("host", "queued", "times", "wake_at", "wakes")
 
-    def __init__(self, host: AgentHost) -> None:
+    def __init__(self, host: AgentHost, times: Times) -> None:
         self.host = host
+        self.times = times
+        """Of all turns of its kind."""
         self.queued = False
         self.wake_at = 0
         """Earliest instant for which the heap has an entry of this agent; 0: none."""
@@ -177,6 +181,7 @@ class TurnScheduler(Part):
         self.mailbox_bytes = 0
         """Bytes of the encoded messages in all mailboxes, with those of running turns."""
         self.turns = 0
+        self.times = TimesByName()
         self.turns_failed = 0
         self.slice_ns_max = 0
 
@@ -253,30 +258,47 @@ class TurnScheduler(Part):
         ready = self._ready
         size = 0
         signals: dict[AgentHost, int] = {}
+        last: AgentHost | None = None
         for delivery in deliveries:
-            envelope = delivery[0]
+            envelope, data = delivery
+            if last is not None and envelope.target == last.id and envelope.version > 0:
+                last.mailbox.append(delivery)  # the message before has queued this agent
+                size += len(data)
+                continue
+            last = None
             if envelope.version <= 0 and self.calls.around.takes_read(envelope):
                 continue
-            try:
-                runner = runners[envelope.target]
-            except KeyError:
-                runner = None
+            runner = runners.get(envelope.target)
             if runner is None:
                 assert self.begin_agent is not None, f"{envelope.target} is not here"
                 if self.begin_agent(envelope) is None:
                     continue
                 runner = runners[envelope.target]
-            host = runner.host
+            last = host = runner.host
             if not envelope.version:
                 signals[host] = signals.get(host, 0) + 1
             host.mailbox.append(delivery)
-            size += len(delivery[1])
+            size += len(data)
             if not runner.queued and host.turn is None:
                 runner.queued = True
                 ready.append(runner)
         if signals and self._running:
             size -= sum(map(self.calls.take, signals, signals.values()))
         self.mailbox_bytes += size
+        self._listener.wake()
+
+    def deliver_one(self, delivery: Delivery) -> None:
+        """As `deliver`, in half of the time."""
+        envelope, data = delivery
+        runner = self._runners.get(envelope.target)
+        if runner is None or envelope.version <= 0:
+            self.deliver((delivery,))
+            return
+        runner.host.mailbox.append(delivery)
+        self.mailbox_bytes += len(data)
+        if not runner.queued and runner.host.turn is None:
+            runner.queued = True
+            self._ready.append(runner)
         self._listener.wake()
 
     def _take_signals(self, host: AgentHost) -> None:
@@ -328,7 +350,7 @@ class TurnScheduler(Part):
             return False
         ready = self._ready
         stopwatch = self._stopwatch
-        began = stopwatch()
+        began = lap = stopwatch()
         end = began + TURN_SLICE_NS
         try:
             if self._cancelling.marked:
@@ -340,10 +362,10 @@ class TurnScheduler(Part):
                         break
                 runner = ready.popleft()
                 runner.queued = False
-                self._burst(runner, self._clock.now(), end)
+                self._burst(runner, self._clock.now(), lap, end)
                 # Check the time after a turn, not before it. So each slice runs at least one turn, however slow the
                 # computer is.
-                if stopwatch() >= end:
+                if (lap := stopwatch()) >= end:
                     break
         finally:
             if self.suspects is not None:
@@ -506,7 +528,7 @@ class TurnScheduler(Part):
         host.steps = self._steps
         host.caller = self.calls
         host.in_thread = self._threads.run
-        runner = _Runner(host)
+        runner = _Runner(host, self.times[host.id.partition("/")[0]])
         # An agent that counts as queued is not put into the queue, so none of its turns begins.
         runner.queued = host in self._threads.left_over or host.id in self.held or host.stored is not None
         return runner
@@ -538,13 +560,13 @@ class TurnScheduler(Part):
         self._enqueue(self._runners[agent])
         self._listener.wake()
 
-    def _burst(self, runner: _Runner, now: int, end: int) -> None:
-        """Run some turns of one agent, until the end of the slice."""
+    def _burst(self, runner: _Runner, now: int, began: int, end: int) -> None:
+        """Run some turns of one agent. `began` and the `end` of the slice are by the stopwatch."""
         host = runner.host
         host.state.clock.touched[host.id] = None  # `host.touch()`, without the cost of a call
-        mailbox = host.mailbox
-        suspects, more = self.suspects, False
-        for _ in range(_BURST):
+        mailbox, stopwatch = host.mailbox, self._stopwatch
+        suspects, more, counts, lap = self.suspects, False, runner.times.counts, began
+        for _ in _BURST:
             if host.retries.held and host.turn is None:
                 host.retries.keep_order(mailbox, now)
             if not mailbox or host.turn is not None or host.dead or host.wait_until > now or host.parked is not None:
@@ -560,11 +582,14 @@ class TurnScheduler(Part):
             suspect = None if suspects is None else suspects.begins(mailbox[0][0], now)
             if not (self._turn(runner, now) if suspect is None else self._turn_of_suspect(runner, now, suspect)):
                 break
-            if self._stopwatch() >= end:
+            ended = stopwatch()
+            counts[(ended - lap).bit_length()] += 1  # `Times.add`, without the cost of a call
+            if (lap := ended) >= end:
                 more = True
                 break
         else:
             more = True
+        runner.times.total += lap - began
         # Do this before the agent is queued again, so that timers fire even if it is never idle.
         if host.timers or host.wait_until or host.retries.held or host.parked is not None:
             self._note_wake(runner)
@@ -595,7 +620,6 @@ class TurnScheduler(Part):
     def _turn(self, runner: _Runner, now: int, watched: tuple[Watch, Callable[[], None]] | None = None) -> bool:
         """Run one turn. Returns False if it goes on in a worker, or later. `watched`: its watch, and what to call at its end."""
         host = runner.host
-        size = len(host.mailbox[0][1])
         try:
             turn = host.begin_turn(now)
         except SystemExit as error:  # a message class's own check has called it
@@ -608,16 +632,17 @@ class TurnScheduler(Part):
             streams.turn_begins(turn.context)
         variables = self._context.copy()
         # Tasks that the user's code starts inherit this, and so belong to this turn.
-        variables.run(TURN_CONTEXT.set, turn.context)
+        variables.run(_set_turn, turn.context)
         if watched is not None:
             variables.run(WATCH.set, watched[0])
-        for variable, value in self._decimals:
-            variables.run(variable.set, value.copy())
+        if self._decimals:
+            for variable, value in self._decimals:
+                variables.run(variable.set, value.copy())
         try:
             try:
                 if host.journals:
                     self._cancelling.begins(turn)
-                coroutine = variables.run(turn.start) if self._hooks is None else variables.run(self._hooks.start, turn)
+                coroutine = variables.run(Turn.start if self._hooks is None else self._hooks.start, turn)
                 if coroutine is not None:
                     self._hand_over(runner, turn, _Worker(coroutine, watched and watched[1]), variables)
                     return False
@@ -634,9 +659,12 @@ class TurnScheduler(Part):
             self._ends_participant(host, turn, error)
             raise
         else:
-            self.mailbox_bytes -= size
+            self.mailbox_bytes -= len(turn.data)
             self.turns += 1
-            self._committed(runner, turn, result)
+            if result.only_sends and host.history is None:
+                self._sends += result.sends
+            else:
+                self._committed(runner, turn, result)
         return True
 
     def _not_handled(self, host: AgentHost, outcome: DeadLettered | Stopped) -> None:
@@ -671,6 +699,7 @@ class TurnScheduler(Part):
         self.turns += 1
         self._committed(self._runners[host.id], turn, replace(result, past=host.past), so_far=True)
         begin_next(host, turn, progress=progress)
+        turn.began = self._clock.now()
         put_mark(host, turn.envelope.turn_id, mark)
         run_of(turn.context).go_on()
         self._cancelling.begins(turn)
@@ -679,11 +708,14 @@ class TurnScheduler(Part):
         self._listener.wake()
 
     def _committed(self, runner: _Runner, turn: Turn, result: TurnResult, *, so_far: bool = False) -> None:
+        if runner.host.history is not None:
+            runner.host.history.turn_committed(runner.host, turn, result)
         if self.log_turns is not None:
             self._unlogged.append(Committed(turn.envelope, turn.context.attempt, result, so_far))
-        self.mailbox_bytes -= result.freed
         if result.sends:
             self._sends += result.sends
+        if result.freed:
+            self.mailbox_bytes -= result.freed
         if result.outputs:
             self._listener.outputs_emitted(runner.host, result.outputs)
         if result.timer_due is not None:
@@ -843,7 +875,7 @@ class TurnScheduler(Part):
         assert task is not None, "a worker is a task"
         self._worker_tasks.add(task)
         # What follows the handler serves other agents, too. So it does not run with the variables of this turn.
-        outside = self._context.copy()
+        outside, began = self._context.copy(), self._clock.now()
         try:
             try:
                 await (worker.coroutine if self._hooks is None else self._hooks.finish(turn, worker.coroutine))
@@ -859,6 +891,7 @@ class TurnScheduler(Part):
         else:
             outside.run(self._finish, runner, turn, None)
         finally:
+            runner.times.add(self._clock.now() - began)
             self._worker_tasks.discard(task)
             self._busy.pop(worker, None)
             worker.over()

@@ -6,15 +6,15 @@
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+import msgspec
 from blake3 import blake3
 
 from participant.agents.failures.deaths import DEATHS_MAX, NOT_COUNTED, Mark, State, after_death
 from participant.agents.messages import RESERVED_PREFIX
-from participant.runtime.disk.marks import Marks
+from participant.runtime.disk.marks import Marks, Slot
 from participant.runtime.replay.run import run_of
 from participant.runtime.turns.cause_of_death import CauseOfDeath
 from participant.runtime.turns.watch import Watch
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from participant.agents.host import AgentHost
-    from participant.runtime.disk.marks import Slot
     from protocol.envelope import Envelope
 
 log = logging.getLogger("cleancut.participant.turns")
@@ -38,8 +37,7 @@ WATCH_ALL_NS: Final = 600_000_000_000
 longest time for that, since watching is slow."""
 
 
-@dataclass(slots=True)
-class Suspect:
+class Suspect(msgspec.Struct):
     """A message whose turn is watched."""
 
     mark: Mark

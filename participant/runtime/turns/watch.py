@@ -102,7 +102,7 @@ class Watch:
 
     def profile(self, _frame: object, event: str, called: Any) -> None:  # noqa: ANN401 - depends on the event
         """See `sys.setprofile`."""
-        if event == "c_call" and called.__name__ in _WAITS and not _reads_file(called):
+        if event == "c_call" and called.__name__ in _WAITS and not _works(called):
             self._note(runs=False)
         elif event in {"c_call", "c_return", "c_exception"} and called.__name__ in _ENDS:
             self._ends = event == "c_call"
@@ -177,9 +177,14 @@ def _lives(pid: int) -> bool:
     return True
 
 
-def _reads_file(called: Any) -> bool:  # noqa: ANN401 - a built-in function
-    """Reading a pipe or a socket is a wait. Reading a whole file is a common way to run out of memory."""
+def _works(called: Any) -> bool:  # noqa: ANN401 - a built-in function
+    """Whether a function only has the name of a wait, as a dict's ``get`` has that of a queue's.
+
+    Reading a pipe or a socket is a wait. Reading a whole file is a common way to run out of memory.
+    """
     source = called.__self__
+    if isinstance(source, (dict, ContextVar)):
+        return True
     with suppress(OSError, ValueError):
         return called.__name__ == "read" and isinstance(source, io.IOBase) and source.seekable()
     return False

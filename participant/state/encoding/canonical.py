@@ -21,27 +21,26 @@ _LEAVES: Final = (str, int, float, bool, bytes, type(None))
 
 def canonical(value: Any) -> Any:  # noqa: ANN401 - any value that can be saved; plain data
     """The value's parts in one order, as plain data; times and other leaves as they are."""
-    cls = type(value)
+    cls: Any = type(value)
     if cls in _LEAVES:
         return value
     if isinstance(value, dict):
         return ["map", *_sorted((canonical(key), canonical(item)) for key, item in value.items())]
-    if isinstance(value, set | frozenset):
+    if isinstance(value, (set, frozenset)):
         return ["set", *_sorted(map(canonical, value))]
-    if isinstance(value, list | tuple):
+    if isinstance(value, (list, tuple)):
         return ["list", *map(canonical, value)]
-    if isinstance(value, msgspec.Struct):
-        names: Any = value.__struct_fields__
-    elif dataclasses.is_dataclass(value):
-        names = [field.name for field in dataclasses.fields(value)]
-    elif is_pydantic(cls):
-        names = [*cls.model_fields, *(value.__pydantic_extra__ or ())]
-    else:
+    if (record := _record(cls)) is None:
         return value
-    given = {name: getattr(value, name) for name in names}
-    fields = [(name, canonical(item)) for name, item in sorted(given.items()) if not _is_default(cls, name, item)]
-    tag = getattr(getattr(cls, "__struct_config__", None), "tag", None)
-    return ["record", tag, *fields]
+    tag, names, defaults, is_model = record
+    if is_model and (extra := value.__pydantic_extra__):
+        names = sorted({*names, *extra})
+    found = ["record", tag]
+    for name in names:
+        item = getattr(value, name)
+        if name not in defaults or not _is_default(item, *defaults[name]):
+            found.append((name, canonical(item)))
+    return found
 
 
 def _sorted(parts: Any) -> list[Any]:  # noqa: ANN401 - an iterable of plain data
@@ -50,8 +49,7 @@ def _sorted(parts: Any) -> list[Any]:  # noqa: ANN401 - an iterable of plain dat
     return sorted(parts, key=encode)
 
 
-def _is_default(cls: type, name: str, value: Any) -> bool:  # noqa: ANN401 - any value
-    default, factory = _defaults(cls).get(name, (_ABSENT, None))
+def _is_default(value: Any, default: Any, factory: Any) -> bool:  # noqa: ANN401 - any value
     if factory is not None:
         try:
             default = factory()
@@ -61,8 +59,16 @@ def _is_default(cls: type, name: str, value: Any) -> bool:  # noqa: ANN401 - any
 
 
 @lru_cache(1024)
+def _record(cls: Any) -> tuple[Any, list[str], dict[str, tuple[Any, Any]], bool] | None:  # noqa: ANN401 - any class
+    """A record's tag, its sorted fields, their defaults, and whether it is a pydantic model. None: it is no record."""
+    if issubclass(cls, msgspec.Struct) or dataclasses.is_dataclass(cls):
+        defaults = _defaults(cls)
+        return getattr(getattr(cls, "__struct_config__", None), "tag", None), sorted(defaults), defaults, False
+    return (None, sorted(cls.model_fields), _defaults(cls), True) if is_pydantic(cls) else None
+
+
 def _defaults(cls: Any) -> dict[str, tuple[Any, Any]]:  # noqa: ANN401 - a record's class
-    """Default and factory of each field that has one."""
+    """Default and factory of each field. Those of a model that have neither are left out."""
     if is_pydantic(cls):
         fields = {name: field for name, field in cls.model_fields.items() if not field.is_required()}
         return {

@@ -158,12 +158,12 @@ def _with_moments(plain: Any) -> Any:  # noqa: ANN401 - plain data
     """The same with times as `moments.written` has them."""
     if type(plain) in PLAIN_TYPES:
         return plain
-    if isinstance(plain, datetime.datetime | datetime.time):
-        return moments.written(plain)
+    if isinstance(plain, (list, tuple)):
+        return type(plain)([each if type(each) in PLAIN_TYPES else _with_moments(each) for each in plain])
     if isinstance(plain, dict):
         return {_as_key(_with_moments(key)): _with_moments(value) for key, value in plain.items()}
-    if isinstance(plain, list | tuple):
-        return type(plain)(map(_with_moments, plain))
+    if isinstance(plain, datetime.datetime | datetime.time):
+        return moments.written(plain)
     return plain
 
 
@@ -188,6 +188,7 @@ class Schema:
     __slots__ = (
         "_depth_known",
         "_encode",
+        "_from_json",
         "_full_header",
         "_has_choices",
         "_has_models",
@@ -229,6 +230,7 @@ class Schema:
         self._depth_known = not survey.loose and survey.depth <= NESTING_MAX
         self._loose = survey.loose
         self._has_models = survey.models
+        self._from_json: Callable[[bytes], Any] | None = None
         self._has_records = survey.records > 0
         self._encode = arrays.encoded if arrays.library_of(self.declared) else ENCODER.encode
         self._sure = sure_of(self.info)
@@ -272,7 +274,8 @@ class Schema:
 
         These are only warned of, since a program may take a field out on purpose.
         """
-        value = self.decode(data)
+        decode = self.decode  # called as an attribute, it would be looked for as a method first
+        value = decode(data)
         if data[0] != self._full_header and (lost := self._unread(data, value)):
             names = list(dict.fromkeys(each.name[:60] for each in lost))
             warn_once(
@@ -336,11 +339,13 @@ class Schema:
         self._pass_over(msgspec.json.decode(text), ignored)
         if self._has_choices:
             return Makers(converted, encode, new=True).of(self.info)(parsed(text))
-        return json_decoder(self.declared, has_models=self._has_models)(text)
+        self._from_json = self._from_json or json_decoder(self.declared, has_models=self._has_models)
+        return self._from_json(text)
 
     def _pass_over(self, plain: Any, ignored: list[str] | None) -> None:  # noqa: ANN401 - plain data
         """Name the fields that the type does not have. A misspelt one is refused, since a default would replace its value."""
-        unknown = unknown_fields(plain, self.info)
+        if not (unknown := unknown_fields(plain, self.info)):
+            return
         if misspelt := next((each for each in unknown if each.meant), None):
             raise ValueError(misspelt.sentence)
         names = [each.shown for each in unknown[:IGNORED_NAMED_MAX]]
@@ -404,6 +409,10 @@ class Schema:
         if not sure:
             return self._encode_and_compare(value, agent, path)
         return data if len(data) <= VALUE_BYTES_MAX else check_size(data, len(data), agent, path)
+
+    def shortcut(self) -> tuple[Callable[[Any], bool], Callable[[Any], bytes]] | None:
+        """A test and an encoder. If neither raises and a value passes the test, `encode` would only check its length, too."""
+        return (self._sure, self._encode) if self.plain is None and self._depth_known else None
 
     def is_sure(self, value: Any) -> bool:  # noqa: ANN401 - of the declared type
         """Whether its types alone say that a value comes back; else its encoding may also be that of another one."""

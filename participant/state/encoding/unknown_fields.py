@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 _LISTED_MAX: Final = 12
 _NAME_CHARS_MAX: Final = 60
 _LEAVES: Final = (*LEAVES, shape.EnumType, shape.LiteralType)
+_WITHOUT_FIELDS: Final = frozenset({str, int, float, bool, type(None)})
 
 
 class UnknownField(NamedTuple):
@@ -80,9 +81,22 @@ def unknown_fields(plain: Any, info: shape.Type, path: str = "") -> list[Unknown
         info: The type that it is to become.
         path: Where it stands.
     """
+    if type(plain) in _WITHOUT_FIELDS:
+        return []
     inside: Iterable[tuple[Any, shape.Type, str]]
     here: list[UnknownField] = []
     match info:
+        case shape.DataclassType() | shape.StructType() | shape.TypedDictType() if isinstance(plain, dict):
+            fields = {field.encode_name: field.type for field in info.fields}
+            if not plain.keys() <= fields.keys():
+                left_out = [name for name in fields if name not in plain]
+                # A union may have shrunk to this one of its members.
+                marks = (getattr(info, "tag_field", None), TYPE if plain.get(TYPE) == name_of(info) else None)
+                unread = (key for key in plain if key not in fields and key not in marks)
+                here = [UnknownField(path, str(key), fields, left_out) for key in unread]
+            elif _WITHOUT_FIELDS.issuperset(map(type, plain.values())):
+                return []
+            inside = ((item, fields[key], step_into(path, key)) for key, item in plain.items() if key in fields)
         case shape.Metadata():
             return unknown_fields(plain, info.type, path)
         case Choice() if isinstance(plain, dict) and TYPE in plain:
@@ -101,14 +115,6 @@ def unknown_fields(plain: Any, info: shape.Type, path: str = "") -> list[Unknown
             inside = ((item, kind, f"{path}[{index}]") for index, (item, kind) in enumerate(pairs))
         case shape.DictType() if isinstance(plain, dict):
             inside = ((item, info.value_type, step_into(path, key)) for key, item in plain.items())
-        case shape.StructType() | shape.DataclassType() | shape.TypedDictType() if isinstance(plain, dict):
-            fields = {field.encode_name: field.type for field in info.fields}
-            left_out = [name for name in fields if name not in plain]
-            # A union may have shrunk to this one of its members.
-            marks = (getattr(info, "tag_field", None), TYPE if plain.get(TYPE) == name_of(info) else None)
-            unread = (key for key in plain if key not in fields and key not in marks)
-            here = [UnknownField(path, str(key), fields, left_out) for key in unread]
-            inside = ((item, fields[key], step_into(path, key)) for key, item in plain.items() if key in fields)
         case shape.CustomType() if is_pydantic(info.cls) and isinstance(plain, dict):
             return _unknown_to_model(plain, class_in(info.cls, plain), path)
         case _:

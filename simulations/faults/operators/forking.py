@@ -53,6 +53,8 @@ class Forked(NamedTuple):
     cuts: dict[tuple[int, int], GhostCut]
     total: int | None
     """The workload's total in that epoch; None: I5 did not judge it."""
+    identity: str = ""
+    """Set for a moment that was recorded elsewhere, of whose cut the ghost log knows nothing."""
 
     def plant(self, cluster: SimulatedCluster) -> None:
         """Tell the fork's judges about the epoch."""

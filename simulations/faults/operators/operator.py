@@ -10,6 +10,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.leader.events import RestoreRequested
+from protocol.ids import Instant
+from simulations.options import PATIENT_NS
 from simulations.oracles.stored.rot import was_spoiled
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.names import first_of
@@ -48,6 +50,8 @@ class Operator:
         """Requests by reason."""
         self.asked_for: dict[int, None] = {}
         """Epochs that were asked for by number."""
+        self.disk_lost_in = 0
+        """The newest epoch that had begun when a disk was last lost."""
 
     def boot(self) -> None:
         """Begin to look."""
@@ -109,6 +113,11 @@ class Operator:
             and number not in self._cluster.oracles.collection.retired
         ]
 
+    def _with_input(self) -> list[int]:
+        """Those of `there` whose later input is kept. A restore of an epoch whose input went with a disk is rightly refused."""
+        there = self.there()
+        return there[max(0, sum(number <= self.disk_lost_in for number in there) - 1) :]
+
     def _choice(self, ledger: Ledger) -> int | None:
         """Usually the newest epoch, and sometimes the one before."""
         cluster = self._cluster
@@ -119,7 +128,7 @@ class Operator:
                 return self._named(there[-1])
         if not cluster.options.by_hand or not self._random.chance(1, 3):
             return None
-        there = self.there()
+        there = self._with_input()
         if len(there) < 2:
             return None
         cluster.probes.hit("restore.asked_for_older")
@@ -140,7 +149,19 @@ class Operator:
         if leader is not None and leader.alive and leader.machine.leading:
             for wish in list(self._wishes):
                 self._look_at(wish, leader)
+            if self._waits_in_vain(leader):
+                self._ask(
+                    leader, RestoreRequested(request=f"restore-at-{cluster.world.now}", epoch=None, reason=REASON)
+                )
         cluster.world.after(WISH_NS + self._mind.below(2 * WISH_NS), self._mind, self._look_at_wishes)
+
+    def _waits_in_vain(self, leader: CoordinatorLife) -> bool:
+        """A host has left with an agent that nobody declares, and is back without it. Only `takeover_after` ends that wait."""
+        cluster = self._cluster
+        if not (cluster.healing and cluster.have_left and cluster.options.takeover_ns >= PATIENT_NS) or self._wishes:
+            return False
+        all_there = all(each.live for each in leader.ledger.participants.all())
+        return all_there and "no host for" in leader.machine.live(Instant(leader.now)).recovery()[1]
 
     def _look_at(self, wish: Wish, leader: CoordinatorLife) -> None:
         cluster = self._cluster
@@ -202,7 +223,7 @@ class Operator:
             case "give-up":
                 return self._given_up(wish, ledger)
             case "back":
-                there = self.there()[-2:]
+                there = self._with_input()[-2:]
                 if not there:
                     return None
                 epoch = self._named(self._mind.pick(there))

@@ -41,5 +41,24 @@ class FormerHosts:
             )
 
 
+class FormerWriters:
+    """The same where the logs are in a database, so that agents move without a new incarnation."""
+
+    def __init__(self) -> None:
+        self._asked: dict[str, ParticipantLife] = {}
+        """Token -> who has last asked the bank about it."""
+
+    def asks(self, life: ParticipantLife, token: str) -> None:
+        """A resolver is called."""
+        self._asked[token] = life
+
+    def charges(self, life: ParticipantLife, token: str) -> None:
+        """As `FormerHosts.charges`."""
+        other, writer = self._asked.get(token, life), life.cluster.disk_of(life.name).owner
+        if other is not life and writer is not None and writer.session > life.ghost.session:
+            text = f"{life.name} has been replaced, and charges {token} after {other.name} has asked the bank about it"
+            life.loop.fail(Violation("I46", text))
+
+
 def _agent() -> str:
     return cast("Context", TURN_CONTEXT.get()).self_id

@@ -53,6 +53,8 @@ def _may_be_lost(cluster: SimulatedCluster, orders: Orders, token: str, desk: st
     """An order may be missing: the disk with its log is lost, its desk has left or was given up, or the participant never comes back."""
     if token in orders.lost or desk.partition("/")[2] in cluster.have_left or cluster.placements.gave_up(desk):
         return True
+    if cluster.options.database:
+        return False  # others go on from the log
     gone = {*cluster.have_left, *cluster.absent}
     if logs:
         return gone.issuperset(logs)
@@ -90,7 +92,7 @@ def demand_orders(cluster: SimulatedCluster, orders: Orders) -> None:
         if _may_be_lost(cluster, orders, token, desk, logs):
             continue
         name = orders.names.now(desk)
-        if name not in desks and cluster.options.elsewhere:
+        if name not in desks and cluster.options.elsewhere and not cluster.fleet.has_come(desk.partition("/")[2]):
             continue  # it waits for a desk that nobody hosts
         if token not in desks.get(name, {}).get("handled", {}):
             raise Violation(

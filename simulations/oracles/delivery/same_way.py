@@ -5,7 +5,8 @@
 * A result or an answer that a run has got is the one that every run gets at that place, and it is that of its own call.
 * Each effect happens once.
 
-What a run has seen after its last such call may be forgotten in a crash: nothing outside rests on it.
+What a run has seen after its last such call may be forgotten in a crash: nothing outside rests on it. If turns are
+logged, a power cut may then even take the result of a step, since that shares the next sync. It never takes an answer.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from participant import Context
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantLife
+    from simulations.storage.local_disk import LocalDisk
 
 
 @dataclass(slots=True)
@@ -36,6 +38,8 @@ class _Job:
     """Binding: place -> the result of that part of the handler."""
     results: dict[tuple[str, str], object] = field(default_factory=dict)
     """By place, and by what the call was about."""
+    unsynced: dict[tuple[str, str], tuple[LocalDisk, int]] = field(default_factory=dict)
+    """For the result of a step: the disk that got it first, and how often that had lost power."""
 
 
 class SeenSoFar(NamedTuple):
@@ -65,12 +69,18 @@ class TurnRun:
         """The present moment."""
         return SeenSoFar(self, len(self.ends), len(self.decisions))
 
-    def saw(self, place: str, what: str, result: object) -> None:
+    def saw(self, place: str, what: str, result: object, *, is_answer: bool = False) -> None:
         """The handler has got a result, for a call that it has made about `what`."""
         if not self._counts():
             return
         self._expect(not what or str(result).startswith(f"{what} #"), f"gets {result!r} for {what!r}")
-        first = self.known.results.setdefault((place, what), result)
+        known, key, life = self.known, (place, what), self._life
+        disk, stops = known.unsynced.get(key, (None, 0))
+        if disk is not None and disk.stops > stops and (place, repr(known.results[key])) not in known.ends:
+            del known.results[key]
+        if key not in known.results and life.cluster.options.turns and not is_answer:
+            known.unsynced[key] = (disk := life.cluster.disk_of(life.name)), disk.stops
+        first = known.results.setdefault(key, result)
         self._expect(first == result, f"gets {result!r} at {place}; an earlier run got {first!r}")
         self._end(place, repr(result))
 

@@ -190,7 +190,8 @@ class Placements:
         found: Counter[bytes] = Counter()
         wanted.update(renamed(data, beginning.renames) for data in self._first_messages(beginning.epoch))
         for member in topology.members:
-            found.update(ghost.lives[member.session].inherited)
+            if member.session in ghost.lives:  # one without agents may have died before it heard of its session
+                found.update(ghost.lives[member.session].inherited)
         if found != wanted:
             raise Violation(
                 "I35",

@@ -168,6 +168,8 @@ class Rollbacks:
         if cluster.incarnation_on_disk(life) < order.incarnation:
             raise Violation("I24", f"{life.name} loads incarnation {order.incarnation}, which is not on its disk")
         cluster.probes.hit("restore.loaded_epoch" if order.epoch else "restore.loaded_start")
+        if cluster.recorded is not None and order.epoch == cluster.recorded.epoch:
+            return  # the ghost log was not there at this cut
         cuts = cluster.handovers.restored_cuts(order.epoch, order.incarnation)
         me = next(member for member in order.members if member.id == life.name)
         placed = {*me.agents, *(agent for cut in cuts.values() for agent in cut.states if agent in me.shards)}

@@ -56,6 +56,7 @@ class Moment:
 
     __slots__ = (
         "agents",
+        "arrived",
         "clock",
         "delivered",
         "events",
@@ -78,7 +79,7 @@ class Moment:
         self.passed = {stream: dict(stream.passed_over) for stream in life.incoming_ever if stream.passed_over}
         self.had = frozenset(life.had)
         self.unrouted = list(life.unrouted)
-        self.resumed = life.resumed
+        self.resumed, self.arrived = life.resumed, life.arrived
         self.shards = life.shards
         self.clock = life.clock
         self.events = events
@@ -111,12 +112,15 @@ class _Line:
     def __init__(self, life: GhostLife, first: Moment) -> None:
         self.life = life
         """The process that has the line now."""
+        self.beginning = first.number
         self.moments = [first]
         """Moments, oldest first."""
         self.cuts: list[tuple[int, int]] = []
         """Cuts: (number in the log, epoch)."""
         self.over = False
         """Its incarnation has ended, or it has left in order, so nobody continues it."""
+        self.raced: GhostLife | None = None
+        """The newer process that had started already when the last record was written."""
 
 
 class Turns:
@@ -170,6 +174,8 @@ class Turns:
             return  # another process has the log now, so the records of this one are not in it
         if line.moments[-1].number < number:
             line.moments.append(self.moment(life, number))
+            newest = self.cluster.participant(life.name)
+            line.raced = None if newest is None or newest.ghost is life else newest.ghost
 
     def cut(self, life: GhostLife, epoch: int, number: int) -> None:
         """Its local state was recorded behind this number of the log."""
@@ -220,6 +226,8 @@ class Turns:
             Violation: I17, I6.
         """
         cluster, name = self.cluster, life.name
+        if cluster.fleet.has_lost_log(life):
+            return  # another process has taken it during the replay, so this one ends with its first commit
         self._came_back.pop(name, None)
         self._bases[name] = found
         if base is None:
@@ -241,7 +249,9 @@ class Turns:
         cluster.probes.hit("turns.recovered")
         if lost:
             cluster.probes.hit("turns.unseen_lost")
-        self._go_back(line, moment)
+        # Records that came while it read may keep it from writing. Then it ends, and the next process finds them.
+        if not (lost and line.raced is life):
+            self._go_back(line, moment)
 
     def claimed(self, life: GhostLife, number: int) -> None:
         """A process has written a record of its own behind what it has read. No other process can write behind that.
@@ -374,9 +384,10 @@ class Turns:
             raise Violation("I24", f"{life.name} goes on in {incarnation} as line {named}, and its log is {key}")
         if line.over:
             raise Violation("I22", f"{life.name} goes on from incarnation {line.life.incarnation}, which is over")
-        if self._claimed.get(life.name, life) is not life and line.moments[0].number > number:
-            # It was frozen while another process continued from its log. That one's epochs have committed, so nothing that this one does
-            # counts.
+        overtaken = line.moments[0].number > number or line.life.session > life.session
+        if self._claimed.get(life.name, life) is not life and overtaken:
+            # It was frozen while another process continued from its log. That one has a later session, or its epochs have
+            # committed, so nothing that this one does counts.
             life.superseded = True
             return
         if line.life is not life:
@@ -420,12 +431,21 @@ class Turns:
                 if before is None or before[1] != line:
                     raise Violation("I24", f"{record.id} goes on as line {line}, it was {before}")
                 self._line_of[ledger.state.incarnation, record.session] = line
+            elif self.cluster.options.database and record.id in ledger.state.topology.dismissed:
+                self._never_began(record.id, (record.id, ledger.state.incarnation, before[1] if before else 0))
             elif before is not None and any(
                 member.id == record.id and line_of(member) == before[1] for member in ledger.state.topology.members
             ):
                 key = (record.id, ledger.state.incarnation, before[1])
                 has_changed = declared != record.declared or self._has_lost(key, ledger)
                 self._begins_anew(record.id, key, begun=ledger.state.incarnation_begun and not has_changed)
+
+    def _never_began(self, name: str, before: tuple[str, int, int]) -> None:
+        """The cluster goes on without a lost member, and nobody goes back."""
+        line = self._lines.get(before)
+        if line is not None and line.moments[-1].agents:
+            raise Violation("I31", f"the cluster goes on without {name}, which had agents")
+        self.cluster.probes.hit("turns.went_on_without")
 
     def _begins_anew(self, name: str, before: tuple[str, int, int], *, begun: bool) -> None:
         """A lost member comes back without its log, so everybody has to go back."""
@@ -448,7 +468,7 @@ class Turns:
         member = next(each for each in ledger.state.topology.members if each.id == key[0])
         if not member.agents and not member.hosts:
             return True  # it had nothing to lose, so it counts as one that has left
-        if line is not None and member.resumed != line.moments[-1].resumed:
+        if line is not None and member.resumed != line.moments[-1].resumed and not self.cluster.options.database:
             return True  # it died before its log had the agents that it was given
         return any(
             agent in self._adopting or ledger.participants.host_of(agent) not in {None, key[0]} for agent in agents
@@ -456,11 +476,14 @@ class Turns:
 
     def _was_seen(self, line: _Line) -> bool:
         """Whether anybody has seen anything of the line's work."""
-        states = self.cluster.oracles.history.states
+        states, base = self.cluster.oracles.history.states, self._bases.get(line.life.name)
+        # An epoch may commit before a slow disk has the line's base. Its cut then has none of the line's work.
+        has_base = base is not None and (base.incarnation, base.line) == (line.life.incarnation, line.life.line)
+        cuts = (epoch for number, epoch in line.cuts if has_base or number > line.beginning)
         return (
             any(stream.delivered for stream in line.life.outgoing_ever)
             or bool(self._ghost.outputs.taken_of(line.life.line, line.life.incarnation))
-            or any(states.get(epoch) in ("sealed", "committed") for _, epoch in line.cuts)
+            or any(states.get(epoch) in ("sealed", "committed") for epoch in cuts)
         )
 
     def _base_is_gone(self, name: str) -> bool:
@@ -485,8 +508,10 @@ class Turns:
         # The cluster waits for a participant that stays away, for as long as the policy says.
         patience_ns = self.cluster.options.takeover_ns
         stays_away = 0 < patience_ns < PATIENT_NS or cause.partition(" ")[0] in self.cluster.absent
+        stays_away &= not self.cluster.options.database  # another host goes on from its log
         unfinished = incarnation > 2 and not self._ghost.rollbacks.has_begun(incarnation - 1)
-        if not (self._begun_anew or unfinished or asked or stays_away):
+        founded = self.cluster.recorded is not None and not self._ghost.rollbacks.has_begun(incarnation - 1)
+        if not (self._begun_anew or unfinished or asked or stays_away or founded):
             raise Violation("I31", f"incarnation {incarnation} begins, and nobody had to begin anew: {cause}")
         self._begun_anew.clear()
         # Lines end with their incarnation.

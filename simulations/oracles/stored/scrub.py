@@ -14,6 +14,8 @@ if TYPE_CHECKING:
 
 _SCRUB_BOUND_NS: Final = 60 * SECOND
 """For the quick scrub of a simulated world to come to each object."""
+_EACH_NS: Final = SECOND // 2
+"""And so much more for each one: at rest a round reads 16 packs, and the next comes after 3 s and a heartbeat."""
 
 
 def demand_healed(cluster: SimulatedCluster) -> None:
@@ -26,7 +28,8 @@ def demand_healed(cluster: SimulatedCluster) -> None:
     keys = _healable(cluster)
     if not keys or not cluster.store.spoil(stream(options.seed, "damage to heal").pick(keys)):
         return
-    end = world.now + _SCRUB_BOUND_NS + 4 * (options.interval_ns + options.pause_ns + options.deadline_ns)
+    end = world.now + _SCRUB_BOUND_NS + len(keys) * _EACH_NS
+    end += 4 * (options.interval_ns + options.pause_ns + options.deadline_ns)
     while damaged := [key for key in _healable(cluster) if cluster.store.is_spoiled(key)]:
         if not world.run(end, until=lambda newest=history.committed: history.committed > newest):  # type: ignore[misc]
             raise LivenessViolation(

@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from simulations.real.bench.measure import Row, Settings
 
 NAMES: Final = (
-    *("call-http", "call-folder", "solo-start", "load", "syncs", "bucket", "sleepers"),
+    *("call-http", "call-folder", "call-postgres", "solo-start", "load", "syncs", "bucket", "sleepers"),
     *("turn-path", "path-overhead", "latency-in-epoch"),
     *("capture-stall", "capture-memory", "incremental", "idle-epoch", "epoch-bulk"),
     *("kill-to-work", "recover-all", "recover-one"),
@@ -17,6 +17,7 @@ NAMES: Final = (
 PEERS_OF: Final = {
     "call-http": ("Restate", "Temporal"),
     "call-folder": ("DBOS", "LangGraph"),
+    "call-postgres": ("DBOS",),
     "solo-start": ("DBOS",),
     "load": ("Bytewax",),
 }

@@ -59,14 +59,12 @@ def find(python: str, wanted: Iterable[str]) -> tuple[dict[str, Peer], list[str]
         versions = json.loads(_output(python, "-c", _VERSIONS, *packages))
     except ValueError:
         raise ValueError(f"{python} does not run as Python; name bin/python of the peers' environment") from None
-    # Debian keeps PostgreSQL's server out of PATH.
-    path = os.pathsep.join(map(str, (*os.get_exec_path(), *Path("/usr/lib/postgresql").glob("*/bin"))))
     found, missing = {}, []
     for name in wanted:
         needs, steps = PEERS[name], []
         if absent := [package for package in needs.packages if package not in versions]:
             steps.append(f"run `{shlex.quote(python)} -m pip install {' '.join(absent)}`")
-        server = needs.server and shutil.which(needs.server, path=path)
+        server = needs.server and server_of(name)
         # `temporal` names its own version first, and then its server's.
         numbers = (
             re.findall(r"(?:[Ss]erver|\(PostgreSQL\)) (\d+(?:\.\d+)+)", _output(server, "--version")) if server else []
@@ -77,8 +75,16 @@ def find(python: str, wanted: Iterable[str]) -> tuple[dict[str, Peer], list[str]
             missing.append(f"{name} is left out: {', and '.join(steps)}.")
         else:
             label = needs.label.format(versions[needs.packages[0]], *numbers)
-            found[name] = Peer(label, python, str(Path(server).resolve()) if server else "")
+            found[name] = Peer(label, python, server)
     return found, missing
+
+
+def server_of(peer: str) -> str:
+    """The program of a peer's server; "": it is not installed."""
+    # Debian keeps PostgreSQL's server out of PATH.
+    path = os.pathsep.join(map(str, (*os.get_exec_path(), *Path("/usr/lib/postgresql").glob("*/bin"))))
+    found = shutil.which(PEERS[peer].server, path=path)
+    return "" if found is None else str(Path(found).resolve())
 
 
 def _output(*command: str) -> str:

@@ -12,6 +12,7 @@ import os
 import platform
 import shutil
 import statistics
+import sysconfig
 import tempfile
 import time
 from contextlib import contextmanager
@@ -229,6 +230,7 @@ def machine() -> dict[str, Any]:
             versions[name] = "absent"
     return {
         "python": platform.python_version(),
+        "optimized": "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or ""),
         "system": f"{platform.system()} {platform.release()}",
         "processor": _processor(),
         "cores": os.cpu_count(),

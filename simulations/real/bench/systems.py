@@ -141,20 +141,22 @@ class Systems:
         return await self.start(python_program("http_caller", "temporal", http, ""))
 
     async def dbos_command(self, peer: Peer) -> list[object]:
-        """Start PostgreSQL with its defaults. Returns the command of the program that uses it."""
-        (port,), folder, programs = free_ports(1), self.folder(), Path(peer.server).parent
+        """Start PostgreSQL. Returns the command of the program that uses it."""
+        return python_program("dbos_counter", await self.postgres(peer.server), python=peer.python)
+
+    async def postgres(self, program: str) -> str:
+        """Start PostgreSQL with its defaults. Returns its URL."""
+        (port,), folder, programs = free_ports(1), self.folder(), Path(program).parent
         if user := ("nobody" if os.geteuid() == 0 else None):  # it refuses to run as root
             shutil.chown(folder, user)
         setup = [programs / "initdb", "--no-sync", "--no-locale", "-E", "UTF8", "-U", "postgres", "data"]
         await run_to_end(setup, folder, user=user)
-        command = [peer.server, "-D", "data", "-h", "127.0.0.1", "-p", port, "-k", ""]
+        command = [program, "-D", "data", "-h", "127.0.0.1", "-p", port, "-k", ""]
         # After SIGKILL it would leave its shared memory behind.
         starting = running(command, folder, self._variables, server=True, user=user, end_with=signal.SIGQUIT)
         server = await self._stack.enter_async_context(starting)
         await _until(server, partial(run_to_end, [programs / "pg_isready", "-h", "127.0.0.1", "-p", port], folder))
-        return python_program(
-            "dbos_counter", f"postgresql://postgres:none@127.0.0.1:{port}/postgres", python=peer.python
-        )
+        return f"postgresql://postgres:none@127.0.0.1:{port}/postgres"
 
     async def _server(self, command: Sequence[object], folder: Path, **variables: str) -> Program:
         return await self._stack.enter_async_context(running(command, folder, variables, server=True))

@@ -18,7 +18,7 @@ PERFORMANCE: Final = Path("docs/performance.md")
 README: Final = Path("README.md")
 HEADLINES: Final = "peers"
 """The name in the README's mark."""
-_CALLS: Final = ("call-http", "call-folder")
+_CALLS: Final = ("call-http", "call-folder", "call-postgres")
 
 
 def shown(value: float) -> str:
@@ -48,9 +48,10 @@ def bar_of(row: Row) -> str:
 
 def measured_on(machine: Mapping[str, Any]) -> str:
     """A line about the machine."""
-    line = "Measured on {cores} cores ({processor}) with Python {python}, an fsync of {fsync_ms:.2g} ms, and a load average of {load[0]:.1f} before the run."
+    line = "Measured on {cores} cores ({processor}) with Python {python}{build}, an fsync of {fsync_ms:.2g} ms, and a load average of {load[0]:.1f} before the run."
     busy = " The machine was busy, so the times say little." if machine["load"][0] > (machine["cores"] or 1) else ""
-    return line.format_map(machine) + busy
+    build = " (an optimized build)" if machine.get("optimized") else " (not known to be an optimized build)"
+    return line.format(build=build, **machine) + busy
 
 
 def table(rows: Sequence[Row], machine: Mapping[str, Any]) -> str:

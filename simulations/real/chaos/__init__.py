@@ -5,6 +5,7 @@ seconds it kills or freezes a process, or starts a second one with the same name
 ledger, the sums in every committed cut, and all manifests offline. It never asks the cluster whether all is well.
 
 With ``--hosts`` each process has a host of its own (`network.py`), and the failures are those of the network (`hosts.py`).
+With ``--log postgres`` as well, hosts vanish for good while clients call their agents (`fleet.py`).
 """
 
 SECONDS = 120.0

@@ -13,8 +13,10 @@ import click
 import msgspec
 
 from protocol.errors import ConfigError, StoreError
-from simulations.real.chaos import SECONDS
+from protocol.storage.urls import folder_of
+from simulations.real.chaos import SECONDS, fleet
 from simulations.real.chaos.network import Network
+from simulations.real.chaos.outcome import Outcome
 from simulations.real.chaos.run import host_names, run
 
 
@@ -43,8 +45,13 @@ from simulations.real.chaos.run import host_names, run
     help="Give each process a network namespace, and let the network fail in place of the processes. Needs root, ip and nft.",
 )
 @click.option(
-    "--durability", type=click.Choice(["epoch", "turn"]), default="epoch", show_default=True, help="Of the cluster."
+    "--log",
+    type=click.Choice(["disk", "postgres"]),
+    default="disk",
+    show_default=True,
+    help="Where participants keep their logs. postgres, with --hosts, starts a server, and lets hosts vanish for good.",
 )
+@click.option("--durability", type=click.Choice(["epoch", "turn"]), help="Of the cluster [epoch; with postgres, turn].")
 @click.option("--json", "as_json", is_flag=True, help="One JSON document at the end, nothing else on standard output.")
 def main(
     *,
@@ -55,7 +62,8 @@ def main(
     folder: Path | None,
     store: str | None,
     hosts: bool,
-    durability: str,
+    log: str,
+    durability: str | None,
     as_json: bool,
 ) -> None:
     """Kill, freeze and double the processes of a whole cluster, then check whether anything was lost or done twice.
@@ -66,8 +74,10 @@ def main(
         raise click.UsageError(
             "the hosts of --hosts reach no broker and no server: use websocket, and a folder as store"
         )
+    if log == "postgres" and not hosts:
+        raise click.UsageError("--log postgres needs --hosts")
     try:
-        network = Network(host_names(participants)) if hosts else None
+        network = Network(fleet.COORDINATORS if log == "postgres" else host_names(participants)) if hosts else None
     except ConfigError as error:
         raise click.ClickException(str(error)) from None
     made = folder is None
@@ -79,20 +89,28 @@ def main(
             raise click.UsageError(f"--dir {folder} is not empty")
     seed = secrets.randbelow(1 << 32) if seed is None else seed
     say = lambda line: click.echo(line, err=as_json)  # noqa: E731 - progress is not the document
-    try:
-        outcome = asyncio.run(
-            run(
-                folder.resolve(),
+    folder = folder.resolve()
+
+    async def work() -> Outcome:
+        if network is None or log == "disk":
+            return await run(
+                folder,
                 seed=seed,
                 seconds=seconds,
                 participants=participants,
                 transport=transport,
                 store=store,
-                durability=durability,
+                durability=durability or "epoch",
                 network=network,
                 say=say,
             )
-        )
+        outcome = Outcome(seed=seed, participants=participants, coordinators=3, transport=transport)
+        epochs = Path.cwd() / (folder_of(store or str(folder / "store")) or "")
+        await fleet.Fleet(folder, network, outcome, say).run(seconds, str(epochs), durability or "turn")
+        return outcome
+
+    try:
+        outcome = asyncio.run(work())
     except (ConfigError, StoreError) as error:
         raise click.ClickException(str(error)) from None
     if as_json:
@@ -102,6 +120,8 @@ def main(
             f"{sum(outcome.faults.values())} failures, {outcome.rollbacks} rollbacks, {outcome.epochs_committed} epochs committed, "
             f"{outcome.charges} charges: {outcome.charges_duplicated} twice, {outcome.charges_lost} lost"
         )
+        if outcome.inputs:
+            click.echo(f"{outcome.inputs} inputs acknowledged, {outcome.replies} of them answered calls")
         for problem in outcome.problems:
             click.echo(f"WRONG: {problem}")
         click.echo("nothing lost, nothing twice" if outcome.consistent else f"seed {seed}; everything is in {folder}")

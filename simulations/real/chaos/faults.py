@@ -104,3 +104,33 @@ def network_rounds(seed: int, participants: int) -> Iterator[list[NetworkFault]]
             )
             for kind in shuffled(draws, get_args(NetworkKind))
         ]
+
+
+FleetKind = Literal["vanish", "vanish-twice", "vanish-and-leader", "vanish-and-database", "cut-off", "database"]
+SECOND_BLOW_MS: Final = (200, 6_000)
+"""Times until the second of two failures, and for which the database is away: before, during and after a takeover."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FleetFault:
+    """One failure of a fleet."""
+
+    pause: float
+    """Seconds since all have worked again."""
+    kind: FleetKind
+    participants: tuple[int, ...]
+    """Two positions in the list of workers."""
+    seconds: float
+
+
+def fleet_faults(seed: int, participants: int) -> Iterator[FleetFault]:
+    """Yield failures without end, in rounds that have every kind once."""
+    draws = stream(seed, "fleet")
+    while True:
+        for kind in shuffled(draws, get_args(FleetKind)):
+            yield FleetFault(
+                pause=draws.between(*PAUSE_MS) / 1000,
+                kind=kind,
+                participants=tuple(sample(draws, range(participants), 2)),
+                seconds=draws.between(*SECOND_BLOW_MS) / 1000,
+            )

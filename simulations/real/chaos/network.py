@@ -10,6 +10,7 @@ import ctypes
 import os
 import shutil
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -36,19 +37,31 @@ class Network:
     """
 
     def __init__(self, names: Sequence[str]) -> None:
-        self._programs = {name: _program(name) for name in PROGRAMS}
-        self.addresses = {name: f"10.77.{number}.2" for number, name in enumerate(names, 1)}
-        self._namespaces = {name: _new_namespace() for name in names}
+        self._programs = {name: program(name) for name in PROGRAMS}
+        self.addresses: dict[str, str] = {}
+        self._namespaces: dict[str, str] = {}
         _new_namespace()
         Path("/proc/sys/net/ipv4/ip_forward").write_text("1", encoding="ascii")
         self._run("ip", ["link set lo up", f"addr add {ROUTER}/32 dev lo"])
-        for number, (name, address) in enumerate(self.addresses.items(), 1):
-            link, gateway = f"to{number}", f"10.77.{number}.1"
-            pair = f"link add {link} type veth peer name eth0 netns {self._namespaces[name]}"
-            self._run("ip", [pair, f"addr add {gateway}/24 dev {link}", f"link set {link} up"])
-            up = ["link set lo up", "link set eth0 up"]
-            self._run("ip", [f"addr add {address}/24 dev eth0", *up, f"route add default via {gateway}"], on=name)
+        for name in names:
+            self.add(name)
         self._run("nft", ["table ip faults { chain between { type filter hook forward priority 0; }; }"])
+
+    def add(self, name: str) -> None:
+        """Make one more host."""
+        with ThreadPoolExecutor(1) as thread:  # It moves into the namespace, and ends.
+            self._namespaces[name] = thread.submit(_new_namespace).result()
+        number = len(self._namespaces)
+        link, net = f"to{number}", f"10.{77 + number // 256}.{number % 256}"
+        self.addresses[name] = f"{net}.2"
+        pair = f"link add {link} type veth peer name eth0 netns {self._namespaces[name]}"
+        self._run("ip", [pair, f"addr add {net}.1/24 dev {link}", f"link set {link} up"])
+        up = ["link set lo up", "link set eth0 up"]
+        self._run("ip", [f"addr add {net}.2/24 dev eth0", *up, f"route add default via {net}.1"], on=name)
+
+    def unplug(self, name: str) -> None:
+        """No packet leaves this host any more. So when its process ends, nobody sees its connections close."""
+        self._run("nft", ["table ip gone { chain out { type filter hook output priority 0; policy drop; }; }"], on=name)
 
     def on(self, name: str) -> list[str]:
         """The words before a command that is to run on a host. The command keeps the process id."""
@@ -76,10 +89,13 @@ class Network:
             raise ConfigError("--hosts", f"{program} has failed: {done.stderr.strip()}")
 
 
-def _program(name: str) -> str:
-    found = shutil.which(name, path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin")
+def program(name: str) -> str:
+    """The path of one of `PROGRAMS`, or of one of PostgreSQL's. Raises `ConfigError` if it is missing."""
+    postgresql = "".join(f":{each}" for each in sorted(Path("/usr/lib/postgresql").glob("*/bin")))
+    found = shutil.which(name, path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin{postgresql}")
     if found is None:
-        raise ConfigError("--hosts", f"{name} is not installed. On Debian or Ubuntu: apt-get install {PROGRAMS[name]}")
+        package = PROGRAMS.get(name, "postgresql")
+        raise ConfigError("--hosts", f"{name} is not installed. On Debian or Ubuntu: apt-get install {package}")
     return found
 
 

@@ -20,3 +20,7 @@ class Outcome(bank.Result, kw_only=True):
     incarnation: int = 0
     alert_seconds: list[float] = msgspec.field(default_factory=list)
     """With hosts: the time from each cut between two participants until its alert."""
+    inputs: int = 0
+    """With a log in PostgreSQL: acknowledged inputs."""
+    replies: int = 0
+    """Those of them that were calls."""

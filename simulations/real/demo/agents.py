@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 
-from participant import Agent, Context, DidNotHappen, Retry, handler, keyed, value
+from participant import Agent, Context, DidNotHappen, EpochView, Retry, handler, keyed, rule, value
 from protocol.lazy import import_quickly
 
 START_CENTS = 1_000_00
@@ -81,6 +81,13 @@ class Account(Agent, kind="account"):
         """Add a transfer to the balance."""
         self.balance += transfer.cents
         self.moved += 1
+
+
+@rule(reads={Account: ["balance"]}, messages=[Transfer])
+def money(cut: EpochView) -> bool | str:
+    """Balances and transfers on their way add up to what the accounts began with."""
+    found, expected = cut.total("balance", lambda transfer: transfer.cents), len(cut.agents()) * START_CENTS
+    return bool(found == expected) or f"{found} cents instead of {expected}"
 
 
 class Intake(Agent, kind="intake"):

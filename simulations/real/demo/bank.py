@@ -52,6 +52,8 @@ class Result(msgspec.Struct, kw_only=True):
     total_expected: int = 0
     totals: list[int] = []
     """Money in each committed cut, in cents."""
+    rule_held_through: int = 0
+    """The last epoch in which the rule about the money has held."""
     orders_made: int = 0
     consistent: bool = False
     problems: list[str] = []
@@ -108,6 +110,7 @@ async def run(
     specs = make_specs(
         cluster, bank.url, participants=participants, transport=transport, careless=careless, durability=durability
     )
+    specs = [msgspec.structs.replace(spec, checks_money=True) for spec in specs]
     result.participants = participants
     result.coordinators = len(cluster.coordinators)
     result.agents = sum(len(spec.agents) for spec in specs)
@@ -133,6 +136,7 @@ async def run(
             await _kill_leader(cluster, say, result)
         await cluster.work_for(max(seconds - (loop.time() - begun), 2.0))
         await last_epoch(cluster)
+        await _hear_the_rule(cluster, result)
     finally:
         reporter.cancel()
         with contextlib.suppress(asyncio.CancelledError):
@@ -291,6 +295,25 @@ async def _wait_no_open_epoch(cluster: LocalCluster) -> None:
             return
         await asyncio.sleep(0.02)
     raise ClusterFailed("an epoch is still open, although no new one is started and its deadline has passed")
+
+
+async def _hear_the_rule(cluster: LocalCluster, result: Result) -> None:
+    """Wait for the verdict on the last epoch, and note each epoch in which the money was not known to be right."""
+    last = (await cluster.call("GET", "/v1/epochs/latest?fresh=1"))["epoch"]
+    rule: dict[str, Any] = {}
+    for _ in range(1000):
+        (rule,) = (await cluster.call("GET", "/v1/rules?fresh=1"))["rules"]
+        if rule["epoch"] == last:
+            break
+        await asyncio.sleep(0.02)
+    else:
+        result.problems.append(f"rule money has no verdict on epoch {last}")
+    result.rule_held_through = rule["last_held"] or 0
+    result.problems += [
+        f"epoch {each['last']}: rule money is {each['state']}: {each['says']}"
+        for each in rule["verdicts"]
+        if each["state"] != "held"
+    ]
 
 
 async def judge(cluster: LocalCluster, bank: BankProcess, result: Result) -> list[summary.EpochSums]:

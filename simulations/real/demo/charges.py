@@ -101,9 +101,9 @@ def audit_orders(charges: Sequence[Charge], paid: dict[int, str]) -> tuple[Audit
     by_order = {charge.order: charge for charge in charges}
     problems = []
     if found.duplicated:
-        problems.append(f"charged more than once: {_some(found.duplicated)}")
+        problems.append(f"charged more than once: {some(found.duplicated)}")
     if found.lost:
-        problems.append(f"never charged, and counted as paid: {_some(found.lost)}")
+        problems.append(f"never charged, and counted as paid: {some(found.lost)}")
     for number, receipt in sorted(paid.items()):
         charge = by_order.get(f"order-{number}")
         if charge is None or charge.order in found.duplicated:
@@ -115,6 +115,7 @@ def audit_orders(charges: Sequence[Charge], paid: dict[int, str]) -> tuple[Audit
     return found, problems
 
 
-def _some(orders: Sequence[str]) -> str:
+def some(orders: Sequence[str]) -> str:
+    """The first few, for a message."""
     more = f" and {len(orders) - SHOWN_MAX} more" if len(orders) > SHOWN_MAX else ""
     return f"{', '.join(orders[:SHOWN_MAX])}{more}"

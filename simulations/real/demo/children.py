@@ -124,6 +124,7 @@ async def start(
     log: Path,
     die_with_parent: bool = True,
     variables: Mapping[str, str] | None = None,
+    user: str | None = None,
 ) -> Child:
     """Start a child process. Its standard error goes to `log`; its standard input and output are pipes.
 
@@ -133,6 +134,7 @@ async def start(
         log: File to which standard error is appended.
         die_with_parent: End the child when this process ends.
         variables: Variables that are added to this process's environment.
+        user: Whose rights it has; None: ours.
     """
     before: Callable[[], None] | None = _die_with_parent if die_with_parent else None
     environment = {**os.environ, "PYTHONUNBUFFERED": "1", **(variables or {})}
@@ -150,6 +152,7 @@ async def start(
                 start_new_session=True,
                 limit=1 << 22,
                 env=environment,
+                user=user,
             )
 
     return Child(name, await spawn(), log, spawn)

@@ -214,6 +214,7 @@ def _tell_bank(result: Result, say: Callable[[str], None], *, as_json: bool) -> 
         say(f"messages handled           {result.messages}")
         say(f"in-flight recorded         {result.in_flight_recorded} messages, over all cuts")
         say(f"money in each cut          {result.total_expected / 100:.2f} in {right} of {len(result.totals)} cuts")
+        say(f"rule money, while it ran   last held in epoch {result.rule_held_through}")
         accounted = "; every cut accounts for each one" if result.consistent else ""
         say(f"orders made                {result.orders_made}{accounted}")
         say(f"longest stall by a cut     {result.max_stall_ms:.1f} ms (outside of cuts: {result.idle_stall_ms:.1f} ms)")

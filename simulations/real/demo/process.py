@@ -61,6 +61,8 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     takes: bool = False
     """Take the agents of participants that stay away."""
     listen: str = ""
+    checks_money: bool = False
+    """Host the rule `agents.money`."""
 
     def make(self, kind: str, name: str) -> Agent:
         """Make one of the bank's agents."""
@@ -154,6 +156,7 @@ async def run(spec: Spec) -> int:
             targets=spec.targets,
             takes={kind: partial(spec.make, kind) for kind in bank.KINDS if spec.takes},
             listen=spec.listen,
+            rules=[bank.money] if spec.checks_money else [],
             local=spec.local or None,
             durability="turn" if spec.durability == "turn" else "epoch",
         ) as participant,

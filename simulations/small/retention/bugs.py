@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from itertools import filterfalse
 from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
 
 from coordinator.leader import collector, needed_epochs
 from coordinator.leader.collector import Collector

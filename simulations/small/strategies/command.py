@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from coordinator.cli.by_time import by_time
 from coordinator.cli.kinds import DURATION, EPOCH, SIZE, named
 from coordinator.cli.output import note, print_json, print_table, say
 from coordinator.cli.progress import epoch_progress
@@ -251,3 +252,6 @@ def literature_command(*, seeds: range, jobs: int | None, dask: str | None, as_j
         for each in intervals
     ]
     print_table(columns, rows, numbers=columns)
+
+
+by_time(strategies_command)

@@ -17,7 +17,7 @@ from participant.machine.outbox import DELIVERED, DUPLICATE, Receipt
 from participant.sinks.base import SinkError
 from protocol.errors import SnapshotError
 from protocol.outputs.output import FenceState, FencingToken
-from simulations.oracles.delivery.leases import FormerHosts
+from simulations.oracles.delivery.leases import FormerHosts, FormerWriters
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import stream
 from simulations.world.violations import Violation
@@ -141,6 +141,7 @@ class Outside:
         self.bank = Bank()
         self.archive = Archive(cluster)
         self.former_hosts = FormerHosts()
+        self.former_writers = FormerWriters()
         self.there_ns = there_ns
         """Longest time that a request is on its way; the same for its answer."""
         self.requests: list[str] = []
@@ -164,6 +165,8 @@ class Ways:
         """Charge at the counter that charges at each request."""
         if self._outside.cluster.options.own_ledgers:
             self._outside.former_hosts.charges(self._life, order)
+        if self._outside.cluster.options.database:
+            self._outside.former_writers.charges(self._life, token)
         return int(await self._charge(order, cents, token, forgiving=False))
 
     async def find(self, token: str) -> int | DidNotHappen | InDoubt:
@@ -172,6 +175,7 @@ class Ways:
         self._life.cluster.probes.hit("effect.in_doubt")
         if outside.cluster.options.own_ledgers:
             outside.former_hosts.asks(self._life)
+        outside.former_writers.asks(self._life, token)
         if outside.cluster.options.settled and self._doubt.chance(1, 2):
             return InDoubt("the bank is closed")
         while True:

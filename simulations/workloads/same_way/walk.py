@@ -47,7 +47,7 @@ class Walk:
         self._run.decided(node.path or "root", repr(found))
         return mixed(given, found)
 
-    async def end(self, path: str, what: str, call: Callable[[], Awaitable[Any]]) -> Any:  # noqa: ANN401 - the call's own
+    async def end(self, path: str, what: str, call: Callable[[], Awaitable[Any]], *, is_answer: bool = False) -> Any:  # noqa: ANN401 - the call's own
         """Make a step, question or call, whose result begins with `what`."""
         CALLER.set(self._run.so_far())
         try:
@@ -56,13 +56,13 @@ class Walk:
             if isinstance(error, _CAUGHT):
                 self._run.saw_error(path, f"{type(error).__name__}: {error}")
             raise
-        self._run.saw(path, what, result)
+        self._run.saw(path, what, result, is_answer=is_answer)
         return result
 
     async def question(self, path: str, text: str, seconds: float | None = None) -> str:
         """Ask the people."""
         self._workload.people.askers[self._life, text] = self._run.so_far()
-        return str(await self.end(path, text, lambda: self._ctx.ask(text, answer=str, timeout=seconds)))
+        return str(await self.end(path, text, lambda: self._ctx.ask(text, answer=str, timeout=seconds), is_answer=True))
 
     # --- leaves -------------------------------------------------------------------------------------------------------
 

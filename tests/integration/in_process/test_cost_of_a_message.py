@@ -13,7 +13,7 @@ class Parcel(msgspec.Struct, frozen=True):
     number: int
 
 
-class Shelf(Agent, kind="shelf"):
+class Shelf(Agent, kind="shelf", history=False):
     parcels = keyed(int, int)
 
     @handler

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from itertools import islice
 from typing import TYPE_CHECKING, ClassVar
 
 import msgspec
@@ -11,7 +12,7 @@ import pytest
 from participant import Agent, Backoff, Context, Retry, handler, value
 from participant.effects.backend import MemoryEffects
 from participant.effects.entries import Entry, Kind, State, effect_token
-from participant.logs.inputs import process_message_id
+from participant.logs.inputs import process_message_ids
 from participant.runtime.control.coordinator_link import CoordinatorLink
 from participant.sinks import MemorySink
 from protocol import DryRun
@@ -125,7 +126,7 @@ async def test_a_result_that_the_original_recorded_at_the_same_position_is_taken
         await one.ingest("teller/main", Charge(5))
         await until(lambda: teller.refused == 1)
         # What the original's own ledger says, had it come to this position.
-        message = process_message_id(one._boot_id, one._driver.input._minted + 1)
+        _, message = islice(process_message_ids(one._boot_id), 2)
         place = effect_token("original", "teller/main", message, Kind.STEP, "charge", 0)
         before = FencingToken("p1", 1, 1)
         entry = Entry(place, Kind.STEP, "teller/main", message, "charge", 0, b"", "", b"", "p1", 1, 1, b"c", 1)

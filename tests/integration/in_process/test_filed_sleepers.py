@@ -75,7 +75,7 @@ async def test_a_restart_with_many_sleepers_reads_holds_and_writes_what_one_with
     async with Participant(hosts=[Guest], folder=tmp_path, durability=durability) as host:
         assert await host.call("guest/77", Do("b")) == ["remind", "b"]
         driver = host._running()
-        page = list_agents(driver.core, driver.scheduler, driver.sleepers, ListAgents(after="guest/768", limit=3))
+        page = await list_agents(driver.core, driver.scheduler, driver.sleepers, ListAgents(after="guest/768", limit=3))
         assert [row["agent"] for row in page["agents"]] == ["guest/769", "guest/77", "guest/770"]
         assert (host.statistics()["agents_asleep"], host.statistics()["agents_filed"]) == (count - 1, count - 1)
         await host.leave(timeout=600)

@@ -11,6 +11,7 @@ import pytest
 from coordinator.cli.root import run
 from participant import Agent, Context, Participant, handler, value
 from participant.events import Member
+from participant.runtime.outside.input_log import InputLog
 from protocol.errors import ConfigError, FencedError, ObjectCorrupt, RecoveryError, StoreError
 
 
@@ -49,6 +50,17 @@ async def test_agents_have_their_state_when_the_block_begins_and_no_event_is_mis
         assert isinstance(await anext(events), Member)
         await events.aclose()
     assert (moved / "cluster.secret").stat().st_mode & 0o077 == 0
+
+
+async def test_a_disk_that_fails_as_the_participant_joins_ends_it(tmp_path, monkeypatch):
+    async def fail(_log, _life=None):
+        raise StoreError("get", "log", "Input/output error", errno_name="EIO")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(InputLog, "taken_over", fail)
+        with pytest.raises(StoreError, match="EIO"):
+            await asyncio.wait_for(add_one(tmp_path), 30)
+    assert await add_one(tmp_path) == 1
 
 
 async def test_starts_with_either_durability_keep_the_state_and_leave_nothing_open(tmp_path, monkeypatch):

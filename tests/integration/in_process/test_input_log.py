@@ -11,7 +11,7 @@ from typing import Self
 import msgspec
 import pytest
 
-from participant.logs.inputs import InputsMissing, process_message_id
+from participant.logs.inputs import InputsMissing, digests_as_sent, process_message_ids
 from participant.logs.recovery import LogIdentity
 from participant.runtime.disk.folder import Life, LocalFolder
 from participant.runtime.disk.log import Log
@@ -52,7 +52,7 @@ class Desk:
 
     def _mint(self) -> MessageId:
         self.minted += 1
-        return process_message_id(f"{id(self):x}", self.minted)
+        return next(process_message_ids(f"{id(self):x} {self.minted}"))
 
     def _enter(self, delivery, taken_in) -> None:
         self.entered.append(msgspec.msgpack.decode(delivery[0].body))
@@ -135,6 +135,22 @@ async def test_a_token_is_taken_once_also_by_two_at_the_same_time(tmp_path):
     assert first.position == third.position
     assert desk.entered == [1]
     assert desk.input_log.statistics()["inputs_duplicates"] == 2
+    await closed(desk)
+
+
+async def test_a_token_is_known_by_the_digest_of_an_earlier_version(tmp_path):
+    asked = []
+
+    def digests(*message, old):
+        asked.append(old)
+        return (b"n" * 16, *digests_as_sent(*message, old=old))[: 1 + old]
+
+    desk = await joined(tmp_path)
+    await desk.add(1, token="t")
+    await closed(desk)
+    desk = await joined(tmp_path, session=2, digests=digests)
+    assert [(await desk.add(1, token=token)).duplicate for token in "tu"] == [True, False]
+    assert asked == [True, False], "a new token needs only the new digest"
     await closed(desk)
 
 

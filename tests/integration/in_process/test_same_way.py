@@ -215,6 +215,92 @@ async def test_a_step_that_was_given_up_is_given_up_again_and_nobody_has_to_sett
     assert World.done == ["slow", "fallback"]
 
 
+@pytest.mark.parametrize("stalls", [(1.1, 0), (0, 1.1)])
+async def test_a_limit_that_is_over_before_it_is_entered_counts_like_any_other(tmp_path, stalls):
+    """The process stands still between two lines, as in a garbage collection. asyncio then sets no timer."""
+    pauses = iter(stalls)
+
+    async def soon():
+        await asyncio.sleep(0 if World.seen or not stalls[0] else 30)
+        return "done"
+
+    async def body(_agent, ctx, _go):
+        await ctx.step(pay, "first")
+        limit = asyncio.timeout(1)
+        time.sleep(next(pauses))  # noqa: ASYNC251
+        try:
+            async with limit:
+                await asyncio.sleep(0)
+                World.seen.append(await ctx.step(soon, repeatable=True))
+        except TimeoutError:
+            World.seen.append("gave up")
+        return await ctx.ask("Ship?")
+
+    async with waiting_turn(tmp_path, body, "from the log") as (_, again):
+        await again()
+        await until(lambda: len(World.seen) == 2)
+    assert World.seen == ["gave up" if stalls[0] else "done"] * 2
+
+
+async def test_a_step_that_has_ended_while_another_lane_paused_comes_first_again(tmp_path):
+    async def lane(ctx, name, seconds):
+        await asyncio.sleep(seconds)  # for 0, asyncio sets no timer
+        World.seen.append(await ctx.step(pay, name))
+
+    async def body(_agent, ctx, _go):
+        await ctx.step(pay, "first")
+        await asyncio.gather(lane(ctx, "a", 0.5 if World.seen else 0), lane(ctx, "b", 0 if World.seen else 0.5))
+        return await ctx.ask("Ship?")
+
+    async with waiting_turn(tmp_path, body, "from the log") as (_, again):
+        await again()
+        await until(lambda: len(World.seen) == 4)
+    assert World.seen[2:] == World.seen[:2]
+
+
+async def test_a_limit_is_held_back_until_the_turn_has_come_to_the_steps_that_it_had_done(tmp_path):
+    """The first run goes straight, so it has written no trail. The second one is slower between two steps."""
+
+    async def body(_agent, ctx, _go):
+        await ctx.step(pay, "first")
+        try:
+            async with asyncio.timeout(1):
+                await asyncio.sleep(1.2 if World.seen else 0)
+                World.seen.append(await ctx.step(pay, "in time"))
+        except TimeoutError:
+            World.seen.append("gave up")
+        return await ctx.ask("Ship?")
+
+    async with waiting_turn(tmp_path, body, "from the log") as (_, again):
+        await again()
+        await until(lambda: len(World.seen) == 2)
+    assert World.seen == ["receipt for in time"] * 2
+
+
+async def test_a_step_that_is_reached_sooner_than_before_takes_no_place_of_another(tmp_path):
+    """The second run leaves out two pauses: one that had ended, and one that the limit had cut short."""
+
+    async def other(ctx):
+        await asyncio.sleep(0 if World.seen else 0.01)
+        return await ctx.step(pay, "other")
+
+    async def body(_agent, ctx, _go):
+        await ctx.step(pay, "first")
+        beside = asyncio.create_task(other(ctx))
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(0.3):
+                await asyncio.sleep(0 if World.seen else 30)
+                await ctx.step(pay, "too late")
+        World.seen.append([await ctx.step(pay, "fallback"), await beside])
+        return await ctx.ask("Ship?")
+
+    async with waiting_turn(tmp_path, body, "from the log") as (cluster, again):
+        await again()
+        await until(lambda: len(World.seen) == 2 or parked(cluster))
+    assert World.seen == [["receipt for fallback", "receipt for other"]] * 2
+    assert World.done == ["first", "other", "fallback"]
+
+
 async def test_a_time_limit_of_anyio_runs_out_again(tmp_path):
     async def body(_agent, ctx, _go):
         with pytest.raises(TimeoutError), anyio.fail_after(0.2):

@@ -10,6 +10,7 @@ from protocol.epochs.walk import walk_epoch
 from protocol.limits import SCRUB_BYTES, SCRUB_REQUEST_BYTES
 from protocol.offline.verify import verify_epoch
 from protocol.storage import MemoryStore
+from tests.distant_store import DistantStore
 from tests.integration.in_process.test_sleep import ANN, BOB, Do, inn  # noqa: F401 - a fixture
 from tests.integration.in_process.test_small_epochs import Add, Book, Edit, Remind, library, written
 from tests.waiting import until
@@ -103,6 +104,29 @@ async def test_a_cluster_at_rest_is_scrubbed_every_ten_minutes(prefix):
         await until(lambda: cluster.statistics()["scrub_rounds"] == 1)
         await cluster.committed(2)
         assert verify_epoch(cluster.store, 2, None).ok
+
+
+async def test_at_rest_a_bucket_is_read_once_a_day_and_more_often_after_damage():
+    async with Cluster([Book("0-0", 100)], store=DistantStore()) as cluster:
+        await cluster.epoch()
+        (key,) = cluster.store.list(PACKS_PREFIX)
+        damage(cluster.store, key, "gone")
+        (driver,), requests = (each._running() for each in cluster.participants.values()), []
+        cluster.store.before_operation = lambda operation, key: requests.append(operation)
+
+        async def rounds_after(seconds):
+            await cluster.advance(seconds)
+            driver.coordinators.heartbeat_message()
+            await until(lambda: driver.scrubber._due is not None)
+            return driver.scrubber.rounds
+
+        assert (await rounds_after(86_390), requests) == (0, [])
+        assert await rounds_after(11) == 1
+        await cluster.committed(2)
+        assert verify_epoch(cluster.store, 2, None).ok
+        assert await rounds_after(601) == 2
+        requests.clear()
+        assert (await rounds_after(86_000), requests) == (2, [])
 
 
 class ReadStore(MemoryStore):

@@ -12,15 +12,18 @@ import pytest
 from participant import Agent, Context, DidNotHappen, Happened, Retry, handler, keyed, value
 from participant.agents.failures.policies import Backoff
 from participant.effects.backend import MemoryEffects
+from participant.effects.entries import State
+from participant.runtime.steps.attempts import StepCaller
+from participant.runtime.turns.scheduler import TurnScheduler
 from participant.testing import Cluster
 from protocol.errors import Unreachable
+from protocol.outputs.output import FencingToken
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
     from pathlib import Path
 
     from participant.testing import EpochView
-    from protocol.outputs.output import FencingToken
 
 
 class Go(msgspec.Struct, frozen=True):
@@ -301,6 +304,57 @@ async def test_a_step_that_outlives_the_rollback_still_counts_as_undone(operatio
         await ledger.through.wait()
         await cluster.advance(70)
         assert (World.done, receipts(cluster)) == (["all"], {"all": "receipt 1 for all"})
+
+
+@pytest.mark.parametrize("ledger", ["shared", "local", "local, turns"])
+async def test_a_step_whose_task_begins_as_the_rollback_comes_counts_as_undone(ledger, tmp_path, monkeypatch):
+    """The order to go back is read after the turn has made the step's task, and before that runs."""
+    perform, halt = StepCaller.perform, TurnScheduler.halt
+    made, halted = asyncio.Event(), asyncio.Event()
+    cluster = Cluster(
+        *senders(), Last("main"), local=str(tmp_path), durability="turn" if "turns" in ledger else "epoch"
+    )
+    if ledger != "shared":
+        cluster.effects = ""
+
+    async def perform_late(*arguments, **keywords):
+        made.set()
+        await halted.wait()
+        return await perform(*arguments, **keywords)
+
+    def halt_and_tell(scheduler):
+        halt(scheduler)
+        if scheduler is cluster.participant_of("join/main")._driver.scheduler:
+            halted.set()
+
+    async with cluster:
+        epoch = await cluster.epoch()
+        await cluster.advance(62.5)
+        monkeypatch.setattr(StepCaller, "perform", perform_late)
+        monkeypatch.setattr(TurnScheduler, "halt", halt_and_tell)
+        cluster.clock.move_to(cluster.clock.now() + 10**9)
+        await made.wait()
+        found = await come_again(cluster, epoch, "cba", crash=False)
+        assert (World.done, found) == (["abc"], {"all": "receipt 1 for abc"})
+
+
+async def test_a_step_that_is_claimed_again_stays_with_the_turn_that_has_taken_it_over():
+    """It outlives the rollback in a pause between two attempts. Meanwhile an operator elsewhere says that it did not happen."""
+    Broken.how = {"resolve": World.find, "retry": Retry(attempts=2, backoff=Backoff(first=600, maximum=600))}
+    cluster = Cluster(*senders(), Broken("main"))
+    ledger = cluster.effects = MemoryEffects()
+    async with cluster:
+        epoch = await cluster.epoch()
+        await cluster.advance(70)
+        (token,) = World.tokens
+        await come_again(cluster, epoch, "cba", crash=False)
+        last = (await ledger.entry(token)).had_by[-1]
+        assert last.incarnation == 2
+        await ledger.settle(token, FencingToken(last.participant, 2, last.session), State.RELEASED)
+        await cluster.advance(600)
+        entry = await ledger.entry(token)
+        assert entry.state is not State.RELEASED
+        assert entry.had_by[-1] == last
 
 
 class Vague(Join, kind="join"):

@@ -45,13 +45,13 @@ class Disks:
         self.syncing = []
         Disks.rounds, Disks.steps = 0, []
 
-    def submit(self, write):
+    def begin(self, write, then):
         done = asyncio.get_running_loop().create_future()
+        done.add_done_callback(then)
         if write.keywords["sync"]:
             self.syncing.append((write, done))
         else:
             done.set_result(write())
-        return done
 
     async def run(self, awaitable):
         """Returns the syncs in a row until it ended. Then all writing ends."""
@@ -71,7 +71,7 @@ class Disks:
                 done.set_result(write())
 
 
-async def syncs_for(work, tmp_path, monkeypatch, **options):
+async def syncs_for(work, tmp_path, monkeypatch, *, meanwhile=False, again=False, **options):
     monkeypatch.setattr(disk_log, "LOG_UNSYNCED_SECONDS", 3600)
     async with Fleet("memory", tmp_path) as fleet:
         for name in ("a", *work.then):
@@ -84,16 +84,34 @@ async def syncs_for(work, tmp_path, monkeypatch, **options):
         disks = Disks()
         with monkeypatch.context() as patch:
             for driver in drivers:
-                patch.setattr(driver.log, "_thread", disks)
+                patch.setattr(driver.log._thread, "run", disks.begin)
                 patch.setattr(driver, "_gil", None)
                 patch.setattr(driver._loop_watch, "resting", bool)  # both would pause on a busy machine
-            return await disks.run(first.call("worker/a", work, token="t"))
+            call = asyncio.ensure_future(first.call("worker/a", work, token="t"))
+            if meanwhile:
+                await until(lambda: disks.syncing)
+                first.ingest_nowait("worker/a", Work())
+            if again:  # when the turn has ended, and before its sync has
+                await until(lambda: disks.syncing)
+                write, done = disks.syncing.pop()
+                done.set_result(write())
+                await until(lambda: disks.syncing)
+                call = asyncio.ensure_future(first.call("worker/a", work, token="t"))
+            return await disks.run(call)
 
 
 @pytest.mark.parametrize("steps", [0, 1, 5])
 async def test_a_call_waits_for_one_sync_and_one_more_for_each_step(tmp_path, monkeypatch, steps):
     assert await syncs_for(Work(steps), tmp_path, monkeypatch) == steps + 1
     assert Disks.steps == list(range(1, steps + 1)), "each begins after the sync of its claim"
+
+
+async def test_a_reply_does_not_wait_for_the_sync_of_later_turns(tmp_path, monkeypatch):
+    assert await syncs_for(Work(), tmp_path, monkeypatch, meanwhile=True) == 1
+
+
+async def test_a_caller_who_finds_the_reply_waits_for_the_sync_of_its_turn(tmp_path, monkeypatch):
+    assert await syncs_for(Work(1), tmp_path, monkeypatch, again=True) == 1
 
 
 async def test_a_call_through_three_processes_waits_for_five(tmp_path, monkeypatch):

@@ -152,9 +152,9 @@ async def test_the_page_allows_no_foreign_script(tmp_path):
         assert "<script src=" in text
         assert "<script>" not in text
         assert "style=" not in text
-        _, script, _ = await running.call("GET", "/web/page.js", role=None)
-        assert "innerHTML" not in script
-        assert "textContent" in script
+        assert "require-trusted-types-for 'script'; trusted-types 'none'" in headers["Content-Security-Policy"]
+        for path in ("/web/%2e%2e/page.py", "/web/..%2fpage.py", "/web/vendor"):
+            assert (await running.call("GET", path, role=None))[0] in {401, 404}
 
 
 def test_the_table_of_roles_defaults_to_the_narrowest():

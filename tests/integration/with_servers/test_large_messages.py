@@ -5,6 +5,8 @@ import base64
 import io
 import json
 import random
+import socket
+import sys
 import zlib
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -202,3 +204,10 @@ def test_a_copy_of_a_frame_waits_until_the_first_has_had_its_time(monkeypatch):
     assert not repeats.admit(frame(1, 7))
     now = 20
     assert repeats.admit(frame(1, 7))
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the option has another number elsewhere")
+def test_a_socket_takes_few_unsent_bytes_even_if_this_python_has_no_name_for_the_option():
+    with socket.socket() as connection:
+        large_frames.keep_buffer_short(connection)
+        assert connection.getsockopt(socket.IPPROTO_TCP, 25) == 128 * 1024

@@ -2,9 +2,11 @@
 
 import asyncio
 import itertools
+import subprocess
+import sys
 import traceback
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import AsyncExitStack, ExitStack, closing
 
 import msgspec
 import psycopg
@@ -18,45 +20,22 @@ from participant.runtime.disk.folder import LocalFolder
 from participant.runtime.disk.log_files import LogFiles
 from participant.runtime.postgres import database as database_module
 from participant.runtime.postgres import log_rows
+from participant.runtime.postgres.database import Database
 from participant.runtime.postgres.folder import DatabaseFolder
-from participant.runtime.steps import archiver
 from protocol.errors import ConfigError, FencedError, SnapshotError, StoreError
+from simulations.real.demo.cluster import LocalCluster
 from tests import databases
 from tests.integration.fleet import Fleet, end_abruptly
 from tests.waiting import until
 
 INPUTS, TURNS, EFFECTS = PartName
 PASSWORD = "hunter2"
-_schemas = itertools.count()
 
 
-@pytest.fixture(scope="module")
-def server():
-    with databases.postgresql_server() as running:
-        yield running
-
-
-def sql(url, statement):
-    with psycopg.connect(url, autocommit=True) as connection:
+def sql(log_url, statement):
+    with psycopg.connect(log_url, autocommit=True) as connection:
         cursor = connection.execute(statement)
         return cursor.fetchall() if cursor.description else None
-
-
-@pytest.fixture
-def url(server):
-    schema = f"test{next(_schemas)}"
-    found = f"postgresql://postgres:{PASSWORD}@127.0.0.1:{server.port}/postgres?options=-csearch_path%3D{schema}"
-    sql(found, f"CREATE SCHEMA {schema}")
-    return found
-
-
-@pytest.fixture
-def in_database(url):
-    """Makes the folder of one more process."""
-    with ExitStack() as stack:
-        yield lambda name="p1", at=url: stack.enter_context(
-            closing(DatabaseFolder(at, None, cluster="shop", participant=name))
-        )
 
 
 @pytest.fixture(params=["folder", "postgres"])
@@ -171,15 +150,15 @@ def test_files_beside_the_log_reach_the_next_process(process, life):
 # --- PostgreSQL -------------------------------------------------------------------------------------------------------
 
 
-def test_many_make_the_tables_at_once(url):
+def test_many_make_the_tables_at_once(log_url):
     with ThreadPoolExecutor(6) as pool:
-        list(pool.map(lambda name: DatabaseFolder(url, None, cluster="shop", participant=name).close(), "abcdef"))
-    assert sql(url, "SELECT count(*) FROM cleancut_logs") == [(6,)]
+        list(pool.map(lambda name: DatabaseFolder(log_url, None, cluster="shop", participant=name).close(), "abcdef"))
+    assert sql(log_url, "SELECT count(*) FROM cleancut_logs") == [(6,)]
 
 
 @pytest.mark.parametrize("offset", range(4))
 @pytest.mark.parametrize("arrived", [False, True])
-def test_each_statement_may_lose_its_answer_and_its_session(in_database, url, monkeypatch, arrived, offset):
+def test_each_statement_may_lose_its_answer_and_its_session(in_database, log_url, monkeypatch, arrived, offset):
     attempt, turn = database_module.Database._attempt, itertools.count(offset)
 
     def cut(self, statement, values):
@@ -199,7 +178,7 @@ def test_each_statement_may_lose_its_answer_and_its_session(in_database, url, mo
         folder.home.write({INPUTS: run(2, 2), TURNS: run(5, 5, anew=True)}, sync=True)
         folder.home.drop(INPUTS, 2)
         folder.files("own").create("a", b"a")
-    assert sql(url, "SELECT part, first FROM cleancut_records ORDER BY 1") == [(0, 2), (1, 5)]
+    assert sql(log_url, "SELECT part, first FROM cleancut_records ORDER BY 1") == [(0, 2), (1, 5)]
     assert folder.home.extent(INPUTS) == Extent(2, 3, 1)
 
 
@@ -237,12 +216,12 @@ def test_a_replaced_writer_changes_no_file_and_never_comes_back(in_database):
         ("DELETE FROM cleancut_records WHERE first = 3", "are gone"),
     ],
 )
-def test_damaged_rows_are_named(in_database, url, damage, named):
+def test_damaged_rows_are_named(in_database, log_url, damage, named):
     home = in_database().home
     home.begin(Life(1, 1))
     for number in (1, 2, 3):
         home.write({TURNS: run(number, number)}, sync=True)
-    sql(url, damage)
+    sql(log_url, damage)
     with pytest.raises(CorruptLog, match=named):
         records(home, TURNS)
 
@@ -255,21 +234,21 @@ def test_damaged_rows_are_named(in_database, url, damage, named):
         "DELETE FROM cleancut_logs",
     ],
 )
-def test_a_database_that_came_back_older_takes_no_more(in_database, url, older):
+def test_a_database_that_came_back_older_takes_no_more(in_database, log_url, older):
     home = in_database().home
     home.begin(Life(1, 1))
-    sql(url, older)
+    sql(log_url, older)
     with pytest.raises(StoreError, match="has come back older"):
         home.write({TURNS: run(1, 1)}, sync=True)
-    assert sql(url, "SELECT * FROM cleancut_records") == []
+    assert sql(log_url, "SELECT * FROM cleancut_records") == []
 
 
 @pytest.mark.parametrize("setting", ["fsync", "synchronous_commit"])
-async def test_a_setting_that_loses_commits_is_refused_also_later(in_database, url, setting):
+async def test_a_setting_that_loses_commits_is_refused_also_later(in_database, log_url, setting):
     async def change(to):
-        sql(url, f"ALTER SYSTEM SET {setting} = {to}")
-        sql(url, "SELECT pg_reload_conf()")
-        await until(lambda: sql(url, f"SHOW {setting}") == folder._database.run(f"SHOW {setting}") == [(to,)])
+        sql(log_url, f"ALTER SYSTEM SET {setting} = {to}")
+        sql(log_url, "SELECT pg_reload_conf()")
+        await until(lambda: sql(log_url, f"SHOW {setting}") == folder.database.run(f"SHOW {setting}") == [(to,)])
 
     folder = in_database()
     folder.take_over(Life(1, 1))
@@ -283,20 +262,16 @@ async def test_a_setting_that_loses_commits_is_refused_also_later(in_database, u
         await change("on")
 
 
-def test_a_standby_is_refused(in_database):
-    with databases.postgresql_server("-F") as standby:
-        standby.crash()
-        (standby.data / "standby.signal").touch()
-        standby.start("-F")
-        with pytest.raises(StoreError, match="it is a standby"):
-            in_database(at=f"postgresql://postgres@127.0.0.1:{standby.port}/postgres")
+def test_another_isolation_level_is_refused(in_database, log_url):
+    with pytest.raises(ConfigError, match="default_transaction_isolation"):
+        in_database(at=f"{log_url}%20-cdefault_transaction_isolation%3Dserializable")
 
 
-def test_a_folder_with_a_log_of_its_own_is_refused(url, tmp_path):
+def test_a_folder_with_a_log_of_its_own_is_refused(log_url, tmp_path):
     with closing(LocalFolder(tmp_path, "p1")) as folder:
         folder.take_over(Life(1, 1))
     with pytest.raises(ConfigError, match="has a log of its own"):
-        DatabaseFolder(url, tmp_path, cluster="shop", participant="p1")
+        DatabaseFolder(log_url, tmp_path, cluster="shop", participant="p1")
 
 
 @pytest.mark.parametrize(
@@ -312,16 +287,16 @@ def test_a_folder_with_a_log_of_its_own_is_refused(url, tmp_path):
         "postgres://127.0.0.1:{1}/missing?user=postgres&password={0}",
     ],
 )
-async def test_no_message_has_the_password(server, tmp_path, wrong):
+async def test_no_message_has_the_password(postgres, tmp_path, wrong):
     async with Fleet("memory", tmp_path) as fleet:
         with pytest.raises((ConfigError, StoreError)) as raised:
-            await fleet.join("a", log=wrong.format(PASSWORD, server.port))
+            await fleet.join("a", log=wrong.format(PASSWORD, postgres.port))
     assert PASSWORD not in "".join(traceback.format_exception(raised.value))
 
 
-def test_a_program_that_runs_alone_has_no_use_for_it(url, tmp_path):
+def test_a_program_that_runs_alone_has_no_use_for_it(log_url, tmp_path):
     with pytest.raises(ConfigError, match="is for a cluster"):
-        Participant(folder=tmp_path, log=url)
+        Participant(folder=tmp_path, log=log_url)
 
 
 # --- participants -----------------------------------------------------------------------------------------------------
@@ -356,10 +331,9 @@ async def buy(participant, order):
 
 
 @pytest.mark.parametrize("since", ["the start", "an epoch", "an own checkpoint"])
-async def test_a_host_without_any_disk_of_the_first_goes_on(url, tmp_path, monkeypatch, caplog, since):
-    monkeypatch.setattr(archiver, "EFFECTS_RECENT", 2)
+async def test_a_host_without_any_disk_of_the_first_goes_on(log_url, tmp_path, caplog, since):
     charges, hold = [], asyncio.Event()
-    options = {"log": url, "durability": "turn", "own_checkpoints": 2 if since == "an own checkpoint" else False}
+    options = {"log": log_url, "durability": "turn", "own_checkpoints": 2 if since == "an own checkpoint" else False}
     async with Fleet("memory", tmp_path) as fleet:
         first = await fleet.make("a", Till(charges, hold), **options).__aenter__()
         await fleet.coordinator.wait_members("a")
@@ -370,11 +344,9 @@ async def test_a_host_without_any_disk_of_the_first_goes_on(url, tmp_path, monke
             await until(lambda: first._driver.log.turns.extent.first > 1, "the turns of the epoch to go")
         replies += [await buy(first, order) for order in orders[4:]]
         await until(lambda: first._driver.checkpoints.taken or since != "an own checkpoint")
-        steps = first._driver.log.effects
-        before = steps.next
         call = asyncio.ensure_future(buy(first, "held"))
-        await until(lambda: "held" in charges and steps.written > before, "the step's end in the log")
-        await steps.wait_durable()
+        done = "SELECT count(*) FROM cleancut_steps WHERE state = 'done'"
+        await until(lambda: sql(log_url, done) == [(7,)], "the step's end in the database")
         incarnation, disk = first._driver.machine.incarnation, first._driver._folder.path
         await end_abruptly(first)
         with pytest.raises(SnapshotError):
@@ -390,35 +362,35 @@ async def test_a_host_without_any_disk_of_the_first_goes_on(url, tmp_path, monke
         assert "of no use" not in caplog.text
 
 
-async def test_with_epoch_the_next_host_repeats_the_input_and_not_the_steps(url, tmp_path):
+async def test_with_epoch_the_next_host_repeats_the_input_and_not_the_steps(log_url, tmp_path):
     charges = []
     async with Fleet("memory", tmp_path) as fleet:
-        first = await fleet.make("a", Till(charges), log=url).__aenter__()
+        first = await fleet.make("a", Till(charges), log=log_url).__aenter__()
         await fleet.coordinator.wait_members("a")
         epoch = await fleet.coordinator.epoch()
         await first.ingest("till/main", Buy("one"))
         await until(lambda: first.agents[0].sales == 1)
         await end_abruptly(first)
-        second = await fleet.join("a", Till(charges), log=url)
+        second = await fleet.join("a", Till(charges), log=log_url)
         await fleet.coordinator.wait_registered("a")
         await fleet.coordinator.roll_back(epoch)
         await until(lambda: second.agents[0].sales == 1)
         assert charges == ["one"]
 
 
-async def test_a_start_on_an_older_database_names_it_and_repeats_no_step(url, tmp_path, caplog):
-    charges, tables = [], ("cleancut_logs", "cleancut_records", "cleancut_files")
+async def test_a_start_on_an_older_database_names_it_and_repeats_no_step(log_url, tmp_path, caplog):
+    charges, tables = [], [f"cleancut_{each}" for each in ("logs", "records", "files", "ledgers", "steps")]
     async with Fleet("memory", tmp_path) as fleet:
-        first = await fleet.make("a", Till(charges), log=url, durability="turn").__aenter__()
+        first = await fleet.make("a", Till(charges), log=log_url, durability="turn").__aenter__()
         await fleet.coordinator.wait_members("a")
         await buy(first, "kept")
         epoch = await fleet.coordinator.epoch()
-        sql(url, ";".join(f"CREATE TABLE old_{each} AS TABLE {each}" for each in tables))
+        sql(log_url, ";".join(f"CREATE TABLE old_{each} AS TABLE {each}" for each in tables))
         await buy(first, "lost")
         await fleet.coordinator.epoch()
         await end_abruptly(first)
-        sql(url, ";".join(f"DELETE FROM {each}; INSERT INTO {each} TABLE old_{each}" for each in tables))
-        second = await fleet.join("a", Till(charges), log=url, durability="turn")
+        sql(log_url, ";".join(f"DELETE FROM {each}; INSERT INTO {each} TABLE old_{each}" for each in tables))
+        second = await fleet.join("a", Till(charges), log=log_url, durability="turn")
         await fleet.coordinator.wait_registered("a")
         await fleet.coordinator.roll_back(epoch)
         assert "#shop/a is an older copy" in caplog.text
@@ -427,17 +399,125 @@ async def test_a_start_on_an_older_database_names_it_and_repeats_no_step(url, tm
         assert charges == ["kept", "lost"]
 
 
-async def test_a_participant_waits_out_a_crash_of_the_server(server, url, tmp_path):
+def alerts_of(participant):
+    return {each.kind: each.detail for each in participant._driver.alerts.collect().listed}
+
+
+async def test_participants_wait_out_a_crash_of_the_server_also_at_their_start(postgres, log_url, tmp_path, caplog):
     charges = []
     async with Fleet("memory", tmp_path) as fleet:
-        host = await fleet.join("a", Till(charges), log=url, durability="turn")
+        host = await fleet.join("a", Till(charges), log=log_url, durability="turn")
         await fleet.coordinator.wait_members("a")
         assert await buy(host, "before") == (1, 1)
-        await asyncio.to_thread(server.crash)
+        await asyncio.to_thread(postgres.crash)
         try:
             call = asyncio.ensure_future(buy(host, "during"))
-            await until(lambda: f"127.0.0.1:{server.port}" in host._driver.space.lacking)
-            assert (call.done(), charges) == (False, ["before"])
+            start = asyncio.ensure_future(fleet.join("b", log=log_url, durability="turn"))
+            await until(lambda: f"127.0.0.1:{postgres.port}" in alerts_of(host).get("database-away", ""))
+            await until(lambda: "the database is away, and the start waits" in caplog.text)
+            assert (call.done(), start.done(), charges) == (False, False, ["before"])
         finally:
-            server.start()  # in this thread: the server ends with the thread that has started it
+            postgres.start()  # in this thread: the server ends with the thread that has started it
         assert await call == (2, 2)
+        await start
+        await fleet.coordinator.wait_members("a", "b")
+
+
+async def test_a_failover_to_a_synchronous_standby_loses_nothing(
+    postgres, log_url, in_database, tmp_path, monkeypatch, caplog
+):
+    def commits_wait_for(standbys):
+        sql(log_url, f"ALTER SYSTEM SET synchronous_standby_names = '{standbys}'")
+        sql(log_url, "SELECT pg_reload_conf()")
+
+    def standby_is(state):
+        return until(lambda: sql(log_url, "SELECT sync_state FROM pg_stat_replication") == [(state,)])
+
+    charges, primary = [], f"127.0.0.1:{postgres.port}"
+    with databases.postgresql_server(standby_of=postgres) as standby, ExitStack() as afterwards:
+        other = log_url.replace(primary, f"127.0.0.1:{standby.port}")
+        both = log_url.replace(primary, f"127.0.0.1:{standby.port},{primary}")
+        with closing(Database(other, "shop", reads_only=True)) as reader:
+            assert reader.run("SELECT pg_is_in_recovery()") == [(True,)]
+        with pytest.raises(StoreError, match="it is a standby") as refused:
+            in_database(at=other)
+        assert refused.value.errno_name is None, "a start does not wait for it"
+        await standby_is("async")
+        in_database(at=both)
+        assert "set synchronous_standby_names" in caplog.text
+        caplog.clear()
+        afterwards.callback(commits_wait_for, "")
+        commits_wait_for("*")
+        await standby_is("sync")
+        async with Fleet("memory", tmp_path) as fleet:
+            first = await fleet.make("a", Till(charges), log=both, durability="turn").__aenter__()
+            await fleet.coordinator.wait_members("a")
+            assert await buy(first, "before") == (1, 1)
+            assert "set synchronous_standby_names" not in caplog.text
+
+            monkeypatch.setattr(database_module, "SILENT_SECONDS", 0.1)
+            standby.crash()
+            call = asyncio.ensure_future(buy(first, "during"))
+            await until(lambda: "synchronous standby" in alerts_of(first).get("database-away", ""))
+            await asyncio.to_thread(postgres.crash)  # with a commit that the standby never gets
+            afterwards.callback(postgres.start)
+            standby.start()
+            assert (call.done(), charges) == (False, ["before"])
+            sql(other, "SELECT pg_promote()")
+            assert await call == (2, 2)
+
+            await end_abruptly(first)
+            second = await fleet.join("a", Till(charges), log=both, durability="turn")
+            assert [await buy(second, order) for order in ("before", "during", "after")] == [(1, 1), (2, 2), (3, 3)]
+            assert "older" not in caplog.text
+
+
+async def test_participants_share_two_connections_of_pgbouncer(postgres, log_url, tmp_path):
+    charges, orders = [], [f"order-{number}" for number in range(10)]
+    with databases.pgbouncer(postgres, log_url.rpartition("%3D")[2]) as url:
+        async with Fleet("memory", tmp_path) as fleet:
+            first = await fleet.make("a", Till(charges), log=url, durability="turn").__aenter__()
+            doors = [await fleet.join(name, log=url, durability="turn") for name in "bc"]
+            await fleet.coordinator.wait_members("a", "b", "c")
+            replies = await asyncio.gather(*(buy(first, order) for order in orders))
+            await asyncio.gather(*(door.ingest("till/main", Buy(door.id)) for door in doors))
+            await fleet.coordinator.epoch()
+            await end_abruptly(first)
+            second = await fleet.join("a", Till(charges), log=url, durability="turn")
+            assert [await buy(second, order) for order in orders] == replies
+            await until(lambda: second.agents[0].sales == 12)
+    assert sorted(charges) == ["b", "c", *orders]
+
+
+async def test_commands_name_the_database(postgres, log_url, tmp_path):
+    def cleancut(*words):
+        command = [sys.executable, "-m", "coordinator.cli", *map(str, words), "--dir", cluster.folder]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert PASSWORD not in done.stdout + done.stderr
+        return done.stdout + done.stderr
+
+    async def is_told():
+        return "it does not answer" in str(await cluster.call("GET", "/v1/status"))
+
+    cluster = LocalCluster(tmp_path / "shop", "shop", 1)
+    await asyncio.to_thread(cluster.prepare, {"durability": "turn"})
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(cluster.stop)
+        await cluster.start_coordinators()
+        host = await stack.enter_async_context(Participant(Till([]), id="a", folder=cluster.folder, log=log_url))
+        await host.wait_member()
+        said = await asyncio.to_thread(cleancut, "backup", tmp_path / "backup")
+        assert "without the logs and steps of a: they are in PostgreSQL" in said
+        said = await asyncio.to_thread(cleancut, "questions", "list", "--local", cluster.folder / "local")
+        assert f"its log is in postgresql://127.0.0.1:{postgres.port}/postgres#shop/a" in said
+
+        with psycopg.connect(log_url) as in_the_way, pytest.MonkeyPatch.context() as patch:
+            patch.setattr(database_module, "SILENT_SECONDS", 0.1)
+            in_the_way.execute("LOCK cleancut_logs")
+            call = asyncio.ensure_future(buy(host, "waits"))
+            await until(is_told)
+            said = await asyncio.to_thread(cleancut, "doctor")
+        assert await call == (1, 1)
+    assert f"postgresql://127.0.0.1:{postgres.port}" in said
+    assert "bring PostgreSQL back" in said
+    assert "failing disk" not in said

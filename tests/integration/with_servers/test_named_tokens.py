@@ -12,7 +12,7 @@ from cleancut import Client, Refused
 from coordinator.runtime.http.audit import now_ms
 from coordinator.runtime.http.order_log import BEGUN
 from coordinator.runtime.http.signed_requests import signer
-from docs.generate.http_api import _routes
+from docs.generate.openapi import routes
 from participant.runtime.control import guard_link
 from protocol.audit import FURTHER, ROWS_OF_ONE_MAX
 from protocol.control.messages import Register, encode_control
@@ -142,7 +142,7 @@ async def test_each_role_has_its_routes_and_no_token_is_good_beyond_its_cluster_
             ("viewer", lambda method, path: method == "GET" or path.endswith(("/verify", "/check"))),
         ):
             token = await issue(made, role, role)
-            for path, method, _ in _routes():
+            for path, method, _ in routes():
                 filled = url + re.sub(r"{\w+}", "1a", path.replace("{agent}", "a/b"))
                 async with made.session.request(method, filled, headers=bearer(token)) as answer:
                     assert (answer.status != 403) == (path == "/healthz" or allowed(method, path)), (role, method, path)
@@ -169,8 +169,9 @@ async def test_each_role_has_its_routes_and_no_token_is_good_beyond_its_cluster_
 
         await until(is_listed)
 
-        for name, days in (("fresh", 1), ("worker-*", 80)):
-            key = token_of(made.keys, new_grant(CLUSTER, name, "participant", now_ms() - days * DAY_MS, 90 * DAY_MS))
+        # The newer key of worker-* is the shorter one.
+        for name, days, life in (("fresh", 1, 90), ("worker-*", 100, 365), ("worker-*", 80, 90)):
+            key = token_of(made.keys, new_grant(CLUSTER, name, "participant", now_ms() - days * DAY_MS, life * DAY_MS))
             assert (await send(made, key, f"{url}/v1/hosts"))[0] == 200
 
         async def doctor_warns():

@@ -51,7 +51,7 @@ async def test_what_nobody_can_do_is_refused_with_a_reason(tmp_path) -> None:
             ("GET", "/v1/effects?limit=many", None, 400, "bad-value"),
             ("GET", "/v1/agents/buyer/b/history", None, 404, "no-agent"),
             ("GET", "/v1/agents/buyer/history", None, 400, "bad-agent"),
-            ("GET", "/v1/agents/buyer/a/history", None, 409, "no-turn-log"),
+            ("GET", "/v1/tasks/other", None, 404, "no-task"),
         ]:
             found = await world.refused(method, path, body)
             assert found[:2] == (status, code), (path, body, found)
@@ -319,9 +319,8 @@ async def test_who_does_not_answer_is_named_and_what_it_may_know_is_not_said_to_
         assert "p1" in message
         _, listed = await world.call("GET", "/v1/agents")
         assert {each["agent"]: each["participant_state"] for each in listed["agents"]}["buyer/a"] == "lost"
-        found = await world.refused("GET", "/v1/agents/buyer/a/history")
-        assert found[:2] == (503, "not-connected")
-        assert "p1" in found[2]
+        _, found = await world.call("GET", "/v1/agents/buyer/a/history")
+        assert [each["participant"] for each in found["unanswered"]] == ["p1"]
 
 
 async def test_any_coordinator_is_asked_and_without_a_leader_nobody_pretends(tmp_path) -> None:
@@ -373,8 +372,8 @@ async def test_pages_hold_every_effect_once_newest_first_over_all_participants(t
         assert [row["claimed_at_ms"] for row in found] == sorted((row["claimed_at_ms"] for row in found), reverse=True)
 
 
-async def test_the_turns_of_an_agent_come_out_of_its_participants_log(tmp_path) -> None:
-    async with shop(tmp_path) as world:
+async def test_without_a_history_the_turns_of_an_agent_come_out_of_its_participants_log(tmp_path) -> None:
+    async with shop(tmp_path, keep_history_ms=0) as world:
         await world.join("p1", Buyer("a"))
         await world.log_turns("p1", "buyer/a", 30, segment_bytes=2_000)
         _, found = await world.call("GET", "/v1/agents/buyer/a/history?limit=11")

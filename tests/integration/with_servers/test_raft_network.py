@@ -14,13 +14,15 @@ import msgspec
 import pytest
 
 import coordinator.ledger
-from coordinator.certificates import make_certificates
+from coordinator.certificates import add_certificate, make_certificates, renew_certificates
 from coordinator.ledger.results import understood
 from coordinator.runtime.raft import CorruptJournal, CorruptSnapshot, RaftConfig, RaftGroup
-from coordinator.runtime.raft.messages import LENGTH, Hello, decode_hello, encode_frame
+from coordinator.runtime.raft.messages import ALIVE_FRAME, LENGTH, Hello, decode_hello, encode_frame
+from coordinator.runtime.raft.seats import Seat
 from protocol.control.same_version import PROTOCOL_VERSION, WAY_OUT
 from protocol.errors import ConfigError, LimitExceeded, Refused, StoreError, Unreachable, UnsupportedVersion
 from protocol.limits import COMMAND_BYTES_MAX, RAFT_UNKNOWN_CONNECTIONS_MAX
+from simulations.real.demo.ports import free_ports
 from tests.integration.raft_process import Ledger, group_configs, tls_files
 from tests.waiting import until
 
@@ -102,9 +104,9 @@ class Intruder:
         self._writer.write(data)
 
     def hello(
-        self, source: str = "c3", target: str = "c2", cluster: str = "demo", version: int = PROTOCOL_VERSION
+        self, source: str = "c3", target: str = "c2", cluster: str = "demo", version: int = PROTOCOL_VERSION, **more
     ) -> None:
-        self.send(encode_frame(Hello(version=version, cluster=cluster, source=source, target=target)))
+        self.send(encode_frame(Hello(version=version, cluster=cluster, source=source, target=target, **more)))
 
     async def answered(self) -> bytes:
         """A whole frame."""
@@ -213,6 +215,45 @@ async def test_a_certificate_of_the_cluster_for_somebody_outside_the_group_is_re
         stranger.hello(source="c9")
         assert await stranger.dropped()
     await alone.wait_refused("not in this group")
+
+
+async def test_the_certificate_of_a_removed_coordinator_is_refused_for_good(tmp_path):
+    config = group_configs(tmp_path)["c2"]
+    config, seat = replace(config, peers={}, seats={}), Seat(raft=f"127.0.0.1:{free_ports(1)[0]}", http="none")
+    folder = config.tls.ca.parent
+
+    async def refused(running):
+        """The peer says that it knows a later version of the group, which opens the door to a stranger."""
+        async with Intruder(running, client_context(folder, "c3")) as peer:
+            peer.hello(members=99)
+            try:
+                return not decode_hello(await peer.answered())
+            except (asyncio.IncompleteReadError, ConnectionError):
+                await running.wait_refused("was revoked")
+                return True
+
+    async with Running(config) as running:
+        await running.wait_leading()
+        await running.group.change("c3", seat)
+        async with Intruder(running, client_context(folder, "c3")) as peer:
+            peer.hello(members=99)
+            await peer.answered()
+            await running.group.change("c3", None)
+            await until(lambda: peer.send(ALIVE_FRAME) or "c3" not in running.group.members.seats)
+            assert not await running.group.read(lambda: running.group._core.transport.connected("c3"))
+        assert await refused(running)
+        running.group.compact()
+        await until(lambda: running.group.status()["snapshot_at"])
+    async with Running(config) as running:
+        await running.wait_leading()
+        await running.group.change("c3", seat)
+        renew_certificates(folder)
+        assert await refused(running), "after a restart from a snapshot, a renewal, and a new seat of that id"
+        add_certificate(folder, "c3", [], replace=True, generation=running.group.members.removals["c3"])
+        assert not await refused(running)
+        add_certificate(folder, "c3", [], replace=True)
+        renew_certificates(folder)
+        assert not await refused(running), "a replaced or renewed certificate keeps its generation"
 
 
 @pytest.mark.parametrize(

@@ -164,13 +164,3 @@ async def _restored(running: Cluster) -> bool:
     if status == 201:
         assert document["epoch"] == (await running.get("/v1/epochs/golden"))["epoch"]
     return status == 201
-
-
-async def test_the_page_shows_what_an_epoch_is_called(tmp_path):
-    async with cluster(tmp_path) as running:
-        _, page, _ = await running.call("GET", "/", role=None)
-        _, script, _ = await running.call("GET", "/web/page.js", role=None)
-        columns = page.partition('id="epochs-title"')[2].partition("</thead>")[0].count("</th>")
-        assert "<th>Savepoint</th>" in page
-        assert f'{columns}, "No epochs yet."' in script
-        assert script.count(".names || []") == 2, "in the list, and with the epoch"

@@ -13,10 +13,10 @@ from aiohttp import web
 from coordinator.cli.root import run
 from participant.runtime.outside.api_link import ApiLink, Entrance
 from participant.runtime.transports.mqtt import MqttSettings, MqttTransport
-from participant.runtime.transports.sealed import PairKeys, SealedTransport
+from participant.runtime.transports.sealed import _NONCE_BYTES, PairKeys, SealedTransport
 from participant.runtime.transports.websocket.transport import WebSocketTransport
 from protocol.channels.addresses import with_key
-from protocol.channels.frames import FrameCodec
+from protocol.channels.frames import HEADER_BYTES, FrameCodec
 from protocol.control.hosts import HOST_HEADER, Hosts, hosts_of
 from protocol.host_certificates import own_context
 from protocol.keys import ClusterKeys
@@ -127,6 +127,59 @@ async def test_a_peer_cannot_make_change_or_turn_round_the_frames_of_another(joi
     assert b.sink.frames == [frame("a", "b"), frame("m", "b")]
     assert a.sink.frames == [frame("m", "a")]
     assert b.statistics()["frames_unopened"] == len(wrong) + 1
+
+
+class Wire:
+    """One end without a network: it keeps what it would send, and what it has opened."""
+
+    address = "ws://nowhere"
+
+    def __init__(self, name):
+        self.keys, self.sent, self.opened = PairKeys(name), [], Sink()
+        self.end = SealedTransport(self, self.keys)
+        self.end._sink = self.opened
+
+    def set_peers(self, peers):
+        pass
+
+    def send(self, peer, data):
+        self.sent.append(data)
+
+
+def pair():
+    a, b = Wire("a"), Wire("b")
+    a.end.set_peers({"b": b.end.address})
+    b.end.set_peers({"a": a.end.address})
+    return a, b
+
+
+def test_no_two_frames_have_the_same_key_and_nonce():
+    a, b = pair()
+    for _ in range(2):
+        a.end.send("b", frame("a", "b"))
+        b.end.send("a", frame("b", "a"))
+    body = HEADER_BYTES + len("ab") + _NONCE_BYTES
+    assert len({each[body : body + len(CANARY)] for each in a.sent + b.sent}) == 4
+
+
+def test_both_public_keys_open_no_frame():
+    (a, b), onlooker = pair(), Wire("b")
+    onlooker.keys.public = b.keys.public
+    onlooker.end.set_peers({"a": a.end.address})
+    a.end.send("b", frame("a", "b"))
+    for each in (b, onlooker):
+        each.end.frame_received(a.sent[0])
+    assert (b.opened.frames, onlooker.opened.frames) == ([frame("a", "b")], [])
+
+
+def test_a_peer_that_has_left_the_topology_is_neither_heard_nor_sent_to():
+    a, b = pair()
+    b.end.set_peers({})
+    a.end.send("b", frame("a", "b"))
+    b.end.frame_received(a.sent[0])
+    b.end.send("a", frame("b", "a"))
+    assert not b.opened.frames
+    assert not b.sent
 
 
 @pytest.mark.parametrize("name", ["a", "b"])

@@ -4,6 +4,8 @@ import asyncio
 import json
 import subprocess
 import sys
+from dataclasses import is_dataclass
+from importlib import import_module
 from pathlib import Path
 
 from simulations.real.demo.cluster import LocalCluster
@@ -14,6 +16,10 @@ NEVER = {
     *("coordinator.cli", "coordinator.runtime.api.app", "coordinator.runtime.service", "pysyncobj", "simulations"),
     *("participant.runtime.operators.folder_reader", "participant.sinks.dry_run", "participant.testing"),
 }
+OWN_MODULES_MAX = 530
+"""Each costs a start about 0.3 ms."""
+DATACLASSES_MAX = 24
+"""Each costs about 0.6 ms, since Python compiles its methods at each start."""
 
 
 def modules_of_a_member(folder, durability):
@@ -35,4 +41,9 @@ async def test_a_member_of_a_cluster_loads_no_coordinator_and_no_log_that_it_doe
 def test_a_program_that_runs_alone_loads_no_server(tmp_path):
     for _ in ("a new folder", "one with an epoch"):
         modules = modules_of_a_member(tmp_path / "folder", "turn")
-        assert modules & {*NEVER, "participant.runtime.transports.websocket.transport"} == set()
+        assert modules & {*NEVER, "aiohappyeyeballs", "participant.runtime.transports.websocket.opening"} == set()
+    own = [name for name in modules if name.partition(".")[0] in {"participant", "protocol", "coordinator"}]
+    assert len(own) <= OWN_MODULES_MAX, "import what few programs need where it is used"
+    classes = [each for name in own for each in vars(import_module(name)).values() if isinstance(each, type)]
+    made = {each for each in classes if is_dataclass(each)}
+    assert len(made) <= DATACLASSES_MAX, "make a class that is not public a msgspec.Struct"

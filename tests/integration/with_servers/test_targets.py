@@ -162,7 +162,8 @@ async def test_messages_that_are_held_up_block_input_only_for_their_agent(tmp_pa
 
 async def test_what_waits_for_a_participant_that_is_down_blocks_input_only_for_its_agents(tmp_path):
     archive = Archive("near")
-    async with shop(tmp_path, durability="turn") as world:
+    # Without recovery the leader would take a lost member out of the topology at once.
+    async with shop(tmp_path, durability="turn", recovery="auto") as world:
         front = await world.join("front", Clerk("a"), archive, durability="turn", in_flight_bytes_max=10_000)
         await world.join("back", Archive("far"), durability="turn")
         await until(lambda: front.statistics()["peers_connected"] == 1, "they are connected")

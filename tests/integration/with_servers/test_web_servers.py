@@ -71,7 +71,8 @@ async def test_a_participant_works_on_another_loop_or_names_the_client(tmp_path,
         assert "has given to ingest_nowait" in caplog.text
 
     def in_a_child():
-        for use in (host.questions, lambda: asyncio.run(host.call("talker/a", Say("hi")))):
+        nowait = lambda: host.ingest_nowait("talker/a", Say("hi"))  # noqa: E731
+        for use in (host.questions, nowait, lambda: asyncio.run(host.call("talker/a", Say("hi")))):
             with pytest.raises(Refused, match=r"before a fork\. Use a Client"):
                 use()
         asyncio.run(host.__aexit__(None, None, None))

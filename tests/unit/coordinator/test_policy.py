@@ -56,6 +56,7 @@ def test_document_and_settings_are_the_same():
         "min_interval_ms": 20,
         "max_interval_ms": 9000,
         "durability": "turn",
+        "keep_history_ms": 60_000,
     }
     settings = PolicySettings.from_document(document)
     assert settings.interval_ns == 7_000_000

@@ -6,7 +6,7 @@ import pytest
 
 from coordinator.leader.events import CollectRequested
 from coordinator.retention import DEFAULT, KEEP_ALL, Retention, wanted
-from protocol.epochs.digests import fence_key, manifest_key
+from protocol.epochs.digests import fence_key, manifest_key, snapshot_key
 from protocol.epochs.packs import PackReader
 from protocol.epochs.tombstones import tombstone
 from protocol.errors import ConfigError
@@ -104,6 +104,37 @@ def test_a_forgotten_epoch_that_is_damaged_is_named_and_stays_until_it_is_mended
     assert 4 in ask(world, dry_run=True, rules=NONE.changed({"keep_hourly": 2}))["epochs"]
     assert ask(world, give_up=frozenset({4}))["epochs"] == [4]
     assert ask(world, give_up=frozenset({4}))["code"] == "still-kept"
+
+
+@pytest.mark.parametrize("change", ["epoch", "rules", "base", "leader"])
+def test_at_rest_the_store_gets_no_request_until_something_changes(world, change):
+    world.run(5)
+    sessions = list(world.leader.collector.bases)
+    world.leader.collector.bases.clear()
+    for record in world.ledger.state.participants.values():
+        record.base = 1
+    world._wait(5 * world.pace.period_ns)
+    rounds = world.counts["rounds"]
+    world._wait(50 * world.pace.period_ns)
+    assert (world.counts["rounds"], world.counts["failed rounds"]) == (rounds, 0)
+    if change == "epoch":
+        world.run(1)
+    elif change == "rules":
+        world.leader.collector.look_soon()
+    elif change == "base":
+        world.leader.collector.bases = dict.fromkeys(sessions, 5)
+    else:
+        world._new_leader()
+    world._wait(50 * world.pace.period_ns)
+    assert rounds < world.counts["rounds"] <= rounds + 4
+
+
+def test_an_object_whose_put_was_late_goes_before_the_collector_rests(world):
+    world.run(3)
+    assert not ask(world)["objects"]
+    world.bucket.objects[late := snapshot_key("b3:" + "a" * 64)] = b"late"
+    world._wait(2 * world.pace.period_ns)
+    assert late not in world.bucket.objects
 
 
 def test_probes_and_the_oldest_tombstones_go(world):

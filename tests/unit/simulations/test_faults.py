@@ -7,6 +7,7 @@ import pytest
 from protocol.system.failpoints import POINTS as REAL_POINTS
 from simulations.cluster.cluster import SimulatedCluster
 from simulations.faults.checkpoints import CHECKPOINT_POINTS
+from simulations.faults.hosts import FLEET_KINDS
 from simulations.faults.injection import (
     KINDS,
     LOSSES_ONLY,
@@ -117,6 +118,6 @@ def test_points_are_those_of_the_product():
 
 
 def test_a_sweep_wants_every_kind_and_a_crash_at_every_point():
-    seldom = {*TURNS_ONLY, *LOSSES_ONLY}
+    seldom = {*TURNS_ONLY, *LOSSES_ONLY, *FLEET_KINDS}
     assert {f"fault.{kind}" for kind in KINDS if kind not in seldom} <= set(WANTED_PROBES)
     assert {f"fault.crash-at {point}" for point in (*POINTS, *SEALED_POINTS)} <= set(WANTED_PROBES)

@@ -12,7 +12,8 @@ tries a second connection. If the peer answers there while the first is still si
 
 Large frames travel in pieces (`large_frames`). While they arrive, the acceptor shows that it lives (`protocol.system.slow_links`).
 
-Clients' requests for the agents here come to the same port (`shared_port`).
+Clients' requests for the agents here come to the same port (`shared_port`). So do the peers of a stand-in, since no other port
+may be open to them.
 
 There is no compression, and the dialer's mask is zero: both would cost much of the throughput.
 """
@@ -131,6 +132,7 @@ class WebSocketTransport:
         listen: str = "",
         advertise: str = "",
         coordinators: Sequence[str] = (),
+        beside: WebSocketTransport | None = None,
     ) -> None:
         """Set up. The port is opened by `start`.
 
@@ -141,7 +143,11 @@ class WebSocketTransport:
             listen: ``host:port``; port 0 takes a free one. Default: loopback if all coordinators are there, else `own_address`.
             advertise: ``host:port`` under which peers reach this participant; default: where it listens.
             coordinators: Their hosts.
+            beside: A transport that has started, and whose port is used in place of `listen`.
         """
+        self._beside = beside
+        self._guests: dict[str, WebSocketTransport] = {}
+        """Transports that use the port of this one, by participant."""
         self._cluster = cluster
         self._me = participant
         self._keys = keys
@@ -182,6 +188,9 @@ class WebSocketTransport:
         raise_limit(PARTICIPANTS_MAX + HANDSHAKES_MAX + _FILES_KEPT)
         loop = asyncio.get_running_loop()
         self._shortage = Shortage.of(loop)
+        if self._beside is not None:
+            self._advertised, self._beside._guests[self._me] = self._beside._advertised, self  # noqa: SLF001 - same class
+            return
         if not self._host:
             alone = all(map(is_loopback, self._coordinators))
             self._host = "127.0.0.1" if alone else await own_address(self._coordinators)
@@ -258,6 +267,10 @@ class WebSocketTransport:
                 for connection in connections:
                     await connection.drained.wait()
         self._sink = None
+        if self._beside is not None and self._beside._guests.get(self._me) is self:  # noqa: SLF001 - the same class
+            del self._beside._guests[self._me]  # noqa: SLF001 - as above
+            for connection in connections:
+                connection.socket.abort()  # those that were accepted have their tasks there
         await self._tasks.close()
         for socket in self._accepted:  # their tasks were cancelled before they began
             socket.abort()
@@ -325,8 +338,8 @@ class WebSocketTransport:
 
     async def _serve(self, socket: WebSocket) -> None:
         try:
-            if await self._opens(socket) and (peer := await self._identify(socket)):
-                await self._carry(_Connection(peer, socket))
+            if await self._opens(socket) and (ends := await self._identify(socket)) and ends[0]._sink is not None:  # noqa: SLF001
+                await ends[0]._carry(_Connection(ends[1], socket))  # noqa: SLF001 - the same class
             await socket.close()
         finally:
             socket.abort()
@@ -339,8 +352,8 @@ class WebSocketTransport:
         except OSError:
             return False  # coordinators connect without a word, to see whether this process lives
 
-    async def _identify(self, socket: WebSocket) -> str | None:
-        """The peer that has dialed; None: it is refused."""
+    async def _identify(self, socket: WebSocket) -> tuple[WebSocketTransport, str] | None:
+        """The transport that is meant, and the peer that has dialed; None: it is refused."""
         if self._handshakes >= HANDSHAKES_MAX:
             self._counts["refused"] += 1
             await socket.close(TRY_AGAIN_LATER, "too many handshakes")
@@ -348,7 +361,9 @@ class WebSocketTransport:
         self._handshakes += 1
         try:
             async with asyncio.timeout(HANDSHAKE_SECONDS):
-                return await self._welcome(socket)
+                hello = await socket.receive_bytes()
+                meant = self._guests.get(handshake.target_of(hello), self)
+                return meant, await meant._welcome(socket, hello)  # noqa: SLF001 - the same class
         except (WireError, OSError) as error:
             self._counts["refused"] += 1
             # A dialer gives up while this process is frozen. That is no reason to warn.
@@ -363,8 +378,7 @@ class WebSocketTransport:
         await socket.close(POLICY_VIOLATION, "handshake")
         return None
 
-    async def _welcome(self, socket: WebSocket) -> str:
-        hello = await socket.receive_bytes()
+    async def _welcome(self, socket: WebSocket, hello: bytes) -> str:
         source = handshake.open_hello(hello, cluster=self._cluster, me=self._me)
         channel = ChannelId(source, self._me)
         nonce = secrets.token_bytes(handshake.NONCE_BYTES)

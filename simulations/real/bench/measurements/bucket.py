@@ -1,8 +1,8 @@
 """A bucket: the requests in a row for an epoch, for waking a sleeper, and for a rollback.
 
 Measured: a coordinator in a process of its own, and 16 participants in this one, with durability ``turn``. Their store is a bucket
-on loopback that takes 30 ms for each request. Before an epoch, one agent of each participant changes. A rollback lasts until an
-agent of each has answered again.
+on loopback that takes 30 ms for each request, and 210 ms while those of an epoch are counted. Before an epoch, one agent of each
+participant changes. A rollback lasts until an agent of each has answered again.
 
 Reference: for the rollback, the time of one request to that bucket.
 
@@ -37,6 +37,8 @@ NAME = "bucket"
 STORE: Final = "s3://bench"
 _PATIENCE_SECONDS: Final = 120
 _POLL_SECONDS: Final = 0.01
+_SLOWER_TO_COUNT: Final = 7
+"""All participants and the bucket share one GIL, so 48 requests that go side by side need more than 30 ms to begin."""
 
 
 class Node(Agent, kind="node"):
@@ -113,7 +115,7 @@ class _Team:
     async def epoch_in_a_row(self) -> int:
         """The requests in a row for an epoch in which each participant has changed."""
         await self._call_all()
-        await self._slowly(self.epoch())
+        await self._slowly(self.epoch(), _SLOWER_TO_COUNT)
         return in_a_row(self._bucket.requests)
 
     async def wake_in_a_row(self, agent: str) -> int:
@@ -147,9 +149,9 @@ class _Team:
     async def _call_all(self) -> None:
         await asyncio.gather(*(member.call(f"node/{number}", Add(0)) for number, member in enumerate(self.members)))
 
-    async def _slowly(self, work: Awaitable[Any]) -> float:
+    async def _slowly(self, work: Awaitable[Any], factor: int = 1) -> float:
         """Do something while the bucket is slow. Returns its milliseconds."""
-        self._bucket.delay, self._bucket.requests, began = self._delay, [], time.perf_counter()
+        self._bucket.delay, self._bucket.requests, began = factor * self._delay, [], time.perf_counter()
         await asyncio.wait_for(work, _PATIENCE_SECONDS)
         self._bucket.delay = 0.0
         return 1000 * (time.perf_counter() - began)

@@ -1,4 +1,4 @@
-"""Hosts one kind of counters, and calls them as `orders` says. Arguments: the kind, the folder, and the durability."""
+"""Hosts one kind of counters, and calls them as `orders` says. Arguments: the kind, the folder, the durability, and perhaps the log."""
 
 import asyncio
 import sys
@@ -53,11 +53,11 @@ class Front(Agent, kind="front"):
         return await ctx.call(self.id.replace("front", "middle"), add, answer=int)
 
 
-async def main(kind: str, folder: str, durability: str) -> None:
+async def main(kind: str, folder: str, durability: str, log: str = "") -> None:
     """Run until the input ends."""
     hosted = {"counter": Counter, "middle": Middle, "front": Front}[kind]
     async with Participant(
-        hosts=[hosted], id=kind, folder=folder, durability="turn" if durability == "turn" else "epoch"
+        hosts=[hosted], id=kind, folder=folder, durability="turn" if durability == "turn" else "epoch", log=log
     ) as host:
         await host.wait_member()
         await serve(lambda key, steps, token: host.call(f"{kind}/{key}", Add(steps), token=token, answer=int))

@@ -28,7 +28,7 @@ class Parcel(msgspec.Struct, frozen=True):
     content: bytes
 
 
-class Shelf(Agent, kind="shelf"):
+class Shelf(Agent, kind="shelf", history=False):
     """Keeps each parcel in its state."""
 
     parcels = keyed(int, bytes)

@@ -10,6 +10,8 @@ import os
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 counts: dict[str, int] = {}
 """The last reply for each key."""
@@ -66,11 +68,15 @@ async def serve(call: Callable[[str, int, str], Awaitable[int]]) -> None:
 
 
 def serve_blocking(call: Callable[[str, int, str], int]) -> None:
-    """The same for one client and a function that blocks, so that it pays for no hand-off to a thread."""
+    """The same for a function that blocks. Each client has a thread, and a single one pays for no hand-off to it."""
+
+    def client(order: Order, key: str) -> None:
+        for token in order.tokens():
+            check(key, call(key, order.steps, token))
+
     say("ready")
     for line in sys.stdin:
         order = Order(line)
-        (key,) = order.keys
-        for token in order.tokens():
-            check(key, call(key, order.steps, token))
+        with ThreadPoolExecutor(len(order.keys)) as pool:
+            list((pool.map if order.keys[1:] else map)(partial(client, order), order.keys))
         order.answer()

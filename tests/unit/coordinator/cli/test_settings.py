@@ -41,8 +41,8 @@ def test_a_flag_beats_the_environment_and_coordinators_beat_a_folder(folder: Pat
 def test_the_folders_secret_gives_the_token_and_reading_takes_the_lesser_one(folder: Path) -> None:
     session = Session(given=Given(folder=folder), env={"CLEANCUT_SECRET_FILE": "/another/cluster's"})
     keys = ClusterKeys.from_secret(bytes.fromhex(SECRET))
-    assert session._token(False) == keys.token("viewer")
-    assert session._token(True) == keys.token("operator")
+    assert session.token(False) == keys.token("viewer")
+    assert session.token(True) == keys.token("operator")
 
 
 def test_a_token_file_beats_the_secret(folder: Path, tmp_path: Path) -> None:
@@ -50,11 +50,11 @@ def test_a_token_file_beats_the_secret(folder: Path, tmp_path: Path) -> None:
     token.write_text("cc1.viewer.ab\n")
     token.chmod(0o600)
     session = Session(given=Given(folder=folder, token_file=token), env={})
-    assert session._token(True) == "cc1.viewer.ab"
+    assert session.token(True) == "cc1.viewer.ab"
 
 
 def test_without_secret_and_token_no_token_is_sent() -> None:
-    assert Session(given=Given(), env={})._token(True) is None
+    assert Session(given=Given(), env={}).token(True) is None
 
 
 @pytest.mark.parametrize("content", ["", "two words", "line\r\nInjected: yes", "ümlaut", "x" * 5000])

@@ -45,9 +45,9 @@ def test_a_caller_does_not_wait_for_the_pause_and_the_next_epoch_of_an_agent_doe
     assert world.state_of(3) == "committed"
 
 
-def test_steady_callers_get_at_most_fifty_epochs_a_second_and_an_operator_gets_a_turn():
+def test_steady_callers_get_at_most_a_hundred_epochs_a_second_and_an_operator_gets_a_turn():
     world = after_one_epoch()
-    assert 20 <= call_steadily(world, 1) <= 50
+    assert 20 <= call_steadily(world, 1) <= 100
     request = world.ask(EpochTriggered(request="", reason="by hand", patience_ns=SECOND))
     call_steadily(world, 0.1)
     assert world.epoch(world.answers[request]["epoch"]).reason == "by hand"
@@ -68,7 +68,7 @@ def test_the_pause_holds_for_callers_once_epochs_pile_up_in_the_store(monkeypatc
 
 
 @pytest.mark.parametrize(
-    ("took_ms", "policy_ms", "pause_ms"), [(5, 500, 15), (20, 500, 0), (100, 500, 40), (3000, 500, 500), (5, 1, 1)]
+    ("took_ms", "policy_ms", "pause_ms"), [(4, 500, 6), (20, 500, 0), (100, 500, 40), (3000, 500, 500), (5, 1, 1)]
 )
 def test_the_agents_get_a_longer_pause_after_a_longer_epoch(took_ms, policy_ms, pause_ms):
     ended = SECOND + took_ms * MS

@@ -1,9 +1,11 @@
-"""A new cluster has its identity before anybody is registered, even if the leader's proposals get lost."""
+"""A new cluster has its identity and its policy before anybody is registered, even if the leader's proposals get lost."""
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 
+from protocol.control.messages import Registered
 from tests.coordinator_world import RECOVERING, World
 from tests.unit.coordinator.leader.test_forks import forked
 
@@ -26,6 +28,17 @@ def test_whoever_registers_is_told_the_identity(fate):
     assert world.ledger.state.identity == IDENTITY
     assert {each.identity for each in (a, b)} == {IDENTITY}
     assert world.replicas_agree()
+
+
+@pytest.mark.parametrize("fate", ["refuse", "lose"])
+def test_whoever_registers_is_told_the_first_policy(fate):
+    policy = msgspec.structs.replace(RECOVERING, keep_history_ns=10**12)
+    world = World(policy=policy, identity=IDENTITY)
+    world.fates["configure"] = fate
+    world.elect(world.coordinators[0])
+    a = world.add("a")
+    world.run(until=world.ready)
+    assert [each.history for each in a.received if isinstance(each, Registered)] == [True]
 
 
 def test_the_next_leader_sees_to_it_if_the_first_one_dies():

@@ -605,13 +605,12 @@ def test_nothing_is_acted_on_before_the_own_entry_is_applied():
     register = MessageArrived(connection=1, message=Register(cluster="shop", participant="a", boot_id="b"))
     assert not [e for e in machine.step(register, now) if isinstance(e, Propose | Send)]
     assert machine.step(EpochTriggered(request="r"), now)[0].result["code"] == "not-leader"
-    result = parse_result(ledger.apply(encode_command(lead.command, at=1)))
-    kinds = [
-        e.command.kind
-        for e in machine.step(CommandApplied(id=lead.command.id, result=result), now)
-        if isinstance(e, Propose)
-    ]
-    assert sorted(kinds) == ["configure", "register"], "the registration waited"
+    proposed = lead
+    for kind in ("configure", "register"):
+        result = parse_result(ledger.apply(encode_command(proposed.command, at=1)))
+        effects = machine.step(CommandApplied(id=proposed.command.id, result=result), now)
+        (proposed,) = [e for e in effects if isinstance(e, Propose)]
+        assert proposed.command.kind == kind, "the registration waited"
 
 
 def test_request_on_its_way_when_leadership_is_lost_is_answered_as_unknown():

@@ -87,6 +87,15 @@ def test_it_comes_back_again_and_again_also_before_it_has_written_anything():
     )
 
 
+def test_a_shared_log_may_name_any_session_since_the_one_that_the_last_went_on_from():
+    log = turned("a", "b")
+    for boot, session in (("boot-2", 1), ("boot-3", 1), ("boot-4", 3)):
+        lose(log, "a")
+        resumes = Resumption(session=session, line=1, incarnation=log.ledger.state.incarnation)
+        log.register("a", boot=boot, durability="turn", resumes=resumes, shared_log=True)
+        assert log.ledger.participants.lost_members() == ()
+
+
 @pytest.mark.parametrize(
     "fields",
     [{"session": 2}, {"line": 2}, {"incarnation": 7}],

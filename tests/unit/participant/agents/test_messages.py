@@ -142,6 +142,22 @@ def test_a_message_is_checked_like_state_when_it_is_sent():
         registry.encode(Loose({"tools": [1, 2, {"client": threading.Lock()}]}), "buyer/main")
 
 
+@pytest.mark.parametrize(
+    ("count", "text"),
+    [(True, ""), ("1", ""), (1 << 64, ""), (1, "\ud800"), (1, None), (1, "x" * MESSAGE_BYTES_MAX)],
+    ids=range(6),
+)
+def test_later_messages_of_a_type_are_checked_like_the_first(count, text):
+    note = msgspec.defstruct("Note", [("count", int), ("text", str)])
+    registry = MessageRegistry()
+    with pytest.raises((Unsavable, LimitExceeded)) as first:
+        MessageRegistry().encode(note(count, text))
+    assert registry.encode(note(1, "a")) == registry.encode(note(1, "a"))
+    with pytest.raises(first.type) as later:
+        registry.encode(note(count, text))
+    assert str(later.value) == str(first.value)
+
+
 def test_a_bare_text_arrives_as_say():
     from cleancut import Say
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import islice
+
 import msgspec
 import pytest
 
@@ -23,7 +25,7 @@ from participant.logs.inputs import (
     encode_record,
     input_digest,
     inputs_of,
-    process_message_id,
+    process_message_ids,
     token_hash,
     token_message_id,
 )
@@ -84,9 +86,9 @@ def test_digests_and_ids_depend_on_all_that_was_asked_for():
     ids = {token_message_id(token_hash(cluster, token)) for cluster in "ab" for token in "tu"}
     assert all(came_with_token(OUTSIDE, each) for each in ids)
     assert not any(came_with_token("till/a", each) for each in ids)
-    without = {process_message_id(boot, number) for boot in ("ff" * 16, "0e" * 16) for number in range(50)}
+    without = {each for boot in ("ff" * 16, "0e" * 16) for each in islice(process_message_ids(boot), 150)}
     assert not any(came_with_token(OUTSIDE, each) for each in without)
-    assert (len(ids), len(without)) == (4, 100)
+    assert (len(ids), len(without)) == (4, 300)
     assert token_hash("a", "t") != token_hash("b", "t")
 
 

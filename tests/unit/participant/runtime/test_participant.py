@@ -12,7 +12,7 @@ from protocol.errors import ConfigError
 FOR_USERS = {
     "address", "agents", "answer", "busy", "dead_letters", "dry_run", "effects", "events", "incarnation", "ingest",
     "ingest_nowait", "leave", "outgoing_bytes", "parked", "prune_effects", "questions", "record_ns_max", "retrying",
-    "session", "settle", "statistics", "wait_idle", "wait_member", "run", "stopped", "resume_agent",
+    "session", "settle", "statistics", "wait_idle", "wait_member", "wait_quiet", "run", "stopped", "resume_agent",
     "retry_dead_letters", "drop_dead_letters", "call", "forget_agent", "cancel", "stream", "http_address", "abort",
 }  # fmt: skip
 SETTINGS = {field.name: field for field in fields(ParticipantConfig)}

@@ -1,6 +1,11 @@
 """Time between two looks at the clocks."""
 
-from protocol.system.uptime import Clocks, read_clocks
+import sys
+import time
+
+import pytest
+
+from protocol.system.uptime import Clocks, read_clocks, uptime_ns
 
 
 def test_the_uptime_counts_as_long_as_the_machine_is_up():
@@ -21,3 +26,10 @@ def test_two_looks_at_this_machine():
     second = read_clocks()
     assert 0 <= second.since(first) < 60_000_000_000
     assert first.boot == second.boot
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a monotonic clock that stands still in sleep")
+def test_the_time_asleep_counts_even_if_this_python_has_no_name_for_that_clock(monkeypatch):
+    asleep, boottime = 3600 * 10**9, 7
+    monkeypatch.setattr(time, "clock_gettime_ns", lambda clock: 5 + asleep * (clock == boottime))
+    assert uptime_ns() == 5 + asleep

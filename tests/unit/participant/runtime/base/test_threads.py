@@ -2,11 +2,12 @@
 
 import asyncio
 import gc
+import os
 import threading
 
 import pytest
 
-from participant.runtime.base.threads import SerialThread
+from participant.runtime.base.threads import PromptThread, SerialThread
 from tests.waiting import until
 
 
@@ -42,3 +43,46 @@ async def test_the_thread_ends_when_nobody_has_it_any_more():
     del thread
     gc.collect()
     await until(lambda: not real.is_alive())
+
+
+def no_descriptor_is_left(*_):
+    raise OSError(24, "Too many open files")
+
+
+@pytest.mark.parametrize("system", ["as it is", "without eventfd", "without a free descriptor"])
+async def test_each_outcome_of_a_prompt_thread_comes_to_the_loop_in_order(system, monkeypatch):
+    if system == "without eventfd":
+        monkeypatch.delattr(os, "eventfd", raising=False)
+    elif system == "without a free descriptor":
+        monkeypatch.setattr(os, "eventfd", no_descriptor_is_left, raising=False)
+    thread, outcomes = PromptThread("test log"), []
+
+    def then(future):
+        outcomes.append((type(future.exception() or future.result()), threading.current_thread()))
+        if len(outcomes) == 2:
+            thread.run(str, then)
+
+    thread.run(int, then)
+    thread.run(lambda: 1 / 0, then)
+    await until(lambda: len(outcomes) == 3)
+    assert outcomes == [(each, threading.current_thread()) for each in (int, ZeroDivisionError, str)]
+    assert await run(thread, len, outcomes) == 3
+    thread.shutdown()
+
+
+@pytest.mark.skipif(not hasattr(os, "eventfd"), reason="only Linux has eventfd")
+@pytest.mark.parametrize("end", ["shutdown", "forgotten"])
+async def test_a_prompt_thread_does_without_the_loops_socket_and_leaves_no_descriptor(end, monkeypatch):
+    made, closed, eventfd, close = [], [], os.eventfd, os.close
+    monkeypatch.setattr(os, "eventfd", lambda *arguments: made.append(eventfd(*arguments)) or made[-1])
+    monkeypatch.setattr(os, "close", lambda descriptor: close(descriptor) or closed.append(descriptor))
+    thread = PromptThread("test log")
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio.get_running_loop(), "call_soon_threadsafe", None)
+        assert await asyncio.wait_for(run(thread, int), 60) == 0
+    if end == "shutdown":
+        thread.shutdown()
+    else:
+        del thread
+        gc.collect()
+    await until(lambda: made[0] in closed)

@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+from contextlib import nullcontext
 
 import pytest
 
@@ -46,6 +47,16 @@ async def test_work_that_is_ready_joins_the_sync(log):
     assert log.syncs == 2
 
 
+@pytest.mark.parametrize(("has_turns", "syncs"), [(True, 1), (False, 2)])
+async def test_many_inputs_wait_only_if_their_turns_are_about_to_join_them(log, has_turns, syncs):
+    log.has_turns = has_turns
+    log.inputs.append(*map(record, range(64)))
+    for _ in range(5):
+        await asyncio.sleep(0)
+    await log.turns.wait_durable(log.turns.append(record(2)))
+    assert log.syncs == 1 + syncs
+
+
 async def test_a_long_queue_is_written_in_order_and_what_came_together_stays_together(log, monkeypatch):
     monkeypatch.setattr(disk_log, "LOG_BATCH_TARGET_BYTES", 1000)
     states = []
@@ -62,6 +73,29 @@ async def test_a_written_record_outlives_the_process_and_shares_the_next_sync(lo
     assert (found_in(files, part=EFFECTS), log.effects.durable, log.syncs) == ([5], 0, 1)
     await log.turns.wait_durable(log.turns.append(record(2)))
     assert (log.effects.durable, log.syncs) == (1, 2)
+
+
+async def test_only_a_short_record_is_written_without_the_thread_and_never_ahead_of_others(log, files, monkeypatch):
+    monkeypatch.setattr(disk_log, "LOG_UNSYNCED_SECONDS", 3600)
+    writes, write = [], log.home.write
+    monkeypatch.setattr(log.home, "write", lambda runs, sync: (writes.append(sync), write(runs, sync=sync)))
+    await log.effects.wait_written(log.effects.append(record(1), start=False))
+    assert writes == []
+    await log.effects.wait_written(log.effects.append(record(2, 20_000), start=False))
+    assert writes == [False]
+    log.effects.append(record(3))
+    await log.effects.wait_written(log.effects.append(record(4), start=False))
+    assert (writes, found_in(files, part=EFFECTS)) == ([False, True], [1, 2, 3, 4])
+
+
+@pytest.mark.parametrize("may_wait", [True, False])
+async def test_a_write_that_fails_on_the_event_loop_is_dealt_with_by_the_thread(log, files, may_wait):
+    files.space.may_wait, files.space.pause_seconds = may_wait, 0
+    await log.effects.wait_written(log.effects.append(record(1), start=False))
+    files.fail_next_append = errno.ENOSPC
+    with nullcontext() if may_wait else pytest.raises(LogPoisoned, match="ENOSPC"):
+        await log.effects.wait_written(log.effects.append(record(2), start=False))
+    assert found_in(files, part=EFFECTS) == [1, 2][: 1 + may_wait]
 
 
 async def test_a_written_record_becomes_durable_although_nothing_follows(log, files):

@@ -13,6 +13,7 @@ from participant.logs.segment import CorruptLog, segment_name
 from participant.runtime.disk.folder import Life, LocalFolder
 from participant.runtime.disk.log_files import LogFiles, LogPoisoned
 from protocol.errors import FencedError, StoreError
+from protocol.limits import LOG_SEGMENT_BYTES
 from protocol.system.files import FolderFiles
 from simulations.storage.log_disk import ProcessDied, SimulatedOwner
 from tests.logs_world import EFFECTS, IDENTITY, INPUTS, TURNS, disk, found_in, numbers_in, opened, record, written
@@ -521,3 +522,83 @@ def test_a_process_is_not_fenced_by_its_own_later_incarnation(tmp_path):
         folder.take_over(Life(3, 4))
     folder.close()
     successor.close()
+
+
+def long_log(folder):
+    """Its segment has zeros at its end. The last records were written in turns through both of its handles."""
+    log = LogFiles(FolderFiles(folder), IDENTITY, tidying=FolderFiles(folder))
+    log.begin(Life(1, 1))
+    written(log, 1, size=70_000)
+    sizes = set()
+    for number in range(2, 80, 2):
+        assert log.write_at_once({TURNS: Run(number, 1, record(number, 700))})
+        log.write({TURNS: Run(number + 1, 1, record(number + 1, 700))}, sync=True)
+        sizes.add((folder / segment_name(1)).stat().st_size)
+    assert len(sizes) <= 3, "few syncs have to write the file's length"
+    log.close()
+    return folder / segment_name(1)
+
+
+def test_zeros_at_the_end_of_a_long_segment_hide_no_damage_and_make_no_torn_batch_look_damaged(tmp_path):
+    path = long_log(tmp_path)
+    data = path.read_bytes()
+    end = len(data.rstrip(b"\0"))
+    assert end < len(data)
+    for cut in range(end - 750, end + 1, 25):
+        path.write_bytes(data[:cut].ljust(len(data), b"\0"))
+        assert found_in(FolderFiles(tmp_path)) == list(range(1, 79 + (cut == end)))
+    path.write_bytes(data[: end - 9] + b"y" + data[end - 8 :])
+    with pytest.raises(CorruptLog):
+        found_in(FolderFiles(tmp_path))
+    path.write_bytes(data)
+    log, _ = opened(FolderFiles(tmp_path), session=2)
+    written(log, 80)
+    log.close()
+    assert found_in(FolderFiles(tmp_path)) == list(range(1, 81))
+
+
+def test_a_reader_that_the_writer_has_overtaken_sees_no_hole(tmp_path):
+    data = long_log(tmp_path).read_bytes()
+    stale = [data[:90_000] + bytes(4096) + data[94_096:]]
+
+    class Overtaken(FolderFiles):
+        def read(self, name):
+            return stale.pop() if stale else super().read(name)
+
+    assert found_in(Overtaken(tmp_path)) == list(range(1, 80))
+
+
+def test_a_start_reads_the_effects_only_once_although_its_first_write_comes_before_their_ledger(monkeypatch):
+    files = disk()
+    written(opened(files)[0], 1, 2, parts=(TURNS, EFFECTS))
+    read, names = type(files).read, []
+    monkeypatch.setattr(type(files), "read", lambda self, name: names.append(name) or read(self, name))
+    log, _ = opened(files, session=2)
+    written(log, 3, parts=(TURNS, EFFECTS))
+    assert numbers_in(log, EFFECTS) == [1, 2, 3]
+    assert names.count(segment_name(1)) == 1
+    assert numbers_in(log, EFFECTS) == numbers_in(log, TURNS) == [1, 2, 3]
+    assert names.count(segment_name(1)) == 3  # nothing stays in memory
+
+
+@pytest.mark.parametrize(("size", "reads"), [(0, 1), (LOG_SEGMENT_BYTES, 3)])
+def test_a_start_reads_the_segments_of_earlier_lives_once_for_all_parts_unless_they_are_large(monkeypatch, size, reads):
+    files = disk()
+    for session in (1, 2, 3):
+        written(opened(files, session=session)[0], session, size=size // 3 if session == 1 else 0, parts=PartName)
+    read, names = type(files).read, []
+    monkeypatch.setattr(type(files), "read", lambda self, name: names.append(name) or read(self, name))
+    log, turns = opened(files, session=4)
+    assert turns == numbers_in(log, INPUTS) == numbers_in(log, EFFECTS) == [1, 2, 3]
+    assert [names.count(segment_name(ordinal)) for ordinal in (1, 2)] == [reads, 1]
+    assert numbers_in(log, TURNS) == numbers_in(log, INPUTS) == [1, 2, 3]
+    assert names.count(segment_name(2)) == 3  # nothing stays in memory
+
+
+def test_large_batches_soon_get_no_zeros(tmp_path):
+    log = LogFiles(FolderFiles(tmp_path), IDENTITY)
+    log.begin(Life(1, 1))
+    for number in range(1, 120):
+        written(log, number, size=3000)
+    log.close()
+    assert not (tmp_path / segment_name(1)).read_bytes().endswith(bytes(16))

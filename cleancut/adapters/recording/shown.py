@@ -1,0 +1,44 @@
+"""A model's recorded answer as people read it in the history, whichever API has given it."""
+
+# ruff: noqa: ANN401 - any JSON
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Any, Final
+
+import msgspec
+
+_EVENT: Final = re.compile(rb"^(?:data: ?)?(\{.*\})\r?$", re.MULTILINE)
+_WORDS: Final = frozenset({"content", "text", "response", "arguments", "partial_json"})
+
+
+def answer(recorded: Any) -> Any:
+    """Its words, and the names and arguments of its tool calls. An answer that has neither is shown whole.
+
+    The events of a stream are put together, since a secret may lie in several of them.
+    """
+    try:
+        events = [msgspec.json.decode(recorded["body"])]
+    except msgspec.DecodeError:
+        events = [msgspec.json.decode(each) for each in _EVENT.findall(recorded["body"])]
+    match events[-1]:
+        case {"output": list(output)} | {"response": {"output": list(output)}} if output:
+            events = [output]  # the Responses API repeats the request, and the last event repeats the others
+    return "".join(_words(events, "")).strip() or (events[0] if len(events) == 1 else events)
+
+
+def _words(part: Any, key: str) -> Iterator[str]:
+    if isinstance(part, list):
+        for each in part:
+            yield from _words(each, key)
+    elif isinstance(part, dict) and key in {"input", "args"}:
+        yield msgspec.json.encode(part).decode() if part else ""
+    elif isinstance(part, dict):
+        if isinstance(name := part.get("name"), str) and name:
+            yield f"\n{name} "
+        for inner, each in part.items():
+            yield from _words(each, inner)
+    elif isinstance(part, str) and key in _WORDS:
+        yield part

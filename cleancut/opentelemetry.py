@@ -1,0 +1,142 @@
+"""Spans of OpenTelemetry for turns, steps, calls and questions: ``Participant(..., hooks=[Tracing()])``."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any, Final
+
+from cleancut.adapters.versions import tried_with
+from participant import Rejected
+from participant.agents.steps.rules import Parking
+from participant.hooks import Hook, StepInfo, TurnInfo, WaitInfo
+from protocol.version import __version__
+
+with tried_with("opentelemetry-api", "1.46.2", extra="opentelemetry"):
+    from opentelemetry import trace
+    from opentelemetry.context import Context
+    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+__all__ = ["Tracing"]
+
+_extract: Final = TraceContextTextMapPropagator().extract
+_TURN: Final[ContextVar[trace.Span]] = ContextVar("span of the turn", default=trace.INVALID_SPAN)
+_STEP: Final[ContextVar[trace.Span]] = ContextVar("span of the step", default=trace.INVALID_SPAN)
+_ROOT: Final = ContextVar("id of the trace that begins", default=0)
+_OUTCOMES: Final = ((asyncio.CancelledError, "cancelled"), (Parking, "parked"), (Rejected, "rejected"))
+"""Ends that are no errors."""
+
+
+class Tracing(Hook):
+    """Makes a span of each run of a turn, and below it one of each step, call and question.
+
+    A turn's parent is the ``traceparent`` in its message's headers. So all that comes of one input is one trace, over
+    all participants and through their restarts. No span has a message, an argument or a result.
+
+    Args:
+        provider: Default: the global one, which may be set later.
+    """
+
+    def __init__(self, provider: trace.TracerProvider | None = None) -> None:
+        self._provider = provider
+        self._tracer: trace.Tracer | None = None
+
+    @contextmanager
+    def turn(self, turn: TurnInfo, /) -> Iterator[None]:
+        """See `Hook.turn`."""
+        if turn.internal:
+            yield
+            return
+        # Without a parent, the trace gets the message's id. A random one would be another after a crash.
+        _ROOT.set(int.from_bytes(turn.message_id, "big"))
+        attributes = {
+            "cleancut.agent": turn.agent,
+            "cleancut.source": turn.source,
+            "cleancut.origin": turn.origin,
+            "cleancut.message_id": turn.message_id.hex(),
+            "cleancut.attempt": turn.attempt,
+            "cleancut.incarnation": turn.incarnation,
+            "cleancut.again": turn.again,
+        }
+        with self._span(turn.handler, trace.SpanKind.CONSUMER, attributes, _extract(turn.headers, Context())) as span:
+            _ROOT.set(0)
+            _TURN.set(span)
+            yield
+
+    @contextmanager
+    def wait(self, wait: WaitInfo, /) -> Iterator[None]:
+        """See `Hook.wait`."""
+        attributes: dict[str, Any] = {"cleancut.agent": wait.agent, "cleancut.again": wait.again}
+        if wait.kind == "call":
+            attributes["cleancut.target"] = wait.target
+        elif wait.kind == "step":
+            attributes["cleancut.recorded"] = True  # until its function is called
+        if wait.again:
+            _TURN.get().set_attribute("cleancut.again", value=True)
+        name = wait.kind if wait.kind == "question" else f"{wait.kind} {wait.name}"
+        with self._span(name, trace.SpanKind.CLIENT if wait.target else trace.SpanKind.INTERNAL, attributes) as span:
+            before = _STEP.get()
+            _STEP.set(span)
+            try:
+                yield
+            finally:
+                _STEP.set(before)
+
+    @contextmanager
+    def step(self, step: StepInfo, /) -> Iterator[None]:
+        """See `Hook.step`. An attempt that fails is an event of the step's span."""
+        span, counted = (
+            _STEP.get(),
+            {"cleancut.resolved": True} if step.resolving else {"cleancut.attempt": step.attempt},
+        )
+        if span.is_recording():
+            span.set_attributes({"cleancut.recorded": False, "cleancut.token": step.token, **counted})
+        try:
+            yield
+        except Exception as error:
+            if span.is_recording():  # a step may outlive its turn
+                span.add_event("attempt failed", {"error.type": type(error).__qualname__, **counted})
+            raise
+
+    @contextmanager
+    def _span(
+        self, name: str, kind: trace.SpanKind, attributes: dict[str, Any], parent: Context | None = None
+    ) -> Iterator[trace.Span]:
+        span = self._our_tracer().start_span(name, parent, kind, attributes)
+        outcome = "done"
+        try:
+            with trace.use_span(span, record_exception=False, set_status_on_exception=False):
+                yield span
+        except BaseException as error:
+            outcome = next((word for cls, word in _OUTCOMES if isinstance(error, cls)), "failed")
+            if outcome == "failed":
+                span.record_exception(error)
+                span.set_attribute("error.type", type(error).__qualname__)
+                span.set_status(trace.StatusCode.ERROR, str(error))
+            raise
+        finally:
+            span.set_attribute("cleancut.outcome", outcome)
+            span.end()
+
+    def _our_tracer(self) -> trace.Tracer:
+        if self._tracer is None or isinstance(self._tracer, trace.ProxyTracer):
+            self._tracer = tracer = trace.get_tracer("cleancut", __version__, self._provider)
+            # The API has no way to name a new trace, and each tracer of the SDK has this attribute.
+            if (ids := getattr(tracer, "id_generator", None)) is not None and not isinstance(ids, _Ids):
+                tracer.id_generator = _Ids(ids)  # type: ignore[attr-defined]
+        return self._tracer
+
+
+class _Ids:
+    """The SDK's generator of ids, but for the id of a trace that a turn begins."""
+
+    def __init__(self, others: Any) -> None:  # noqa: ANN401 - of the SDK
+        self._others = others
+
+    def generate_trace_id(self) -> int:
+        return _ROOT.get() or int(self._others.generate_trace_id())
+
+    def __getattr__(self, name: str) -> Any:  # noqa: ANN401 - of the SDK
+        return getattr(self._others, name)

@@ -1,0 +1,207 @@
+"""Serves the page on loopback, and hands its requests to a `Source`.
+
+The cluster's token stays in this process. A browser gets a key of this process for a code, which is good once: the link with the code
+is seen by whoever lists processes or reads the browser's history. The key travels in a header, never in a cookie, since cookies are
+sent to all ports of a host and also for other sites' requests. ``Host`` and ``Origin`` must be this server's own (T18).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import logging
+import os
+import secrets
+import signal
+import socket
+import sys
+import threading
+import webbrowser
+from concurrent.futures import Future
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+from aiohttp import web
+
+from coordinator.cli.exits import Exit, Failure, as_failure
+from coordinator.cli.output import note
+from coordinator.cli.ui.source import Source
+from coordinator.runtime.api.operator_requests import WORD_BYTES_MAX
+from coordinator.runtime.api.page import add_page
+from coordinator.runtime.http.access import allowed_roles
+from coordinator.runtime.http.errors import ApiError, errors_middleware, json_answer, read_body, read_object
+from coordinator.runtime.http.signed_requests import bearer_token
+from protocol.errors import SnapshotError
+from protocol.values import exact_json
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from coordinator.cli.settings import Session
+
+_STATUS_OF: Final = {Exit.USAGE: 400, Exit.NOT_FOUND: 404, Exit.INCONSISTENT: 422, Exit.UNREACHABLE: 503}
+_AT_ONCE: Final = 32
+"""Requests that are handed on. Each has a thread."""
+
+
+class Server:
+    """The routes."""
+
+    def __init__(self, session: Session, source: Source, port: int, *, read_only: bool) -> None:
+        self._session = session
+        self._source = source
+        self._port = port
+        self._read_only = read_only
+        self._key = secrets.token_urlsafe(32)
+        self._code = ""
+        self._room = asyncio.Semaphore(_AT_ONCE)
+
+    def next_link(self) -> str:
+        """Print a link that logs one browser in. The one before it is no longer good."""
+        self._code = secrets.token_urlsafe(24)
+        link = f"http://127.0.0.1:{self._port}/#login={self._code}"
+        with contextlib.suppress(BrokenPipeError):  # whoever started us has read the first one
+            click.echo(json.dumps({"url": link}) if self._session.as_json else link)
+        return link
+
+    def app(self) -> web.Application:
+        """With the checks around the routes."""
+
+        @web.middleware
+        async def guard(
+            request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
+        ) -> web.StreamResponse:
+            self._check(request)
+            response = await handler(request)
+            response.headers["X-Content-Type-Options"] = "nosniff"
+            return response
+
+        middlewares = [errors_middleware(logging.getLogger("cleancut.ui")), guard]
+        app = web.Application(client_max_size=WORD_BYTES_MAX, middlewares=middlewares)
+        app.router.add_post("/ui/login", self._login)
+        app.router.add_post("/ui/fork", self._fork)
+        app.router.add_route("*", "/v1/{path:.+}", self._hand_on)
+        add_page(app)
+        return app
+
+    def _check(self, request: web.Request) -> None:
+        host = request.headers.get("Host", "").lower()
+        # Any port, since a tunnel may have another one.
+        if host.partition(":")[0] not in {"127.0.0.1", "localhost"}:
+            raise ApiError(403, "foreign-host", f"this is not {host[:80]!a}", "use 127.0.0.1")
+        if request.headers.get("Origin", f"http://{host}").lower() != f"http://{host}":
+            raise ApiError(403, "foreign-origin", "requests from other sites' pages are not taken")
+        roles = allowed_roles(request)
+        if not roles or request.path == "/ui/login":
+            return
+        if not _same(bearer_token(request) or "", self._key):
+            raise ApiError(
+                401, "no-login", "this browser is not logged in", "open the link that `cleancut ui` printed last"
+            )
+        if self._read_only and "viewer" not in roles:
+            raise ApiError(403, "wrong-role", "`cleancut ui` was started with --read-only")
+
+    async def _login(self, request: web.Request) -> web.Response:
+        if not _same((await read_object(request, {"code": str})).get("code", ""), self._code):
+            raise ApiError(401, "no-login", "this link has been used", "open the one that `cleancut ui` printed last")
+        self.next_link()
+        return json_answer({"key": self._key})
+
+    async def _hand_on(self, request: web.Request) -> web.Response:
+        path = tuple(request.rel_url.parts[2:])
+        # A token would outlive this process, and the streams have no end.
+        if path[0] in {"keys", "participant", "events"}:
+            raise ApiError(403, "wrong-role", "the page has no use for this route", "ask a coordinator")
+        try:
+            body = exact_json.loads(data) if (data := await read_body(request)) else None
+        except (ValueError, RecursionError):
+            raise ApiError(400, "bad-json", "the body is not JSON") from None
+
+        ask = partial(self._source.ask, request.method, path, dict(request.query), body)
+        return await self._answer(self._whoami if path == ("whoami",) else ask)
+
+    def _whoami(self) -> dict[str, Any]:
+        found = self._source.ask("GET", ("whoami",), {}, None)
+        keys, folder = self._session.keys, self._session.folder
+        # A folder's files are read with a viewer's token, whatever the page may do when the program runs.
+        role = (keys and keys.role_of(self._source.token or "")) or found["role"]
+        return {
+            **found,
+            "role": "viewer" if self._read_only else role,
+            "ui": {"folder": folder and str(folder.resolve())},
+        }
+
+    async def _fork(self, request: web.Request) -> web.Response:
+        body = await read_object(request, {"epoch": int, "name": str, "do_repeatable": bool})
+        if body.get("epoch", 0) < 1 or "name" not in body:
+            raise ApiError(400, "bad-value", "epoch and name are needed")
+
+        def fork() -> dict[str, Any]:
+            if self._whoami()["role"] != "operator":
+                raise Failure(Exit.REFUSED, "a viewer makes no fork", code="wrong-role")
+            return self._source.fork(body["epoch"], body["name"], do_repeatable=body.get("do_repeatable", False))
+
+        return await self._answer(fork)
+
+    async def _answer(self, work: Callable[[], object]) -> web.Response:
+        """On a thread that does not hold up the end of the process, as one of a pool would."""
+        future: Future[object] = Future()
+
+        def run() -> None:
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(work())
+                except Exception as error:  # noqa: BLE001 - raised again by the future
+                    future.set_exception(error)
+
+        try:
+            async with self._room:
+                threading.Thread(target=run, daemon=True).start()
+                return json_answer(await asyncio.wrap_future(future))
+        except (Failure, SnapshotError, OSError) as error:
+            failure = error if isinstance(error, Failure) else as_failure(error)
+            raise ApiError(_STATUS_OF.get(failure.exit, 409), failure.code, failure.message, failure.hint) from None
+
+
+def _same(given: str, secret: str) -> bool:
+    return secrets.compare_digest(given.encode(errors="replace"), secret.encode())
+
+
+def _listen(ports: tuple[int, ...]) -> socket.socket:
+    try:
+        return socket.create_server(("127.0.0.1", ports[0]))
+    except OSError as error:
+        if ports[1:]:
+            return _listen(ports[1:])
+        raise Failure(
+            Exit.FAILED, f"port {ports[0]} cannot be used: {error.strerror}", "name another with --port"
+        ) from None
+
+
+async def serve(session: Session, ports: tuple[int, ...], *, opens: bool, read_only: bool) -> None:
+    """Serve on the first free one of `ports`, until SIGINT or SIGTERM.
+
+    Raises:
+        Failure: There is no token, or no port.
+    """
+    with contextlib.closing(Source(session, read_only=read_only)) as source:
+        if source.token is None:
+            hint = "name a folder with --dir, or coordinators with --coordinators and --token or --secret-file"
+            raise Failure(Exit.USAGE, "there is nothing to log in with", hint)
+        listening = _listen(ports)
+        server = Server(session, source, listening.getsockname()[1], read_only=read_only)
+        runner = web.AppRunner(server.app(), access_log=None, shutdown_timeout=0.1)
+        await runner.setup()
+        await web.SockSite(runner, listening).start()
+        ended = asyncio.Event()
+        for each in (signal.SIGINT, signal.SIGTERM):
+            asyncio.get_running_loop().add_signal_handler(each, ended.set)
+        note("Each link logs one browser in. Ctrl-C ends the page.")
+        link = server.next_link()
+        # Without a desktop, Python would start a text browser in this terminal.
+        if opens and (sys.platform == "darwin" or any(map(os.environ.get, ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY")))):
+            threading.Thread(target=webbrowser.open, args=(link,), daemon=True).start()
+        await ended.wait()
+        await runner.cleanup()

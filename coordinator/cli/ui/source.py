@@ -1,0 +1,234 @@
+"""Asks a folder or a cluster on behalf of the page, as the other commands would. Everything here blocks."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import socket
+import subprocess
+import sys
+import threading
+import time
+from contextlib import ExitStack
+from functools import lru_cache, partial
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from coordinator.cli.client import Client, Place
+from coordinator.cli.commands.restore_check import offline_plan
+from coordinator.cli.exits import Exit, Failure
+from coordinator.cli.one_folder import OneFolder, serve_here
+from coordinator.cli.own_data import coordinators_in, first_listening, own_ledgers
+from coordinator.cli.settings import Session
+from coordinator.cli.stopped import Stopped
+from coordinator.ledger import Ledger
+from coordinator.runtime.disasters.recovery import newest_ledger, read_record
+from coordinator.runtime.embedded import api_socket
+from protocol.control.operator_requests import ListAgents
+from protocol.epochs.ledger_copy import read_copy
+from protocol.ids import cluster_name
+from protocol.offline.verify import committed_epochs
+from protocol.system.folder import COORDINATOR_NAME, LOCAL_NAME, local_root
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+ANSWER_SECONDS_MAX: Final = 120.0
+"""A check or a verification reads a whole epoch."""
+_KEPT_ANSWERS: Final = 64
+_CLUSTER_READ_SECONDS: Final = 30
+"""A cluster's files are read anew so often: its participants may go on without coordinators, and on other machines."""
+
+
+class Source:
+    """What a session names. It may start and end while the page is open, so each request finds out whether it runs."""
+
+    def __init__(self, session: Session, *, read_only: bool) -> None:
+        self._session = session
+        self.token = session.token(not read_only)
+        self._alone = None if session.one_folder is None else session.one_folder.path
+        if self._alone is None:
+            places = session.places
+        else:
+            places = (Place(host=str(self._alone), port=0, connect=partial(api_socket.connect, self._alone)),)
+        self._new_client = partial(Client, token=lambda _: self.token, timeout=session.timeout, tls=lambda: session.tls)
+        self._client, self._watch = self._new_client(places), self._new_client(places)
+        """The second asks only for the status, which is quick. So it is the first to leave a coordinator that hangs."""
+        self._answers = 0
+        """Answers of what runs. Files that were read before one of them are out of date."""
+        self._lock = threading.Lock()
+        self._files: _Files | None = None
+
+    def ask(self, method: str, path: tuple[str, ...], query: dict[str, Any], body: dict[str, Any] | None) -> Any:  # noqa: ANN401 - JSON
+        """The API's answer. Raises `Failure` and `SnapshotError`."""
+        seconds = None if path in {("status",), ("whoami",)} else ANSWER_SECONDS_MAX
+        try:
+            answer = (self._watch if path == ("status",) else self._client).call(
+                method, *path, query=query, body=body, repeatable=method == "GET", timeout=seconds
+            )
+        except Failure as failure:
+            if failure.code != "unreachable" or (folder := self._stopped_folder()) is None:
+                raise
+        else:
+            self._answers += 1
+            return self._with_group(answer) if path == ("status",) else answer
+        with self._lock:
+            stamp = _stamp(folder) if self._alone else (self._answers, time.monotonic() // _CLUSTER_READ_SECONDS)
+            if self._files is None or self._files.stamp != stamp:
+                replaced, self._files = self._files, _Files(Session(given=self._session.given), folder, stamp)
+                if replaced is not None:
+                    replaced.let_go()
+            files = self._files.held()
+        try:
+            return files.ask(method, path, query, body)
+        finally:
+            with self._lock:
+                files.let_go()
+
+    def _with_group(self, status: dict[str, Any]) -> dict[str, Any]:
+        """Ask the whole group from now on: the page may outlast the coordinators that were named.
+
+        Behind a proxy or a tunnel the group's own addresses may lead anywhere, so they get no token.
+        """
+        through = str(self._watch.places[0])
+        addresses = [each["address"] for each in status["coordinators"] if each["address"]]
+        if through.removeprefix("https://") in addresses:
+            self._watch.also_ask(addresses)
+        self._client = self._new_client(self._watch.places)
+        return {**status, "through": through}
+
+    def _stopped_folder(self) -> Path | None:
+        """None: something listens, and is only slow; or there is no folder to read in its place."""
+        if self._alone is not None:
+            return None if OneFolder(self._alone, {}).runs else self._alone
+        if first_listening((place.host, place.port) for place in self._watch.places) or self._session.keys is None:
+            return None
+        return self._session.folder
+
+    def fork(self, epoch: int, name: str, *, do_repeatable: bool) -> dict[str, Any]:
+        """Make a cluster with one coordinator that begins from an epoch, in a folder beside the original's."""
+        if self._session.folder is None:
+            raise Failure(Exit.USAGE, "a fork is made beside the original's folder", "start `cleancut ui` with --dir")
+        folder, given = self._session.folder.resolve().parent / cluster_name(name), self._session.given
+        if folder.exists():
+            raise Failure(Exit.REFUSED, f"{folder} is there already", "choose another name")
+        with ExitStack() as held:
+            raft, http = (held.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in "12")
+        durability = self._session.description.get("durability")
+        flags = {"--secret-file": given.secret_file, "--token": given.token_file, "--ca": given.ca}
+        _run(
+            *("keys", "init", folder, f"--cluster={name}", f"--coordinators=c1=127.0.0.1:{raft}:{http}"),
+            *([f"--durability={durability}"] if durability else []),
+        )
+        try:
+            made = _run(
+                *("epoch", "fork", epoch, f"--dir={self._session.folder}", f"--into={folder}"),
+                *(f"{flag}={value}" for flag, value in flags.items() if value is not None),
+                *(["--do-repeatable"] if do_repeatable else []),
+            )
+        except Failure:
+            shutil.rmtree(folder, ignore_errors=True)  # half a fork would keep the name taken
+            raise
+        return {**made, "folder": str(folder)}
+
+    def close(self) -> None:
+        """Let go of a folder's files."""
+        if self._files is not None:
+            self._files.let_go()
+            self._files = None
+
+
+class _Files:
+    """The folder of a program or cluster that does not run, as it was at `stamp`."""
+
+    def __init__(self, session: Session, folder: Path, stamp: object) -> None:
+        self.stamp = stamp
+        self._holders = 1
+        self._context = click.Context(click.Command(None))
+        self._session = session
+        self._get = lru_cache(_KEPT_ANSWERS)(lambda path, query: self._answer("GET", path, dict(query), None))
+        self._stopped = Stopped(session, local_root(folder / LOCAL_NAME, session.description["cluster"]))
+        ledger = _ledger_of(session, folder) if session.one_folder is None else None
+        with self._context.scope(cleanup=False):  # what serves the files ends with the context
+            session.places = (Place(host=str(folder), port=0, connect=serve_here(folder, ledger=ledger)),)
+        self._client = session.client
+
+    def held(self) -> _Files:
+        """It stays open until `let_go`, also if a newer one replaces it meanwhile."""
+        self._holders += 1
+        return self
+
+    def let_go(self) -> None:
+        """The last holder closes it."""
+        self._holders -= 1
+        if not self._holders:
+            self._context.close()
+
+    def ask(self, method: str, path: tuple[str, ...], query: dict[str, Any], body: dict[str, Any] | None) -> Any:  # noqa: ANN401 - JSON
+        """The page asks the same again and again, and nothing changes."""
+        if method == "GET":
+            return self._get(path, tuple(query.items()))
+        return self._answer(method, path, query, body)
+
+    def _answer(self, method: str, path: tuple[str, ...], query: dict[str, Any], body: dict[str, Any] | None) -> Any:  # noqa: ANN401 - JSON
+        client, stopped, asked = self._client, self._stopped, str(query.get("limit"))
+        limit = max(1, min(int(asked), 1_000)) if asked.isdecimal() else 100
+        page: dict[str, Any] = {"agent": query.get("agent", ""), "before": query.get("before", ""), "limit": limit}
+        match method, *path:
+            case "GET", "status":
+                return {**client.get("status"), "stopped": "cluster" if self._session.one_folder is None else "program"}
+            case "GET", "questions":
+                return stopped.steps("questions", **page)
+            case "GET", "effects":
+                return stopped.steps("effects", in_doubt=query.get("in_doubt") == "1", **page)
+            case "GET", "dead-letters":
+                return stopped.dead_letters(**page)
+            case "GET", "agents" if query.get("busy") == "1":
+                return {"agents": [], "more": False}
+            case "GET", "agents":
+                kind, after, search = (query.get(name, "") for name in ("kind", "after", "search"))
+                asleep = query["asleep"] == "1" if "asleep" in query else None
+                what = ListAgents(kind=kind, after=after, search=search.lower(), asleep=asleep, limit=limit)
+                return stopped.agents(client.get("agents", query=query), what)
+            case "POST", "epochs", epoch, "check" if self._session.one_folder is not None:
+                number, samples = client.get("epochs", epoch)["epoch"], bool((body or {}).get("samples"))
+                plan = offline_plan(self._session, number, (), None, None, {}, samples=samples)
+                return plan.document(allow_unclaimed=bool((body or {}).get("allow_unclaimed")), brief=True)
+            case _:
+                return client.call(method, *path, query=query, body=body, timeout=ANSWER_SECONDS_MAX)
+
+
+def _ledger_of(session: Session, folder: Path) -> Ledger:
+    """That of a coordinator in this folder, or else the store's copy, with the epochs that the store has got since."""
+    name, store, keys = session.description["cluster"], session.open_store(None, None), session.keys
+    assert keys is not None
+    own = own_ledgers(name, None, coordinators_in(folder, name))
+    ledger = newest_ledger(name, own, read_copy(store, keys)) or Ledger(name)
+    state = ledger.state
+    for number in committed_epochs(store):
+        if number > state.committed:
+            state.epochs[number] = read_record(store, keys, number)
+            state.committed_count += 1
+            state.committed, state.epoch = number, max(number, state.epoch)
+    return ledger
+
+
+def _stamp(folder: Path) -> list[tuple[str, int, int]]:
+    """It differs after each run of the program, since that writes into its ledger."""
+    stamp = []
+    for file in sorted((folder / COORDINATOR_NAME).glob("*")):
+        try:
+            found = file.stat()
+        except FileNotFoundError:
+            continue
+        stamp.append((file.name, found.st_size, found.st_mtime_ns))
+    return stamp
+
+
+def _run(*arguments: object) -> Any:  # noqa: ANN401 - JSON
+    command = [sys.executable, "-P", "-m", "coordinator.cli", *map(str, arguments), "--json"]
+    ended = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603 - our own command
+    if ended.returncode:
+        raise Failure(Exit.FAILED, " ".join(ended.stderr.split()).removeprefix("cleancut: "))
+    return json.loads(ended.stdout)

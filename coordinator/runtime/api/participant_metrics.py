@@ -1,0 +1,53 @@
+"""The metrics of one participant. It serves them on its own port, and the API of a program with one folder adds them to its own."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from coordinator.runtime.api.metrics import Exposition
+
+if TYPE_CHECKING:
+    from protocol.measures import Measures
+
+_OF_STATISTICS: Final = {
+    "turns_total": ("turns", "Turns that have committed."),
+    "turns_failed_total": ("turns_failed", "Attempts of turns that have failed."),
+    "turns_cancelled_total": ("turns_cancelled", "Turns that were cancelled."),
+    "turns_rejected_total": ("turns_rejected", "Turns that have raised Rejected."),
+    "reads_total": ("reads", "Runs of read-only handlers."),
+    "steps_total": ("steps_done", "Steps that were done."),
+    "steps_recorded_total": ("steps_replayed", "Steps and questions that have given their recorded end."),
+    "steps_in_doubt_total": ("steps_in_doubt", "Times that a step was found to be in doubt."),
+    "steps_running": ("steps_running", "Steps under way."),
+    "questions_open": ("questions_open", "Questions that turns wait for."),
+    "dead_letters": ("dead_letters", "Dead letters of the agents here."),
+    "agents_asleep": ("agents_asleep", "Agents whose state is only in the store."),
+    "mailbox_bytes": ("mailbox_bytes", "Size of the messages in all mailboxes."),
+    "outgoing_bytes": ("outgoing_bytes", "Size of the messages that other participants have not acknowledged."),
+    "outputs_waiting": ("outputs_waiting", "Outputs that have not reached their sinks."),
+    "inputs_total": ("inputs_taken", "Inputs that were written to the log."),
+    "inputs_refused_total": ("inputs_refused", "Inputs for which the log had no room."),
+    "log_input_bytes": ("inputs_log_bytes", "Size of the input in the log."),
+    "log_syncs_total": ("inputs_syncs", "Syncs of the log, or its commits in PostgreSQL."),
+    "log_steps": ("effects", "Entries of the effect ledger that are not archived."),
+    "own_checkpoints_total": ("own_checkpoints", "Own checkpoints, which shorten a replay of the log."),
+    "hook_errors_total": ("hook_errors", "Errors that hooks have raised."),
+}
+"""Metric -> its key in the statistics, and what it is. A participant without that part lacks the metric."""
+
+
+def participant_metrics(measures: Measures) -> bytes:
+    """In Prometheus' text format."""
+    out = Exposition("participant_")
+    for name, (key, text) in _OF_STATISTICS.items():
+        if key in measures.statistics:
+            (out.counter if name.endswith("_total") else out.gauge)(name, text, measures.statistics[key])
+    for name, text, of in (
+        ("agents_awake", "Agents in memory.", len),
+        ("mailbox_messages", "Messages that are being handled, or wait for it.", sum),
+        ("mailbox_longest", "Messages in the longest mailbox.", max),
+    ):
+        out.gauges(name, text, "kind", {kind: of(lengths) for kind, lengths in measures.mailboxes.items()})
+    out.histograms("turn_seconds", "Runs of handlers, with all that they await.", "kind", measures.turns)
+    out.histograms("step_seconds", "Attempts of steps.", "step", measures.steps)
+    return out.text().encode()

@@ -1,0 +1,132 @@
+"""Users' rules in the API: their verdicts, their alerts, and what an operator decides about them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from coordinator.leader.events import CommandRequested
+from coordinator.ledger.commands import ForgetRuleCommand, LetGoCommand
+from coordinator.runtime.api.operations import demand
+from coordinator.runtime.driver import REQUEST_SECONDS_MAX
+from coordinator.runtime.http.errors import ApiError, json_answer
+from protocol.control.alerts import RULE_BROKEN, RULE_UNKNOWN, Alert
+from protocol.control.rules import BROKEN, HELD, RULE_PATTERN, UNKNOWN, savepoint_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from aiohttp import web
+
+    from coordinator.ledger import Ledger
+    from coordinator.ledger.records import VerdictSpan
+    from coordinator.runtime.api.ledger_reader import LedgerReader
+    from coordinator.runtime.api.running import RunningCoordinator
+
+
+class RuleRequests:
+    """The handlers."""
+
+    def __init__(self, service: RunningCoordinator, reader: LedgerReader) -> None:
+        self._service = service
+        self._reader = reader
+
+    async def rules(self, request: web.Request) -> web.Response:
+        """The [rules](docs/reference/rules.md) of the cluster, with their verdicts over time.
+
+        Returns:
+            ``rules``: a list of `rule`, by name.
+        """
+        await self._reader.fresh(request)
+        ledger = self._service.ledger
+        return json_answer({"rules": [rule(ledger, name) for name in sorted(ledger.state.rules)]})
+
+    async def release(self, request: web.Request) -> web.Response:
+        """Let the outputs go that a rule holds back, up to the newest epoch. It holds later ones as before.
+
+        Returns:
+            ``rule``: its name, and ``through``: that epoch.
+
+        Refusals:
+            no-rule: There is no such rule.
+            holds-nothing: The rule only alerts.
+        """
+        if not self._service.leads:
+            return await self._service.forward.pass_on(request)
+        result = await self._decide(LetGoCommand(rule=_name(request)))
+        return json_answer({"rule": result["rule"], "through": result["through"]})
+
+    async def forget(self, request: web.Request) -> web.Response:
+        """Remove a rule whose hosts have gone. The outputs that it holds leave.
+
+        Returns:
+            ``rule``: its name.
+
+        Refusals:
+            no-rule: There is no such rule.
+            still-hosted: A participant that runs has the rule.
+        """
+        if not self._service.leads:
+            return await self._service.forward.pass_on(request)
+        return json_answer({"rule": (await self._decide(ForgetRuleCommand(rule=_name(request))))["rule"]})
+
+    async def _decide(self, command: LetGoCommand | ForgetRuleCommand) -> dict[str, Any]:
+        ask = self._service.driver.ask
+        return demand(await ask(lambda asked: CommandRequested(request=asked, command=command), REQUEST_SECONDS_MAX))
+
+
+def _name(request: web.Request) -> str:
+    if not RULE_PATTERN.fullmatch(name := request.match_info["rule"]):
+        raise ApiError(404, "no-rule", f"there is no rule {name[:80]!a}", "`cleancut rules list` has all")
+    return name
+
+
+def rule(ledger: Ledger, name: str) -> dict[str, Any]:
+    """A rule, and how it stands."""
+    record = ledger.state.rules[name]
+    state, epoch, says = ledger.rules.standing(record)
+    saved = ledger.savepoints.get(savepoint_of(name))
+    return {
+        "rule": name,  # its name
+        "state": state,  # held, broken or unknown
+        "epoch": epoch or None,  # of its newest verdict; null: there is none
+        "says": says,  # what the rule says of a breach, or why nothing is known
+        "otherwise": "hold" if record.holds else "alert",  # hold: outputs wait unless it holds
+        "hosts": ledger.rules.live_hosts(record),  # participants that can be asked
+        "last_held": record.held or None,  # the last epoch in which it has held; null: none
+        "released_through": record.let_go or None,  # an operator has let outputs go up to this epoch; null: never
+        "savepoint": saved and savepoint_of(name),  # the last epoch in which it held before a breach; null: none
+        "verdicts": [span(each) for each in record.spans],  # the newest 50 runs of equal verdicts, oldest first
+    }
+
+
+def span(record: VerdictSpan) -> dict[str, Any]:
+    """Epochs in a row with the same verdict."""
+    return {
+        "state": record.state,  # held, broken or unknown
+        "first": record.first,  # epoch
+        "last": record.last,  # epoch
+        "since_ms": record.since // 1_000_000,  # time of the first verdict
+        "until_ms": record.until // 1_000_000,  # time of the last verdict
+        "says": record.says,  # of the last epoch
+    }
+
+
+def rule_alerts(ledger: Ledger) -> Iterator[tuple[str, Alert]]:
+    """An alert for each rule that is not known to hold, with a host of it."""
+    for name, record in sorted(ledger.state.rules.items()):
+        (state, epoch, says), hosts = ledger.rules.standing(record), ledger.rules.live_hosts(record)
+        if state == HELD or (hosts and not epoch):
+            continue
+        how = {BROKEN: "is broken", UNKNOWN: "is not known"}[state]
+        first = record.spans[-1].first if hosts else 0
+        when = f" in epoch {epoch}" + f", since epoch {first}" * (first < epoch) if hosts else ""
+        detail = f"{name} {how}{when}" + ", and holds outputs back" * record.holds + f": {says}" * bool(says)
+        yield (hosts or record.hosts)[0], Alert(kind=RULE_BROKEN if state == BROKEN else RULE_UNKNOWN, detail=detail)
+
+
+def add_rule_routes(app: web.Application, service: RunningCoordinator, reader: LedgerReader) -> None:
+    """``/v1/rules``."""
+    requests = RuleRequests(service, reader)
+    app.router.add_get("/v1/rules", requests.rules)
+    app.router.add_post("/v1/rules/{rule}/release", requests.release)
+    app.router.add_delete("/v1/rules/{rule}", requests.forget)

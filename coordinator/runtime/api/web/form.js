@@ -1,0 +1,98 @@
+// A form for a JSON Schema. It makes JSON as text, since a number of JavaScript would round what was typed.
+import { known } from "./api.js";
+import { html, isOperator, Problem, useWork } from "./parts.js";
+import { useId, useState } from "./vendor/hooks.js";
+import { sentence } from "./words.js";
+
+const DEPTH_MAX = 5;
+
+/** The schema without references, with `nullable` in place of "or null", and with `kind`: the input that fits it. */
+function resolved(given, root, depth = 0) {
+  let schema = given ?? {};
+  const options = schema.anyOf?.filter((each) => each.type !== "null");
+  if (options?.length === 1) schema = { ...schema, ...options[0], nullable: schema.anyOf.length > 1 };
+  if (schema.$ref) schema = { ...root.$defs?.[schema.$ref.split("/").pop()], ...schema };
+  if ("const" in schema) schema = { ...schema, enum: [schema.const] };
+  const simple = ["boolean", "integer", "number", "string"].includes(schema.type);
+  if (schema.enum || (schema.type === "boolean" && (schema.nullable || !depth))) return { enum: [true, false], ...schema, kind: "choice" };
+  if (simple) return { ...schema, kind: schema.type };
+  // A type that holds itself would have no end.
+  if (depth < DEPTH_MAX && schema.properties && !(schema.nullable && depth)) {
+    const fields = Object.entries(schema.properties).map(([name, each]) =>
+      [name, { ...resolved(each, root, depth + 1), optional: !schema.required?.includes(name) }]);
+    return { ...schema, kind: "record", fields };
+  }
+  return depth < DEPTH_MAX && schema.items ? { ...schema, kind: "list", item: resolved(schema.items, root, depth + 1) } : { ...schema, kind: "json" };
+}
+
+const wordFor = (choice) => choice === true ? "Yes" : choice === false ? "No" : String(choice);
+const own = (record, name) => record && Object.hasOwn(record, name) ? record[name] : undefined;
+
+/** JSON for what was entered; undefined if it is left to its default. */
+function written(schema, value) {
+  if (schema.kind === "record") {
+    const parts = schema.fields.map(([name, each]) => [JSON.stringify(name), written(each, own(value, name))]);
+    return `{${parts.filter(([, text]) => text !== undefined).map((pair) => pair.join(":"))}}`;
+  }
+  if (schema.kind === "boolean") return String(value ?? schema.default ?? false);
+  if (value === undefined || value === "") {
+    if (schema.optional && (value === undefined || schema.kind !== "string")) return undefined;
+    return schema.nullable ? "null" : { string: '""', list: "[]" }[schema.kind] ?? "null";
+  }
+  if (schema.kind === "list") return `[${value.map((each) => written(schema.item, each))}]`;
+  if (schema.kind === "choice") return JSON.stringify(schema.enum[value]);
+  if (schema.kind === "string") return JSON.stringify(schema.format === "date-time" ? new Date(value).toISOString() : value);
+  if (schema.kind !== "json") return value.replace(/^(-?)0*(?=\d)/, "$1").replace(/^(-?)\./, "$10.");
+  try { JSON.parse(value); } catch { throw new Error('That is not JSON. Text stands in quotes, as in "yes".'); }
+  return value;
+}
+
+function Field({ name, schema, value, set }) {
+  const label = html`<span>${sentence(name.replaceAll("_", " "))}${(schema.optional || schema.nullable) && schema.kind !== "boolean" && html` <span class="dim">optional</span>`}</span>`;
+  if (schema.kind === "record") {
+    return html`<fieldset aria-label=${name}>${schema.fields.map(([key, each]) => html`
+      <${Field} key=${key} name=${key} schema=${each} value=${own(value, key)} set=${(part) => set({ ...value, [key]: part })} />`)}</fieldset>`;
+  }
+  if (schema.kind === "list") {
+    const items = value ?? [];
+    return html`<div class="list" role="group" aria-label=${name}>${label}
+      ${items.map((each, at) => html`<div class="row bottom">
+        <${Field} name="${name} ${at + 1}" schema=${schema.item} value=${each} set=${(part) => set(items.with(at, part))} />
+        <button type="button" onClick=${() => set(items.toSpliced(at, 1))}>Remove</button></div>`)}
+      <button type="button" onClick=${() => set([...items, undefined])}>Add</button></div>`;
+  }
+  if (schema.kind === "boolean") {
+    return html`<label class="check"><input type="checkbox" checked=${value ?? schema.default} onChange=${(event) => set(event.target.checked)} />${label}</label>`;
+  }
+  const needed = !schema.optional && !schema.nullable, usual = schema.default ?? "";
+  const common = { value: value ?? "", required: needed, onInput: (event) => set(event.target.value), placeholder: typeof usual === "object" ? "" : usual };
+  const moment = { date: "date", "date-time": "datetime-local" }[schema.format];
+  const input = {
+    choice: () => html`<select ...${common}><option value="">${usual === "" ? "Choose…" : wordFor(usual)}</option>
+      ${schema.enum.map((each, at) => html`<option value=${at}>${wordFor(each)}</option>`)}</select>`,
+    string: () => moment ? html`<input type=${moment} ...${common} />` : html`<textarea rows="1" ...${common} required=${needed && !("optional" in schema)} maxlength=${schema.maxLength} />`,
+    json: () => html`<textarea rows="1" class="mono" spellcheck=${false} ...${common} placeholder="JSON" />`,
+  }[schema.kind] ?? (() => html`<input type="number" step=${schema.kind === "integer" ? 1 : "any"} min=${schema.minimum} max=${schema.maximum} ...${common} />`);
+  return html`<label>${label}${input()}${schema.description && html`<span class="dim small">${schema.description}</span>`}</label>`;
+}
+
+/** `send` gets the JSON, and returns what to tell. A few choices are a button each. `beside` is another way out. */
+export function Form({ schema: given, name, label, send, beside }) {
+  const [value, setValue] = useState(), [run, busy, error] = useWork(), id = useId();
+  if (!isOperator() || known.status.stopped) return null;
+  const schema = resolved(given, given ?? {});
+  const buttons = schema.kind === "choice" && schema.enum.length <= 4 && !schema.nullable && !label;
+  const submit = (event) => { event.preventDefault(); run(() => send(written(schema, value))); };
+  return html`<div class="answer">
+    <form id=${id} onSubmit=${submit} hidden=${buttons || given?.type === "null"}>
+      ${!buttons && given?.type !== "null" && html`<${Field} name=${name} schema=${schema} value=${value} set=${setValue} />`}
+    </form>
+    ${error && html`<${Problem} error=${error} />`}
+    <div class="row">
+      ${buttons ? schema.enum.map((each) => html`<button type="button" class=${each === true ? "primary" : ""} aria-busy=${busy}
+        onClick=${(event) => event.detail > 1 || run(() => send(JSON.stringify(each)))}>${wordFor(each)}</button>`)
+    : html`<button form=${id} class="primary" aria-busy=${busy}>${label ?? "Answer"}</button>`}
+      ${beside}
+    </div>
+  </div>`;
+}

@@ -1,0 +1,37 @@
+// Forking an epoch. A fork is a new folder, so `cleancut ui` makes one, and a coordinator's page gives the commands.
+import { ask, known, useApi, v1 } from "../api.js";
+import { Act, Card, Commands, Facts, Heading, html, isOperator, Loaded, Note, Savepoints, Time, to } from "../parts.js";
+import { useState } from "../vendor/hooks.js";
+import { number, plural, size } from "../words.js";
+
+export const path = "epochs/:epoch/fork", under = "epochs";
+
+const quoted = (text) => /^[\w./=-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
+
+export function View({ epoch }) {
+  const found = useApi(v1(["epochs", epoch]), { every: 0 }), { cluster, policy } = known.status, original = known.me.ui?.folder;
+  const [name, setName] = useState(`${cluster}-try`), [repeatable, setRepeatable] = useState(false), [made, setMade] = useState();
+  // A coordinator does not know where the folder is on the reader's machine.
+  const [source, setSource] = useState(original ?? `./${cluster}`), folder = source.replace(/[^/]*\/*$/, () => name);
+  const start = (where) => [`cleancut coordinator --config ${quoted(`${where}/c1.toml`)}`, `cleancut ui --dir ${quoted(where)}`];
+  return html`<${Heading} title="Fork epoch ${found.data?.epoch ?? epoch}" up=${[`Epoch ${epoch}`, to(["epochs", epoch])]} badges=${found.data && html`<${Savepoints} names=${found.data.names} />`}
+      about="A cluster of its own that begins from this epoch, to try new code on real state." />
+    <${Loaded} from=${found}>${(record) => record.state !== "committed" || record.retired ? html`<${Note} tone="bad">Only a committed epoch that is kept can be forked.<//>` : html`
+      <${Facts} tiles of=${[["Begins at", html`<${Time} ms=${record.started_at_ms} exact />`, `epoch ${record.epoch}`], ["State to copy", size(record.state_bytes), `of ${plural(record.members_count, "participant")}`],
+        ["In flight", number(record.in_flight), "are delivered in the fork"], ["Changes to " + cluster, "None", "it is only read"]]} />
+      ${made ? html`<${Card} title="The fork is ready"><div class="item">
+        <p>${plural(made.objects_copied, "object")} (${size(made.bytes_copied)}) are in <code>${made.folder}</code>. Start its coordinator, and then your program with that folder.</p>
+        <${Commands} lines=${start(made.folder)} /></div><//>`
+      : html`<${Card} title="What would happen"><div class="item">
+        <p>The epoch is copied to <code>${folder}</code>, which gets a secret of its own. Its agents write their outputs to local files, and not to sinks.
+          ${" "}A step that ${cluster} has done gets its recorded result. Any other${repeatable && " that is not repeatable"} raises <code>DryRun</code>.</p>
+        ${!original && html`<label class="short"><span>Folder of ${cluster}, with its secret</span><input value=${source} onInput=${(event) => setSource(event.target.value)} /></label>`}
+        <label class="short"><span>Name of the fork</span><input value=${name} onInput=${(event) => setName(event.target.value)} /></label>
+        <label class="check"><input type="checkbox" checked=${repeatable} onChange=${() => setRepeatable(!repeatable)} /><span>Do repeatable steps for real, such as a model's calls</span></label>
+        ${original && isOperator() ? html`<div class="row"><${Act} label="Make the fork" kind="primary" offline
+          does=${async () => setMade(await ask("/ui/fork", { body: { epoch: record.epoch, name, do_repeatable: repeatable } }))} /></div>`
+        : html`<p class="dim">Run this on a machine that has that folder and reaches the store:</p><${Commands} lines=${[
+          `cleancut keys init ${quoted(folder)} --cluster ${quoted(name)} --coordinators c1=127.0.0.1:7600:7700 --durability ${policy.durability}`,
+          `cleancut epoch fork ${record.epoch} --dir ${quoted(source)} --into ${quoted(folder)}${repeatable ? " --do-repeatable" : ""}`, start(folder)[0]]} />`}
+      </div><//>`}`}<//>`;
+}

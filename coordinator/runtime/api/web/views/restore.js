@@ -1,0 +1,53 @@
+// Going back to an epoch. What would happen is shown first.
+import { ask, known, useApi, v1 } from "../api.js";
+import { Act, Agent, Badge, Card, changed, Empty, Facts, go, Heading, html, isOperator, Loaded, Note, Said, Savepoints, Table, Time, to } from "../parts.js";
+import { number, plural, sentence, span } from "../words.js";
+
+export const path = "epochs/:epoch/restore", under = "epochs";
+
+const count = (value) => value === null ? "Not known" : number(value);
+const why = (row) => [row.steps?.length && `migrates ${row.steps.join(", ")}`, row.reason, row.unhandled?.length && `nobody handles ${row.unhandled.join(", ")}`,
+  row.fate === "missing" && "it is not in the epoch, and begins anew"].filter(Boolean).join("; ");
+
+export function View({ epoch, query }) {
+  const found = useApi(v1(["epochs", epoch]), { every: 0 }), record = found.data, allow = query.unclaimed === "1";
+  const checked = useApi(record && v1(["epochs", record.epoch, "check"]), { every: 0, body: { brief: true, samples: !query.all, allow_unclaimed: allow } });
+  const unread = Object.values(checked.data?.unread ?? {}).reduce((sum, each) => sum + each, 0);
+  async function restore({ reason }) {
+    const done = await ask(v1(["epochs", record.epoch, "restore"]), { body: { reason: reason || "from the page", wait: true, allow_unclaimed: allow } });
+    if (done.state !== "done") throw new Error(done.failure ? `${done.failure.participant} could not go back: ${done.failure.cause}` : `The rollback is ${done.state}.`);
+    go(to("epochs"));
+    return `The team is back at epoch ${record.epoch}. That took ${span(done.took_ms)}.`;
+  }
+  return html`<${Heading} title="Go back to epoch ${record?.epoch ?? epoch}" up=${[`Epoch ${epoch}`, to(["epochs", epoch])]} badges=${record && html`<${Savepoints} names=${record.names} />`}
+      about="This is what would happen. Nothing has been changed." />
+    ${query.all && record && !checked.data && !checked.error && html`<${Note}>The state of each agent is being checked against the code. With very many agents this takes some seconds.<//>`}
+    <${Loaded} from=${found.error ? found : checked.error?.code === "not-running" && known.status.stopped ? { error: { message: "Start the cluster to see what going back would do." } } : checked}>${(plan) => html`
+      <${Note} tone=${plan.ok ? "good" : "bad"}><strong>${plan.ok ? "The epoch can be restored." : "The epoch would not be restored."}</strong>
+        ${plan.problems.map((each) => html`<p><${Said} text=${each} /></p>`)}
+        ${unread > 0 && html`<p>${plural(unread, "sleeping agent")} are judged by samples of their kind, as a restore does it. <a href=${changed({ all: 1 })}>Check every agent</a></p>`}<//>
+      ${plan.damaged?.length > 0 && html`<${Note} tone="bad"><strong>Damaged agents could not wake afterwards.</strong><p>${plan.damaged.join(", ")}</p><//>`}
+      <${Facts} tiles of=${[
+        ["Time undone", span(Math.max(0, Date.now() - record.started_at_ms)), html`back to <${Time} ms=${record.started_at_ms} exact />`],
+        ["Agents that come back", number(plan.counts.matched + plan.counts.migrated + unread),
+          !plan.counts.migrated ? "none with a migration" : `${unread ? "at least " : ""}${number(plan.counts.migrated)} with a migration`],
+        ["Steps since", count(plan.effects_after), "stay done"], ["Outputs since", count(plan.outputs_after), "stay delivered"],
+      ]} />
+      <${Card} title="Go back"><div class="item">
+        <p>Every agent gets the state, mailbox and timers that it had in this epoch${record.in_flight > 0 && `, and ${plural(record.in_flight, "message")} in flight are delivered`}.
+          ${" "}Then the input that was logged since is handled again. Its finished steps and its outputs are not repeated.</p>
+        ${plan.notes.map((each) => html`<p class="dim"><${Said} text=${sentence(each)} /></p>`)}
+        ${plan.counts.unclaimed > 0 && html`<label class="check"><input type="checkbox" checked=${allow} onChange=${() => go(changed({ unclaimed: allow ? "" : 1 }), { replace: true })} />
+          <span>Give up the ${plural(plan.counts.unclaimed, "agent")} that nobody takes</span></label>`}
+        ${!isOperator() ? html`<p class="dim">It takes an operator to go back.</p>` : known.status.stopped ? html`<p class="dim">Start the program to go back.</p>` : plan.ok && html`<div class="row">
+          <${Act} label="Go back to epoch ${record.epoch}" kind="primary danger" asks="Take the whole team back?" yes="Go back" does=${restore}>
+            <label><span>Why <span class="dim">optional</span></span><input name="reason" maxlength="200" /></label><//></div>`}
+      </div><//>
+      ${plan.agents.length > 0 && html`<${Card} title="Agents that do not simply come back"><${Table} rows=${plan.agents} columns=${[
+        ["Agent", (row) => html`<${Agent} id=${row.agent} query=${{ at: record.epoch }} />`], ["Fate", (row) => html`<${Badge} word=${row.fate} />`], ["Why", why, "dim"],
+      ]} /><//>`}
+      <${Card} title="What has reached the world since"><${Table} rows=${plan.outside.slice(0, 100)} empty=${html`<${Empty} title=${plan.effects_after === 0 ? "Nothing" : "Nothing that is known"} />`} columns=${[
+        ["Agent", (row) => html`<${Agent} id=${row.agent} query=${{ tab: "changes", since: record.epoch }} />`], ["What", (row) => row.kind === "output" ? "output" : "step", "dim wide"],
+        ["Where", (row) => row.place, "mono"], ["Detail", (row) => row.detail, "wide dim"],
+      ]} />${plan.outside.length > 100 && html`<footer class="dim">These are the first 100.</footer>`}<//>`}<//>`;
+}

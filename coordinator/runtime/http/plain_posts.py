@@ -1,0 +1,203 @@
+"""Serves a connection to a host without aiohttp's server, as long as it brings only plain posts of messages.
+
+That server costs a fourth of the CPU of a call. Here the same guards and the same handler get a small stand-in for its request.
+
+A request is *plain* if it is a ``POST`` to an agent's ``messages`` in HTTP/1.1, has one ``Content-Length`` of at most 64 kB, and
+names no header twice and none that changes how it is sent or answered. Nothing else is interpreted or refused here: with the
+first other request, the connection and all its unread bytes go to aiohttp for good.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from functools import lru_cache
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Final, cast
+from urllib.parse import unquote
+from wsgiref.handlers import format_date_time
+
+from multidict import CIMultiDict
+
+from coordinator.runtime.http.errors import BODY_BYTES_MAX
+from protocol.control.hosts import HTTP_IDLE_SECONDS
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+_HEAD: Final = re.compile(
+    r"POST (/v1/agents/([\w.~%/-]+)/messages(?:\?([\w=&.]+))?) HTTP/1\.1\r\n((?:[\w-]++: (?! )[ -~]++(?<! )\r\n){1,64}+)\r\n",
+    re.ASCII,
+)
+_FIELD: Final = re.compile(r"([^:]+): (.+)\r\n")
+_HEAD_BYTES_MAX: Final = 4096
+_NOT_PLAIN: Final = frozenset({"transfer-encoding", "content-encoding", "expect", "upgrade", "proxy-connection"})
+_REST_SECONDS: Final = 1.0
+"""If the rest of a request takes longer, aiohttp waits for it."""
+_date: Final = lru_cache(1)(format_date_time)
+
+
+class _Body(bytes):
+    """As much of aiohttp's ``StreamReader`` as is used of a body that has come whole."""
+
+    __slots__ = ()
+    total_bytes = property(bytes.__len__)
+    read_nowait = bytes.__bytes__
+
+    def is_eof(self) -> bool:
+        return True
+
+
+class _Request(dict[object, object]):
+    """As much of aiohttp's ``Request`` as the guards, the log and the route use."""
+
+    __slots__ = ("content", "get_extra_info", "headers", "match_info", "path", "query", "raw_path", "transport")
+    method = "POST"
+    writer = SimpleNamespace(output_size=0)
+
+    def __init__(self, head: re.Match[str], headers: CIMultiDict[str], body: bytes, on: asyncio.Transport) -> None:
+        self.raw_path, self.headers, self.content = head[1], headers, _Body(body)
+        self.match_info = {"agent": (agent := unquote(head[2], errors="strict"))}
+        self.path, self.query = f"/v1/agents/{agent}/messages", _query(head[3] or "")
+        self.transport, self.get_extra_info = on, on.get_extra_info
+
+    @property
+    def secure(self) -> bool:
+        return self.get_extra_info("sslcontext") is not None
+
+    @property
+    def remote(self) -> str:
+        return str((self.get_extra_info("peername") or ("",))[0])
+
+    @property
+    def rel_url(self) -> SimpleNamespace:
+        return SimpleNamespace(raw_path=self.raw_path.partition("?")[0])
+
+
+@lru_cache(64)
+def _query(text: str) -> dict[str, str]:
+    """Of a name that comes twice, the first value counts."""
+    return dict(pair.partition("=")[::2] for pair in reversed(text.split("&")) if pair)
+
+
+def _plain(data: bytes, transport: asyncio.Transport) -> tuple[_Request, int] | None:
+    """The first request and its length; None: it is not complete. Raises `ValueError` if it is not plain."""
+    if (head := _HEAD.match(data[:_HEAD_BYTES_MAX].decode("latin-1"))) is None:
+        raise ValueError
+    headers = CIMultiDict(_FIELD.findall(head[4]))
+    names, length = set(map(str.lower, headers)), headers.get("Content-Length", "")
+    if len(names) < len(headers) or "host" not in names or not names.isdisjoint(_NOT_PLAIN):
+        raise ValueError
+    if headers.get("Connection", "keep-alive").lower() != "keep-alive" or "event-stream" in headers.get("Accept", ""):
+        raise ValueError
+    if not length.isdigit() or len(length) > 5 or int(length) > BODY_BYTES_MAX:
+        raise ValueError
+    end = head.end() + int(length)
+    return (_Request(head, headers, data[head.end() : end], transport), end) if end <= len(data) else None
+
+
+class PlainPosts(asyncio.Protocol):
+    """One connection.
+
+    Args:
+        handler: The route with all its middlewares.
+        headers: For each answer.
+        other: Makes aiohttp's protocol.
+        connections: Has this one as long as it is served here.
+    """
+
+    def __init__(
+        self,
+        handler: Callable[[Any], Awaitable[Any]],
+        headers: dict[str, str],
+        other: Callable[[], asyncio.Protocol],
+        connections: set[PlainPosts],
+    ) -> None:
+        self._handler, self._other, self._connections = handler, other, connections
+        self._headers = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
+        self._loop = asyncio.get_running_loop()
+        self._data = b""
+        self._unread = False
+        """The client is behind with reading, and gets no further answer until it has caught up."""
+        self._idle_since = self._loop.time()
+        self._incomplete: asyncio.TimerHandle | None = None
+        self.task: asyncio.Task[None] | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """See `asyncio.Protocol`."""
+        self.transport = cast("asyncio.Transport", transport)
+        self._connections.add(self)
+        self._idle = self._loop.call_later(HTTP_IDLE_SECONDS, self._close_if_idle)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """See `asyncio.Protocol`. A request goes on, as it does in aiohttp."""
+        self._idle.cancel()
+        if self._incomplete is not None:
+            self._incomplete.cancel()
+        if self.task is None:
+            self._connections.discard(self)
+        else:
+            self.task.add_done_callback(lambda _: self._connections.discard(self))
+
+    def data_received(self, data: bytes) -> None:
+        """See `asyncio.Protocol`."""
+        self._data += data
+        if self.task is not None or self._unread:
+            self.transport.pause_reading()
+            return
+        try:
+            found = _plain(self._data, self.transport)
+        except ValueError:
+            self._hand_over()
+            return
+        if found is None:
+            self._incomplete = self._incomplete or self._loop.call_later(_REST_SECONDS, self._hand_over)
+            return
+        if self._incomplete is not None:
+            self._incomplete.cancel()
+            self._incomplete = None
+        self._data, self.task = self._data[found[1] :], asyncio.Task(self._answer(found[0]), loop=self._loop)
+
+    def pause_writing(self) -> None:
+        """See `asyncio.Protocol`."""
+        self._unread = True
+
+    def resume_writing(self) -> None:
+        """See `asyncio.Protocol`."""
+        self._unread = False
+        self._go_on()
+
+    def _hand_over(self) -> None:
+        self.connection_lost(None)
+        self.transport.set_protocol(other := self._other())
+        other.connection_made(self.transport)
+        other.data_received(self._data)
+
+    async def _answer(self, request: _Request) -> None:
+        try:
+            response = await self._handler(request)
+            body, fields = response.body, list(map(": ".join, response.headers.items()))
+            assert "".join(fields).isprintable(), "no header has a line break"
+            fields += (f"Content-Length: {len(body)}", f"Date: {_date(int(time.time()))}", self._headers)
+            head = "\r\n".join([f"HTTP/1.1 {response.status} {response.reason}", *fields])
+            if not self.transport.is_closing():
+                self.transport.write(f"{head}\r\n".encode() + body)
+        except BaseException:
+            self.transport.abort()
+            raise
+        self.task = None
+        self._go_on()
+
+    def _go_on(self) -> None:
+        self._idle_since = self._loop.time()
+        if self._data and not self.transport.is_closing():
+            self.transport.resume_reading()
+            self.data_received(b"")
+
+    def _close_if_idle(self) -> None:
+        left = HTTP_IDLE_SECONDS if self.task else self._idle_since + HTTP_IDLE_SECONDS - self._loop.time()
+        if left > 0:
+            self._idle = self._loop.call_later(left, self._close_if_idle)
+        else:
+            self.transport.close()

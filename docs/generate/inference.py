@@ -1,0 +1,272 @@
+"""The types of expressions in a function, as far as annotations tell them. What they do not tell is ``Any``."""
+
+from __future__ import annotations
+
+import ast
+import builtins
+import inspect
+import sys
+from collections import Counter
+from collections.abc import Mapping
+from enum import Enum
+from functools import cache, cached_property, reduce
+from operator import or_
+from textwrap import dedent
+from types import FunctionType, GenericAlias, NoneType, UnionType
+from typing import Annotated, Any, Final, Union, get_args, get_origin
+
+_RESULTS: Final = {
+    **dict.fromkeys(("len", "total", "time_ns"), int),
+    **dict.fromkeys(("hex", "join", "strip", "format"), str),
+    **dict.fromkeys(("any", "all", "startswith"), bool),
+    "round": float,
+}
+"""Of built-in functions and methods, which have no annotations."""
+
+
+@cache
+def parsed(function: FunctionType) -> ast.AST:
+    """Its source."""
+    return ast.parse(dedent(inspect.getsource(function)))
+
+
+@cache
+def names_of(module: str) -> dict[str, Any]:
+    """A module's globals, with what it imports only for annotations."""
+    names = dict(vars(sys.modules[module]))
+    if names.get("TYPE_CHECKING") is False and module.partition(".")[0] not in sys.stdlib_module_names:
+        for node in ast.parse(inspect.getsource(sys.modules[module])).body:
+            if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING":
+                exec(compile(ast.Module(node.body, []), module, "exec"), names)  # noqa: S102 - our own imports
+    return names
+
+
+def evaluated(annotation: object, module: str) -> Any:  # noqa: ANN401 - a type
+    """An annotation that may be a text."""
+    text = getattr(annotation, "__forward_arg__", annotation)
+    try:
+        return (eval(text, names_of(module)) if isinstance(text, str) else text) or NoneType  # noqa: S307 - our own
+    except (NameError, TypeError, AttributeError):
+        return Any
+
+
+def members(kind: Any) -> tuple[Any, ...]:  # noqa: ANN401 - a type
+    """Of a union, or else the type itself."""
+    return get_args(kind) if get_origin(kind) in {Union, UnionType} else (kind,)
+
+
+def attribute(owner: Any, name: str) -> Any:  # noqa: ANN401 - a type
+    """The type of a field or property, or a method itself."""
+    if len(members(owner := _present(owner))) > 1:
+        return _union([attribute(each, name) for each in members(owner)])
+    if inspect.isclass(owner) and issubclass(owner, Enum) and name == "value":
+        return _union([type(each.value) for each in owner])
+    for cls in owner.__mro__ if inspect.isclass(owner) else ():
+        if name in (annotations := vars(cls).get("__annotations__", {})):
+            return evaluated(annotations[name], cls.__module__)
+        found = vars(cls).get(name)
+        if isinstance(found, property | cached_property):
+            return result(found.fget if isinstance(found, property) else found.func)
+        if isinstance(found, FunctionType):
+            return found
+        begin = vars(cls).get("__init__")
+        written = isinstance(begin, FunctionType) and begin.__code__.co_filename.endswith(".py")
+        if written and (kind := Scope(vars(cls)["__init__"], cls).bound(f"self.{name}")) is not Any:
+            return kind
+    return Any
+
+
+def result(called: Any) -> Any:  # noqa: ANN401 - a type
+    """What a function returns, or a class makes."""
+    if isinstance(called, FunctionType):
+        return evaluated(called.__annotations__.get("return", Any), called.__module__)
+    return called if inspect.isclass(called) else Any
+
+
+class Scope:
+    """One function. `owner`: the class of its ``self``; default: the one in which it is written."""
+
+    def __init__(self, function: FunctionType, owner: Any = None) -> None:  # noqa: ANN401 - a class
+        self.function = function
+        self.names = names_of(function.__module__)
+        self._owner = owner or self.names.get(function.__qualname__.partition(".")[0])
+        self._asked: set[str] = set()
+
+    def bound(self, name: str) -> Any:  # noqa: ANN401 - a type
+        """The type of a variable: its annotation, or else the union of all that it is given."""
+        if name == "self":
+            return self._owner
+        if name in self.function.__annotations__:
+            return evaluated(self.function.__annotations__[name], self.function.__module__)
+        if name in self._asked:
+            return Any
+        if name not in _bindings(self.function) and isinstance(constant := self.names.get(name), int | str):
+            return type(constant)
+        if name not in _bindings(self.function) and (owner := type(self.names.get(name))).__module__ != "builtins":
+            return owner
+        self._asked.add(name)
+        try:
+            return self._given(name)
+        finally:
+            self._asked.remove(name)
+
+    def _given(self, name: str) -> Any:  # noqa: ANN401 - a type
+        kinds = []
+        for target, node in _bindings(self.function).get(name, ()):
+            match node:
+                case ast.AnnAssign(annotation=annotation):
+                    return evaluated(ast.unparse(annotation), self.function.__module__)
+                case ast.Assign(value=ast.Tuple(elts=values)) if isinstance(target, ast.Tuple):
+                    kinds.append(self.type_of(values[[*map(ast.unparse, target.elts)].index(name)]))
+                    continue
+                case ast.Assign(value=value) | ast.NamedExpr(value=value):
+                    kind = self.type_of(value)
+                case ast.AugAssign():
+                    continue  # it keeps its type
+                case ast.For(iter=values) | ast.comprehension(iter=values):
+                    kind = element(self.type_of(values))
+                case _:
+                    kind = Any
+            if isinstance(target, ast.Tuple):
+                kind = _part(kind, [*map(ast.unparse, target.elts)].index(name))
+            kinds.append(kind)
+        return _union(kinds)
+
+    def called(self, node: ast.AST) -> Any:  # noqa: ANN401 - a function, a class, a module or `Any`
+        """What is named in front of the brackets of a call."""
+        if isinstance(node, ast.Name):
+            return self.names.get(node.id, getattr(builtins, node.id, Any))
+        if not isinstance(node, ast.Attribute):
+            return Any
+        if isinstance(node.value, ast.Name) and inspect.ismodule(module := self.names.get(node.value.id)):
+            return getattr(module, node.attr, Any)
+        return method if isinstance(method := attribute(self.type_of(node.value), node.attr), FunctionType) else Any
+
+    def type_of(self, node: ast.AST) -> Any:  # noqa: ANN401 - a type
+        """See the module."""
+        match node:
+            case ast.Constant(value=value):
+                return type(value)
+            case ast.JoinedStr():
+                return str
+            case ast.Compare() | ast.UnaryOp(op=ast.Not()):
+                return bool
+            case ast.Name(id=name):
+                return self.bound(name)
+            case ast.Attribute(value=owner, attr=name):
+                return attribute(self.type_of(owner), name)
+            case ast.Await(value=value) | ast.NamedExpr(value=value):
+                return self.type_of(value)
+            case ast.Starred(value=values):
+                return element(self.type_of(values))
+            case ast.List(elts=values) | ast.Tuple(elts=values):
+                return GenericAlias(list, _union([self.type_of(each) for each in values]))
+            case ast.ListComp(elt=value) | ast.SetComp(elt=value) | ast.GeneratorExp(elt=value):
+                return GenericAlias(list, self.type_of(value))
+            case ast.DictComp(key=key, value=value):
+                return GenericAlias(dict, (self.type_of(key), self.type_of(value)))
+            case ast.IfExp(body=one, orelse=other):
+                return _union([self.type_of(one), self.type_of(other)])
+            case ast.BoolOp(op=ast.And(), values=[*before, last]):
+                falsy = (kind for each in before for kind in members(self.type_of(each)))
+                return _union([*(kind for kind in falsy if not hasattr(kind, "__struct_fields__")), self.type_of(last)])
+            case ast.BoolOp(values=values):
+                return _union([self.type_of(each) for each in values])
+            case ast.BinOp(op=ast.Div()):
+                return float
+            case ast.BinOp(left=left, right=right):
+                one, other = (_present(self.type_of(each)) for each in (left, right))
+                return one if one == other or get_origin(one) in {set, frozenset} else Any
+            case ast.Subscript(value=owner, slice=index):
+                kind = self.type_of(owner)
+                if isinstance(index, ast.Slice):
+                    return kind
+                if isinstance(index, ast.Constant) and isinstance(index.value, int) and not is_map(kind):
+                    return _part(kind, index.value)
+                return _value_of(kind) if is_map(kind) else element(kind)
+            case ast.Call(func=ast.Name(id="list" | "sorted" | "tuple" | "reversed"), args=[values]):
+                return GenericAlias(list, element(self.type_of(values)))
+            case ast.Call(func=ast.Name(id="dict"), args=[values]):
+                kind = _present(self.type_of(values))
+                return kind if is_map(kind) else GenericAlias(dict, (_part(element(kind), 0), _part(element(kind), 1)))
+            case ast.Call(func=ast.Name(id="filter"), args=[ast.Constant(value=None), values]):
+                return GenericAlias(list, _present(element(self.type_of(values))))
+            case ast.Call(func=ast.Name(id="map"), args=[function, _]):
+                return GenericAlias(list, result(self.called(function)))
+            case ast.Call(func=ast.Name(id="next"), args=[values, *default]):
+                return _union([element(self.type_of(values)), *map(self.type_of, default)])
+            case ast.Call(func=ast.Name(id="sum"), args=[values]):
+                return int if (kind := _present(element(self.type_of(values)))) is bool else kind
+            case (
+                ast.Call(func=ast.Name(id="abs"), args=values)
+                | ast.Call(func=ast.Name(id="min" | "max"), args=[_, _] as values)
+            ):
+                return _union([self.type_of(each) for each in values])
+            case ast.Call(func=ast.Attribute(value=owner, attr="get"), args=[_, *default]) if is_map(
+                kind := self.type_of(owner)
+            ):
+                return _union([_value_of(kind), *(map(self.type_of, default) if default else [NoneType])])
+            case ast.Call(func=ast.Subscript(value=ast.Name(id="Counter" | "dict" | "list" | "set")) as kind):
+                return evaluated(ast.unparse(kind), self.function.__module__)
+            case ast.Call(func=ast.Attribute(value=owner, attr="items" | "values" as how)) if is_map(
+                kind := self.type_of(owner)
+            ):
+                parts = get_args(kind)[0], _value_of(kind)
+                return GenericAlias(list, GenericAlias(tuple, parts) if how == "items" else parts[1])
+            case ast.Call(func=function):
+                known = _RESULTS.get(ast.unparse(function).rpartition(".")[2], Any)
+                return known if (kind := result(self.called(function))) is Any else kind
+            case _:
+                return Any
+
+
+@cache
+def _bindings(function: FunctionType) -> dict[str, list[tuple[ast.expr, ast.AST]]]:
+    """Variable -> each target that names it, with its statement."""
+    found: dict[str, list[tuple[ast.expr, ast.AST]]] = {}
+    for node in ast.walk(parsed(function)):
+        for target in filter(None, (*getattr(node, "targets", ()), getattr(node, "target", None))):
+            for each in getattr(target, "elts", [target]):
+                found.setdefault(ast.unparse(each), []).append((target, node))
+    return found
+
+
+def is_map(kind: Any) -> bool:  # noqa: ANN401 - a type
+    """Whether it is a mapping that names the types of its keys and values."""
+    return get_origin(kind) in {dict, Mapping, Counter}
+
+
+def _value_of(kind: Any) -> Any:  # noqa: ANN401 - a type
+    return (*get_args(kind), int)[1]  # a Counter names only its keys
+
+
+def _present(kind: Any) -> Any:  # noqa: ANN401 - a type
+    """Without None, and without the bounds or the name that a number or text may have."""
+    found = [each for each in members(kind) if each is not NoneType and getattr(each, "__name__", "") != "UnsetType"]
+    if len(found) == 1 and (get_origin(found[0]) is Annotated or hasattr(found[0], "__supertype__")):
+        return _present(getattr(found[0], "__supertype__", None) or get_args(found[0])[0])
+    return _union(found)
+
+
+def _part(kind: Any, index: int) -> Any:  # noqa: ANN401 - a type
+    """Of a tuple or a list."""
+    parts = get_args(kind := _present(kind))
+    if get_origin(kind) is tuple and ... not in parts:
+        return parts[index]
+    return attribute(kind, kind._fields[index]) if hasattr(kind, "_fields") else element(kind)
+
+
+def element(kind: Any) -> Any:  # noqa: ANN401 - a type
+    """What a loop over it gets."""
+    if len(members(kind := _present(kind))) > 1:
+        return _union([element(each) for each in members(kind)])
+    parts = [each for each in get_args(kind) if each is not ...]
+    return parts[0] if len(set(parts)) == 1 or is_map(kind) else Any
+
+
+def _union(kinds: list[Any]) -> Any:  # noqa: ANN401 - a type
+    if not kinds or any(each is Any or isinstance(each, FunctionType) for each in kinds):
+        return Any
+    empty = GenericAlias(list, Any)  # as `[]` in `xs if ... else []`
+    kinds = [each for each in kinds if each != empty] or kinds
+    return reduce(or_, kinds)

@@ -1,0 +1,133 @@
+"""The types of keys that no annotation tells, mostly because their values come as JSON from another process.
+
+A name is that of a schema, or the beginning of routes' paths. ``object`` is any JSON value. A test finds keys that lack a type,
+the generator refuses entries that are not needed, and schemathesis compares all types with real answers.
+"""
+
+from types import GenericAlias
+from typing import Any, Final, Literal, NotRequired, TypedDict
+
+from protocol.offline.reader import shown_message
+from protocol.tokens import Grant
+
+
+class Silent(TypedDict):
+    """A participant that has not answered."""
+
+    participant: str
+    why: str
+
+
+class Wait(TypedDict):
+    """What a turn waits for."""
+
+    what: Literal["question", "call", "step", "sleep"]
+    count: int
+    which: list[str]
+
+
+class Stuck(TypedDict):
+    """A sealed epoch that cannot commit."""
+
+    epoch: int
+    why: str
+
+
+class Phase(TypedDict):
+    """How long a part of an epoch took."""
+
+    participant: str
+    phase: str
+    took_ms: float
+    ms: float
+    channel: NotRequired[str]
+
+
+class Seat(TypedDict):
+    """A coordinator."""
+
+    id: str
+    address: str
+    up: bool | None
+    leader: bool
+    applied: int | None
+    disk_full: NotRequired[str]
+
+
+class Event(TypedDict):
+    """One of a stream."""
+
+    id: NotRequired[str]
+    event: str
+    data: object
+
+
+class Parked(TypedDict):
+    """An agent that waits for a decision."""
+
+    participant: str
+    agent: str
+    step: str
+    token: str
+    cause: str
+
+
+STATED: Final[dict[str, dict[str, Any]]] = {
+    "/v1/agents": {"more": bool, "after": str | None, "unanswered": list[Silent]},
+    "/v1/agents/{agent}/messages": {"body": object, "headers": dict[str, str]},
+    "/v1/agents/{agent}/state": {"participant": str},
+    "/v1/coordinators": {
+        **dict.fromkeys(("id", "address", "raft", "role"), str),
+        "up": bool | None,
+        "leader": bool,
+        "applied": int | None,
+    },
+    "/v1/dead-letters": {"ids": list[str]},
+    "/v1/effects": {"participant": str},
+    "/v1/epochs/{epoch}": {
+        "epoch": int,
+        "count": int,
+        "outcome": str,
+        "counts": dict[str, int],
+        "problems": list[str],
+        "ok": bool,
+        "map": dict[str, str],
+        "moves": dict[str, str],
+    },
+    "/v1/keys": {"kinds": list[str], "grant": Grant},
+    "/v1/participants": {"participant": str},
+    "/v1/questions": {"participant": str},
+    "/v1/rules": {"rule": str, "through": int},
+    "/v1/savepoints": {"epoch": int},
+    "/v1/store/gc": {"give_up": list[int]},
+    "/v1/whoami": {"role": str},
+    "AgentInAListOfAnEpoch": {
+        **dict.fromkeys(("agent", "participant"), str),
+        **dict.fromkeys(("running", "dead"), bool),
+        **dict.fromkeys(("state_version", "mailbox_count", "timers_count", "dead_letters_count"), int),
+    },
+    "AgentNow": {"state_version": int, "in_ms": int},
+    "Agents": {
+        **dict.fromkeys(("agent", "step", "token", "cause"), str),
+        "waits_for": list[Wait] | None,
+        "dead_letters": int,
+    },
+    "Alerts": {"totals": dict[str, int]},
+    "Channel": {"messages": GenericAlias(list, shown_message)},
+    "EpochsInNumbers": {"stuck": list[Stuck]},
+    "HeldOutput": {"payload": object},
+    "Message": {"body": object},
+    "Page": {"before": str | None},
+    "ParticipantCounts": {"participants_down": list[str], "participants_lost": list[str]},
+    "Reasons": {"phases": list[Phase]},
+    "Reply": {"reply": object, "last_error": str | None},
+    "RetentionStatus": {"oldest": int | None},
+    "RetryOrDrop": {"count": int, "unknown": list[str], "participant": str, "why": str},
+    "Rule": {"state": str, "epoch": int | None, "says": str, "hosts": list[str]},
+    "Shards": {"masks": list[list[str]]},
+    "Status": {"struggling": bool, "coordinators": list[Seat]},
+    "StreamPage": {"events": list[Event] | None},
+    "Takeover": {"participants": dict[str, int]},
+    "Topology": {"channels": list[list[str]]},
+    "Waiting": {"agents": list[Parked]},
+}

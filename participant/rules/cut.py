@@ -1,0 +1,239 @@
+"""The cut that rules, tests and invariants read."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator
+from copy import copy
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from participant.agents.message_types import RESERVED_PREFIX, named
+from participant.agents.messages import MessageRegistry
+from participant.rules.sums import Sums, added
+from protocol.epochs.contents import decode_value
+from protocol.epochs.journal import FinishedStep
+from protocol.epochs.manifest import Manifest
+from protocol.errors import ConfigError
+from protocol.offline.follower import Follower
+from protocol.offline.reader import EpochReader
+from protocol.ports import ObjectStore
+from protocol.values.arrays import with_arrays
+
+if TYPE_CHECKING:
+    from protocol.envelope import Envelope
+    from protocol.epochs.manifest import AgentSnapshot, ChunkRef, FieldRef
+    from protocol.offline.diff import Change
+
+_NS_PER_SECOND: Final = 1_000_000_000
+_AGENTS_AT_ONCE: Final = 256
+"""A distant store is asked for the chunks of so many agents side by side."""
+
+
+@dataclass(frozen=True)
+class Reads:
+    """The part of a cut that a rule reads."""
+
+    fields: dict[str, frozenset[str]] | None
+    """By kind; None: all."""
+    registry: MessageRegistry
+    """Types of messages that the rule has named."""
+    only_known: bool = False
+    """Messages of other types are left out."""
+
+    def has(self, agent: str) -> bool:
+        """Whether the agent is of a kind that is read."""
+        return self.fields is None or agent.partition("/")[0] in self.fields
+
+    def sees(self, change: Change) -> bool:
+        """Whether a difference between two epochs is in this part."""
+        fields = None if self.fields is None else self.fields.get(change.agent.partition("/")[0], ())
+        return self.has(change.agent) and (fields is None or change.kind != "state" or change.path[0] in fields)
+
+    def of(self, cut: EpochView) -> EpochView:
+        """This part of a cut."""
+        part = copy(cut)
+        part._reads = self  # noqa: SLF001 - of this module
+        return part
+
+
+class EpochView:
+    """A committed epoch, read back from the store. In a rule it has only what the rule `reads`.
+
+    Attributes:
+        number: The epoch's.
+    """
+
+    def __init__(
+        self,
+        store: ObjectStore,
+        manifest: Manifest,
+        registry: MessageRegistry,
+        *,
+        reader: EpochReader | None = None,
+        sums: Sums | None = None,
+    ) -> None:
+        self.number = manifest.epoch
+        self._reader = reader or EpochReader(store, manifest)
+        self._registry = registry
+        self._sums = sums
+        self._reads = Reads(None, registry)
+
+    @property
+    def manifest(self) -> Manifest:
+        """Its manifest."""
+        return self._reader.manifest
+
+    def agents(self) -> tuple[str, ...]:
+        """Ids of all agents, sorted."""
+        return tuple(filter(self._reads.has, self._reader.agents()))
+
+    def state(self, agent: str) -> dict[str, Any]:
+        """Fields of an agent at the cut, as plain Python."""
+        fields = self._fields(self._reader.agent_snapshot(self._named(agent)))
+        return {each.name: with_arrays(self._reader.field(agent, each)) for each in fields}
+
+    def mailbox(self, agent: str) -> list[Any]:
+        """Messages that the agent had not handled, the next one first."""
+        return self._decoded(self._reader.mailbox(self._named(agent)))
+
+    def timers(self, agent: str) -> list[tuple[float, Any]]:
+        """The agent's timers: seconds that were left at the cut, and the message that comes then."""
+        timers = self._reader.timers(self._named(agent))
+        return [(left / _NS_PER_SECOND, message) for left, envelope in timers for message in self._decoded([envelope])]
+
+    def outputs(self, agent: str) -> list[tuple[str, Any]]:
+        """Outputs that no sink had taken at the cut, in order: sink and payload."""
+        return [
+            (output.sink, decode_value(output.payload, f"output of {agent}"))
+            for output in self._reader.outputs(self._named(agent))
+        ]
+
+    def steps(self, agent: str) -> list[FinishedStep]:
+        """Finished steps of the agent's turn that was running at the cut."""
+        return self._reader.journal(self._named(agent))
+
+    def questions(self, agent: str) -> list[tuple[str, Any]]:
+        """Questions that nobody had answered at the cut: token and question."""
+        return [
+            (asked.token, decode_value(asked.question, f"question of {agent}"))
+            for asked in self._reader.questions(self._named(agent))
+        ]
+
+    def dead_letters(self, agent: str) -> list[Any]:
+        """The messages that the agent kept as dead letters, oldest first."""
+        return self._decoded([letter.message for letter in self._reader.dead_letters(self._named(agent))])
+
+    def in_flight(self) -> list[Any]:
+        """Messages on all channels, and messages to agents that no participant hosts."""
+        reader = self._reader
+        channels = [(each.source, name) for name in reader.members for each in reader.incoming(name) if each.messages]
+        found = [envelope for channel in sorted(channels) for envelope in reader.channel(*channel)]
+        return self._decoded(found + [envelope for name in reader.members for envelope in reader.unrouted(name)])
+
+    def messages(self) -> list[Any]:
+        """All messages of the epoch: in flight, in mailboxes, in timers."""
+        return self.in_flight() + [message for agent in self.agents() for message in self._waiting(agent)]
+
+    def total(
+        self, state: str | Callable[[str, dict[str, Any]], Any], message: Callable[[Any], Any] | None = None
+    ) -> Any:  # noqa: ANN401 - what is summed
+        """A sum over the whole cut. If your agents only move something, such as money, each epoch has the same sum.
+
+        Args:
+            state: (agent id, its fields) -> what it holds. Or the name of a field; of a keyed one, all values count.
+            message: Message -> what it carries. Without this, messages do not count.
+        """
+        if isinstance(state, str):
+            return self._field_total(state, message)
+
+        def part(agent: str) -> Any:  # noqa: ANN401 - what is summed
+            return state(agent, self.state(agent))
+
+        return added(self._parts((state,), part)) + self._carried(message)
+
+    def _field_total(self, field: str, message: Callable[[Any], Any] | None) -> Any:  # noqa: ANN401 - what is summed
+        def part(agent: str) -> Any:  # noqa: ANN401 - what is summed
+            fields = self._fields(self._reader.agent_snapshot(agent), unset=True)
+            found = next((each for each in fields if each.name == field), None)
+            if found is None:
+                return None
+            value = self._reader.field(agent, found) if found.segments else 0
+            return added(value.values()) if isinstance(value, dict) else value or 0
+
+        parts = self._parts(field, part)
+        found = [each for each in parts if each is not None]
+        if parts and not found:
+            raise ConfigError("total", f"no agent that is read has a field {field!r}")
+        return added(found) + self._carried(message)
+
+    def _carried(self, message: Callable[[Any], Any] | None) -> Any:  # noqa: ANN401 - what is summed
+        if message is None:
+            return 0
+        waiting = self._parts([message], lambda agent: sum(map(message, self._waiting(agent))))
+        return added(waiting) + added([message(each) for each in self.in_flight()])
+
+    def _parts(self, what: object, part: Callable[[str], Any]) -> Collection[Any]:
+        """Each agent's part of a sum."""
+
+        def read(agents: list[str]) -> Iterator[Any]:
+            for at in range(0, len(agents), _AGENTS_AT_ONCE):
+                some = agents[at : at + _AGENTS_AT_ONCE]
+                self._reader.expect(ref for agent in some for ref in self._chunks(agent))
+                yield from map(part, some)
+
+        return [part(agent) for agent in self.agents()] if self._sums is None else self._sums.parts(what, read)
+
+    def _chunks(self, agent: str) -> list[ChunkRef]:
+        record = self._reader.agent_snapshot(agent)
+        fields = [ref for field in self._fields(record) for segment in field.segments for ref in segment]
+        return [*fields, *record.mailbox, *record.timers]
+
+    def _fields(self, record: AgentSnapshot, *, unset: bool = False) -> list[FieldRef]:
+        names = None if self._reads.fields is None else self._reads.fields[record.id.partition("/")[0]]
+        read = [each for each in record.fields if names is None or each.name in names]
+        return [each for each in read if unset or each.segments or each.shape == "keyed"]
+
+    def _waiting(self, agent: str) -> list[Any]:
+        record = self._reader.agent_snapshot(agent)
+        timers = [message for _, message in self.timers(agent)] if record.timers else []
+        return (self.mailbox(agent) if record.mailbox else []) + timers
+
+    def _named(self, agent: str) -> str:
+        if not self._reads.has(agent):
+            raise ConfigError("reads", f"the rule looks at {agent!a}, and does not name its kind")
+        return agent
+
+    def _decoded(self, envelopes: Iterable[Envelope]) -> list[Any]:
+        found, reads = [], self._reads
+        for envelope in envelopes:
+            name, version = envelope.type, abs(envelope.version)
+            # A hook or a migration that had not ended is in the mailbox, too. It is no message of the user's.
+            if name.startswith(RESERVED_PREFIX) or not reads.has(envelope.target):
+                continue
+            if reads.registry.find(name, version) is not None:
+                found.append(reads.registry.decode(name, version, envelope.body))
+            elif not reads.only_known or any(named(each)[0] == name for each in reads.registry.types()):
+                found.append(self._registry.decode(name, version, envelope.body))
+        return found
+
+
+class Series:
+    """The cuts of one epoch after another, for one rule. Their sums cost what has changed. Not thread safe."""
+
+    def __init__(self, store: ObjectStore, registry: MessageRegistry, reads: Reads) -> None:
+        self._store, self._registry, self._reads = store, registry, reads
+        self._kept: tuple[Follower, Sums] | None = None
+
+    @property
+    def slow(self) -> str:
+        """See `Sums.not_kept`."""
+        return "" if self._kept is None else self._kept[1].not_kept
+
+    def cut(self, outline: Manifest) -> EpochView:
+        """The cut of an epoch. Earlier ones are void."""
+        follower, sums = self._kept or (Follower(self._store, self._reads.has), Sums())
+        self._kept = None  # after an error it begins anew
+        reader = follower.read(outline)
+        sums.move_to(reader)
+        self._kept = follower, sums
+        return EpochView(self._store, outline, self._registry, reader=reader, sums=sums)

@@ -1,0 +1,27 @@
+"""Where the running code is in a trace of OpenTelemetry, and the headers that an input gets from that."""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING
+
+from protocol.headers import Headers, checked_headers, trace_of
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+
+def current_trace() -> dict[str, str]:
+    """The current span of OpenTelemetry as headers. A program that has not imported it has no span, and pays nothing."""
+    current_span = getattr(sys.modules.get("opentelemetry.trace"), "get_current_span", None)
+    if current_span is None or not (span := current_span().get_span_context()).is_valid:
+        return {}
+    return trace_of(f"00-{span.trace_id:032x}-{span.span_id:016x}-{span.trace_flags:02x}", span.trace_state.to_header())
+
+
+def input_headers(given: Mapping[str, str] | None) -> Headers:
+    """Those that its sender gives, and the current span. Raises `LimitExceeded`."""
+    if given is None:
+        return tuple(current_trace().items()) if "opentelemetry.trace" in sys.modules else ()
+    headers = dict(checked_headers(given))
+    return tuple((headers if "traceparent" in headers else headers | current_trace()).items())

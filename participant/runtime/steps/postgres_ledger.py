@@ -1,0 +1,337 @@
+"""The effect ledger of all participants whose logs are in one PostgreSQL database.
+
+The rules are those of `EffectLedger`, applied here to the one entry in question. The server takes the new entry only if its row is
+still the one that the rules have seen. Otherwise it sends its own, and the rules are applied again.
+
+Changes go through the participant's log, in place of its records of steps. So they keep their order with input and turns, share
+their commits, and are fenced with them. If turns are logged, a handler does not wait for the end of a short step: nothing that rests
+on it leaves the process before the commit that has it, and that commit fails as a whole if the claim has changed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from itertools import chain
+from time import time_ns
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+
+import msgspec
+
+from participant.effects.backend import by_time
+from participant.effects.entries import Kind, State
+from participant.effects.ledger import Claimed, EffectLedger, Known, Lasts, Put
+from participant.effects.reach import NONE, is_unnamed
+from participant.logs.parts import Life
+from participant.logs.segment import array_header
+from participant.runtime.postgres import step_rows
+from participant.runtime.postgres.step_rows import Change, Row, StepRows, columns_of
+from participant.runtime.steps.view import LedgerView
+from protocol.errors import FencedError, Unreachable
+from protocol.outputs.output import FenceState
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable, Sequence
+
+    from participant.effects.entries import Entry, Place
+    from participant.logs.parts import Run
+    from participant.runtime.disk.log import Log
+    from participant.runtime.postgres.folder import DatabaseFolder
+    from participant.runtime.steps.archive import Archive
+    from protocol.outputs.output import FencingToken
+
+    _Rule = Callable[[EffectLedger], tuple[Sequence[object], Claimed | Known]]
+
+T = TypeVar("T")
+
+SHORT_STEP_SECONDS: Final = 1.0
+"""The end of a longer step waits for its commit, which costs it little. Somebody else may have settled it meanwhile."""
+_CALL: Final = "cleancut_change_steps(log, %(ledger)s, %(alone)s, convert_from(%(changes)b, 'UTF8')::json, %(entries)b)"
+_UNKNOWN: Final = ("unknown",)
+"""The outcome of each change in a commit whose answer was lost."""
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode: Final = msgspec.msgpack.Decoder(list[Change]).decode
+
+
+class PostgresEffects:
+    """`EffectBackend` on a `DatabaseFolder`. Until it is opened, it only reads.
+
+    Args:
+        folder: The participant's folder.
+        log: The log in it.
+        identity: Returns the cluster's identity, once the participant is a member.
+        settled: See `ParticipantConfig.settled_ledgers`.
+    """
+
+    shared = True
+
+    def __init__(
+        self, folder: DatabaseFolder, log: Log, *, identity: Callable[[], str], settled: Sequence[str] = ()
+    ) -> None:
+        self._folder = folder
+        self._database = folder.database
+        self._log = log.effects
+        self._identity = identity
+        self._settled = settled
+        self._names = [""]
+        self._untouched = self._late = False
+        self._fence = FenceState()
+        self._reading = asyncio.Lock()
+        """While the server is away, only one thread of the event loop's pool waits for it."""
+        self._held: dict[str, tuple[Row, float]] = {}
+        """Steps that run here, with the time of their claim."""
+        self._outcomes: dict[int, list[Any]] = {}
+        """By the number of a change for which somebody waits. The log's thread fills them; empty: it was made."""
+
+    # --- which ledgers it stands for ------------------------------------------------------------------------------------
+
+    def prepare(self) -> None:
+        """See `EffectBackend`. Blocks."""
+        self._untouched = self._folder.highest() is None
+        self._names = self._database.ledger_names(settled=self._settled)
+
+    @property
+    def ledger_name(self) -> str:
+        """See `EffectBackend`. An empty database has another one."""
+        return self._names[0]
+
+    def covers(self, ledger: str) -> bool:
+        """See `EffectBackend`."""
+        if is_unnamed(ledger):
+            return not (self._late and ledger.startswith(f"{self._folder.path.name}@"))
+        return ledger == NONE or ledger in self._names
+
+    def came_late(self) -> None:
+        """See `EffectBackend`."""
+        self._late = self._untouched
+
+    def is_a_copy(self) -> None:
+        """See `EffectBackend`. The steps of all participants are in the same older database. Blocks."""
+        self._database.note_gap()
+
+    @property
+    def durable_in_folder(self) -> int:
+        """Number of the last change that is durable."""
+        return self._log.durable
+
+    # --- one entry ----------------------------------------------------------------------------------------------------
+
+    async def open(self, fence: FencingToken) -> None:
+        """See `EffectBackend.open`."""
+        self._fence.admit(fence, "the effect ledger")
+        self._held.clear()
+        self._folder.home.carry_steps = self._carry
+        await self._log.log.begin(Life(fence.incarnation, fence.session))
+        await self._change(Change("open", fence.incarnation), fence)
+
+    async def claim(self, entry: Entry, fence: FencingToken) -> Claimed | Known:
+        """See `EffectBackend.claim`."""
+        return await self._decide(entry.token, fence, lambda ledger: ledger.claim(entry, fence), new=True)
+
+    async def take(self, token: str, fence: FencingToken, claim_id: bytes, *, before: bytes) -> Claimed | Known:
+        """See `EffectBackend.take`."""
+        at = time_ns()
+        return await self._decide(
+            token, fence, lambda ledger: ledger.take(token, fence, claim_id, before=before, at=at)
+        )
+
+    async def end(
+        self, token: str, fence: FencingToken, claim_id: bytes, state: State, *, result: bytes = b"", reason: str = ""
+    ) -> Claimed | Known:
+        """See `EffectBackend.end`."""
+
+        def rule(ledger: EffectLedger) -> tuple[Sequence[object], Claimed | Known]:
+            return ledger.end(token, fence, claim_id, state, result=result, reason=reason, at=time_ns())
+
+        row, since = self._held.get(token, (None, 0.0))
+        short = asyncio.get_running_loop().time() - since < SHORT_STEP_SECONDS
+        if row is None or not (short and self._log.log.has_turns and row.entry.claim_id == claim_id):
+            return await self._decide(token, fence, rule)
+        self._admit(fence)
+        del self._held[token]
+        change, answer = _apply(rule, row, fence)
+        self._log.append(_encode(msgspec.structs.replace(change, what="end")))
+        return answer
+
+    async def settle(self, token: str, fence: FencingToken, state: State, *, result: bytes = b"") -> Claimed | Known:
+        """See `EffectBackend.settle`."""
+        at = time_ns()
+        return await self._decide(token, fence, lambda ledger: ledger.settle(token, fence, state, result=result, at=at))
+
+    async def accept(self, token: str, fence: FencingToken, intent: bytes) -> Known:
+        """See `EffectBackend.accept`."""
+        return Known((await self._decide(token, fence, lambda ledger: ledger.accept(token, fence, intent))).entry)
+
+    async def place(self, token: str, places: tuple[Place, ...], fence: FencingToken) -> Known:
+        """See `EffectBackend.place`."""
+        placed = await self._decide(token, fence, lambda ledger: ledger.place(token, places, fence), reopens=True)
+        return Known(placed.entry)
+
+    async def _decide(
+        self, token: str, fence: FencingToken, rule: _Rule, *, new: bool = False, reopens: bool = False
+    ) -> Claimed | Known:
+        """Apply a rule to an entry until the server takes the result. With `new`, the first guess is that there is none."""
+        self._admit(fence)
+        row, since = self._held.get(token, (None, 0.0))[0], asyncio.get_running_loop().time()
+        if row is None and not new:
+            row = await self._read(lambda rows: rows.row(token))
+        change, answer = _apply(rule, row, fence)
+        while True:
+            # An entry that stays as it is is sent too. The server says whether it and the fence are still the same.
+            self._held.pop(token, None)
+            change.reopens |= reopens
+            outcome = await self._change(change, fence)
+            if not outcome:
+                break
+            if outcome[0] == "gap":
+                lost = f"the database has lost commits ({outcome[-1].decode()})"
+                return Known(answer.entry, doubt=f"may have been done before: {lost}")
+            row = None if outcome[1] is None else self._rows().row_of(*outcome[1:])
+            change, answer = _apply(rule, row, fence)
+            if change.version == change.expected:
+                return answer
+        entry = answer.entry
+        if isinstance(answer, Claimed) and (entry.kind, entry.state) == (Kind.STEP, State.CLAIMED):
+            self._held[token] = Row(entry, cast("int", change.version)), since
+        return answer
+
+    async def entry(self, token: str) -> Entry | None:
+        """See `EffectBackend.entry`."""
+        return await self._read(lambda rows: rows.get(token))
+
+    # --- many entries -------------------------------------------------------------------------------------------------
+
+    async def entries(self, states: Collection[State] = (State.CLAIMED,)) -> list[Entry]:
+        """See `EffectBackend.entries`."""
+        claimed = set(states) == {State.CLAIMED}
+        return await self._read(lambda rows: by_time(rows.claimed() if claimed else rows.all(), states))
+
+    async def loose(self) -> list[Entry]:
+        """See `EffectBackend.loose`."""
+        return await self.perhaps_undone(None)
+
+    async def perhaps_undone(
+        self, fence: FencingToken | None, *, of: Callable[[str], bool] | None = None, closed_from: int | None = None
+    ) -> list[Entry]:
+        """See `EffectBackend`."""
+        del fence
+
+        def read(rows: StepRows) -> list[Entry]:
+            entries = chain(rows.loose(), () if closed_from is None else rows.closed(closed_from, 2**63 - 1))
+            found = {entry.token: entry for entry in entries if of is None or of(entry.agent)}
+            return by_time(found.values(), tuple(State))
+
+        return await self._read(read)
+
+    def archived_view(self) -> LedgerView:
+        """See `EffectBackend`. It serves searches; a rollback reads with `perhaps_undone`."""
+        return LedgerView({}, cast("Archive", self._rows()))
+
+    async def close_turn(self, tokens: Iterable[str], after: int, fence: FencingToken) -> None:
+        """See `EffectBackend.close_turn`. Nobody waits for it."""
+        self._admit(fence)
+        change = Change("close", fence.incarnation, tuple(tokens), epoch=after)
+        for token in change.tokens:
+            self._held.pop(token, None)
+        self._log.append(_encode(change))
+
+    async def spare(self, tokens: Iterable[str], fence: FencingToken) -> None:
+        """See `EffectLedger.spare`. If this is lost, so is the next change, which closes the turn."""
+        self._admit(fence)
+        self._log.append(_encode(Change("spare", fence.incarnation, tuple(tokens), lasts=Lasts.SPARED)))
+
+    async def reopen(self, base: int, fence: FencingToken) -> None:
+        """See `EffectBackend.reopen`."""
+        await self._until_none(Change("reopen", fence.incarnation, epoch=base, most=10 * step_rows.PAGE_ROWS), fence)
+
+    async def prune(self, oldest: int, fence: FencingToken) -> int:
+        """See `EffectBackend.prune`."""
+        return await self._forget(oldest, Lasts.SPARED, fence)
+
+    async def expire(self, oldest: int, fence: FencingToken, *, keys: bool = False) -> None:
+        """See `EffectLedger.expire`. It deletes the steps of all participants, also of those that are gone."""
+        await self._forget(oldest, Lasts.KEYED if keys else Lasts.PLAIN, fence)
+
+    async def _forget(self, oldest: int, up_to: Lasts, fence: FencingToken) -> int:
+        change = Change("forget", fence.incarnation, epoch=oldest, most=step_rows.PAGE_ROWS, lasts=up_to)
+        return await self._until_none(change, fence)
+
+    async def _until_none(self, change: Change, fence: FencingToken) -> int:
+        self._admit(fence)
+        count, some = 0, change.most
+        # After a rollback here the rest is for the new incarnation to do. The server would refuse the old one.
+        while some == change.most and fence.incarnation == self._fence.incarnation:
+            some = (await self._change(change, fence))[1]
+            count += some
+        return count
+
+    async def aclose(self) -> None:
+        """See `EffectBackend.aclose`."""
+        await self._log.wait_settled()
+
+    # --- the way to the server ----------------------------------------------------------------------------------------
+
+    def _rows(self) -> StepRows:
+        return StepRows(self._database, self._identity())
+
+    async def _read(self, read: Callable[[StepRows], T]) -> T:
+        await self._log.wait_durable()  # so that it sees the changes for which nobody has waited
+        async with self._reading:
+            return await asyncio.to_thread(read, self._rows())
+
+    def _admit(self, fence: FencingToken) -> None:
+        newer = fence.incarnation > self._fence.incarnation
+        self._fence.admit(fence, "the effect ledger")
+        if newer:
+            self._log.append(_encode(Change("open", fence.incarnation)), start=False)
+
+    async def _change(self, change: Change, fence: FencingToken) -> Sequence[Any]:
+        """Have the next commit make a change, and return its outcome."""
+        while True:
+            number = self._log.append(_encode(change))
+            outcome = self._outcomes[number] = []
+            try:
+                await self._log.wait_durable(number)
+            finally:
+                del self._outcomes[number]
+            if outcome[:1] == ["fenced"]:
+                if fence.incarnation < self._fence.incarnation:
+                    raise Unreachable("a rollback has come between")  # the caller asks again, with its new token
+                raise FencedError(
+                    f"the effect ledger refuses {fence.participant}: it is of incarnation {fence.incarnation}, and "
+                    f"incarnation {outcome[1]} has begun"
+                )
+            if tuple(outcome) != _UNKNOWN:
+                return outcome
+
+    def _carry(self, run: Run, commit: Callable[..., list[tuple[Any, ...]] | None]) -> None:
+        """See `LogRows.carry_steps`. Runs in the log's thread."""
+        changes = _decode(array_header(run.records_count) + run.data)
+        alone = any(each.what in {"open", "reopen"} for each in changes)
+        entries = bytearray()
+        for each in changes:
+            if each.data is not None:
+                each.at, each.size = len(entries) + 1, len(each.data)
+                entries += each.data
+                each.data = None
+        text = msgspec.json.encode(changes)
+        rows = commit(call=_CALL, ledger=self._identity(), alone=alone, changes=text, entries=entries)
+        for number, *outcome in [(each, *_UNKNOWN) for each in range(len(changes))] if rows is None else rows:
+            if number is not None:
+                self._outcomes.get(run.first + number, []).extend(outcome)
+
+
+def _apply(rule: _Rule, row: Row | None, fence: FencingToken) -> tuple[Change, Claimed | Known]:
+    """What a rule makes of one row, and its answer."""
+    ledger = EffectLedger()
+    if row is not None:
+        ledger.entries[row.entry.token] = row.entry
+    changes, answer = rule(ledger)
+    expected = None if row is None else row.version
+    same = row is not None and answer.entry is row.entry
+    version, claims = expected if same else secrets.randbits(63), any(isinstance(each, Put) for each in changes)
+    change = Change(
+        "put", fence.incarnation, expected=expected, version=version, reopens=claims, **columns_of(answer.entry)
+    )
+    return change, answer

@@ -1,0 +1,222 @@
+"""`Moment`: a recorded epoch from which tests and the simulator go on. It is a fork in memory, so its source is only read."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import ExitStack
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from participant.agents.agent import Agent
+from participant.agents.steps.rules import finished_of
+from participant.effects.reach import IN_DATABASE, SHARED, unnamed
+from participant.runtime.program import hosted_classes
+from participant.testing.recorded import at_server, in_folder
+from protocol.epochs.journal import FinishedStep
+from protocol.errors import ConfigError
+from protocol.ids import ClusterName, cluster_name
+from protocol.keys import ClusterKeys, read_secret
+from protocol.limits import CONTENT_BYTES_MAX
+from protocol.offline.archive import Archive, write_archive
+from protocol.offline.reader import EpochReader
+from protocol.offline.times import beginnings, epoch_at, read_time
+from protocol.offline.verify import committed_epochs
+from protocol.ports import ObjectStore
+from protocol.restore.forks import Fork, make_fork
+from protocol.restore.plan import restore_plan, saved_agents
+from protocol.storage import clusters_in, open_store
+from protocol.storage.memory import MemoryStore
+from protocol.system.folder import DESCRIPTION_NAME, LOCAL_NAME, local_root, read_description
+
+Hosted = Mapping[type[Agent], Callable[[str], Agent]]
+
+NAME: Final = cluster_name("moment")
+KEYS: Final = ClusterKeys.from_secret(b"a secret for moments, in memory.")
+_STEPS_KEY: Final = "steps"
+"""In a saved moment: the results of steps that the original did after the epoch."""
+_PARTICIPANTS_MAX: Final = 6
+
+
+class Moment:
+    """A committed epoch, copied into memory: the beginning of `simulate` or of `Cluster.at`.
+
+    Args:
+        source: The folder of a program or of ``keys init``, a store or its URL, or a file of ``cleancut epoch export``.
+        epoch: Its number. Default: the newest.
+        at: In place of `epoch`: the newest one before this time, such as ``"14:01"`` or ``"2h ago"``.
+        cluster: Its name, if the store holds several.
+        secret_file: Checks the signature, and opens an encrypted store. A folder names its own.
+        trust: Load pickled state although no secret vouches for it. That runs code from the source.
+        folder: Where the results of the original's steps are, if `source` is not that folder.
+        effects: Where they are if a server has them: the participants' ``log=postgresql://...`` or ``effects=redis://...``.
+
+    Attributes:
+        epoch: Its number.
+        time: When it was taken.
+
+    Raises:
+        ConfigError: There is no such source or epoch.
+        StoreError: It is damaged, or its signature is wrong.
+    """
+
+    def __init__(
+        self,
+        source: str | os.PathLike[str] | ObjectStore,
+        epoch: int | None = None,
+        *,
+        at: str | datetime | None = None,
+        cluster: str | None = None,
+        secret_file: str | os.PathLike[str] | None = None,
+        trust: bool = False,
+        folder: str | os.PathLike[str] | None = None,
+        effects: str | None = None,
+    ) -> None:
+        self.steps: dict[str, FinishedStep | None] = {}
+        """By token, all that were asked for."""
+        secret = None if secret_file is None else Path(secret_file)
+        with ExitStack() as stack:
+            if not isinstance(source, str | os.PathLike):
+                store = source
+            elif Path(source).is_file():
+                store = Archive(stack.enter_context(Path(source).open("rb")), str(source))
+                if any(store.list(_STEPS_KEY)):
+                    data = store.get(_STEPS_KEY, size_max=CONTENT_BYTES_MAX)
+                    self.steps.update(msgspec.msgpack.decode(data, type=dict[str, FinishedStep]))
+            else:
+                said = read_description("source", Path(source)) if Path(source, DESCRIPTION_NAME).exists() else {}
+                folder = folder or (source if said else None)
+                secret = secret or (Path(said["secret_file"]) if said.get("secret_file") else None)
+                store = _opened(said.get("store") or os.fspath(source), cluster or said.get("cluster"), secret)
+            self.epoch = _chosen(store, epoch, at)
+            keys = None if secret is None else ClusterKeys.from_secret(read_secret(secret))
+            original = EpochReader.open(store, self.epoch).manifest
+            # It keeps its identity, so ids of messages and tokens of steps are those of the original.
+            self.identity = str(original.identity or "")
+            self.store: ObjectStore = MemoryStore(NAME)
+            make_fork(store, self.epoch, keys, self.store, NAME, KEYS, identity=self.identity, imported=True)
+        self.time = datetime.fromtimestamp(original.started_at / 1e9, UTC)
+        reader = self.reader()
+        self._saved = saved_agents(reader, messages=False)
+        pickled = [each.id for each in self._saved if any(field[2] == "cloudpickle" for field in each.fields or ())]
+        if pickled and keys is None and not trust:
+            raise ConfigError(
+                "trust", f"{pickled[0]} has pickled state, which may hold code: give secret_file, or trust=True"
+            )
+        parts = [reader.snapshot(name) for name in reader.members]
+        names = [part.ledger or unnamed(part.participant, part.session) for part in parts]
+        names += [name for part in parts for name in part.shard_notes or ()]
+        names += [name for part in parts for agent in part.agents for name in agent.ledgers]
+        self.ledgers = tuple(sorted(filter(None, {*names})))
+        """The original's effect ledgers. No step is in doubt because they are not at hand."""
+        self.sinks = tuple(sorted({each.sink for agent in reader.agents() for each in reader.outputs(agent)}))
+        """For which outputs wait."""
+        self._kinds = {kind for row in original.members if row.shards for kind in row.shards.kinds}
+        self._named = sorted(agent for row in original.members for agent in row.agents)
+        root = None if folder is None else local_root(Path(folder, LOCAL_NAME), original.cluster)
+        places = [] if root is None else [root / name for name in reader.members]
+        self.lookups = [in_folder(each) for each in places if each.is_dir()]
+        """The effect ledgers in which `recorded` looks for a step."""
+        if effects is not None:
+            self.lookups.append(at_server(effects, original.cluster, self.identity or original.cluster))
+        away = ["Redis"] * any(part.ledger == SHARED for part in parts)
+        away += ["PostgreSQL"] * any((part.ledger or "").startswith(IN_DATABASE) for part in parts)
+        self.unread = " and ".join(away) if effects is None else ""
+        """For people: the kind of server that has the original's effect ledger, and is not read; "": there is none."""
+
+    def reader(self) -> EpochReader:
+        """A reader of the copy."""
+        return EpochReader.open(self.store, self.epoch)
+
+    def recorded(self, token: str) -> FinishedStep | None:
+        """The end of a step that the original has done, if its effect ledger is at hand."""
+        if token not in self.steps:
+            entries = [look_up(token) for look_up in self.lookups]
+            self.steps[token] = next((finished_of(each) for each in entries if each and each.ended), None)
+        return self.steps[token]
+
+    def fork(self, target: ObjectStore, cluster: ClusterName, keys: ClusterKeys, identity: str) -> Fork:
+        """Make it the beginning of a cluster in memory, which must have `StandIns` and sinks in memory."""
+        return make_fork(self.store, self.epoch, None, target, cluster, keys, identity=identity, dry_run=False).fork
+
+    def save(self, path: str | os.PathLike[str]) -> None:
+        """Write it into a file that is a `source`, with the results of the steps that were asked for so far."""
+        steps = msgspec.msgpack.encode({token: step for token, step in self.steps.items() if step is not None})
+        with open(path, "wb", opener=partial(os.open, mode=0o600)) as file:
+            write_archive(self.store, self.epoch, None, file, {_STEPS_KEY: steps})
+
+    def placed(self, given: object, hosts: Iterable[type[Agent]] | Hosted = ()) -> tuple[list[list[Agent]], Hosted]:
+        """The agents of each participant, and the kinds on demand.
+
+        Args:
+            given: Agents, lists of agents and classes. A class stands for all agents of its kind in the epoch.
+            hosts: Further kinds on demand.
+
+        Raises:
+            ConfigError: Something else was given.
+        """
+        items = _listed(given.values() if isinstance(given, Mapping) else given)
+        for each in (each for item in items for each in _listed(item)):
+            if not (isinstance(each, Agent) or (isinstance(each, type) and issubclass(each, Agent))):
+                raise ConfigError("agents", f"{each!r} is neither an agent nor a class of agents")
+        classes: list[type[Agent]] = [each for item in items for each in _listed(item) if isinstance(each, type)]
+        groups = [group for item in items if (group := [each for each in _listed(item) if isinstance(each, Agent)])]
+        by_kind, there = {cls.kind: cls for cls in classes}, {agent.id for group in groups for agent in group}
+        made = [
+            anew(by_kind[kind], agent)
+            for agent in self._named
+            if agent not in there and (kind := agent.partition("/")[0]) in by_kind
+        ]
+        groups += [made[first::_PARTICIPANTS_MAX] for first in range(min(len(made), _PARTICIPANTS_MAX))]
+        return groups, hosted_classes([cls for cls in classes if cls.kind in self._kinds]) | hosted_classes(hosts)
+
+    def demand_fit(self, groups: Iterable[Iterable[Agent]], hosted: Hosted) -> None:
+        """Raise `RecoveryError` if this code cannot take the epoch's agents, as ``epoch restore --check`` says."""
+        agents = [agent for group in groups for agent in group]
+        codes = [cls.__cleancut_code__() for cls in dict.fromkeys([*(type(each) for each in agents), *hosted])]
+        kinds = {cls.kind for cls in hosted}
+        here = {str(agent.id): "" for agent in agents}
+        restore_plan(self.reader().manifest, self._saved, codes, here=here, hosts=kinds).demand()
+        if lacking := sorted(self._kinds - kinds):
+            raise ConfigError(
+                "hosts", f"epoch {self.epoch} has agents on demand of the kind {lacking[0]}: give its class"
+            )
+
+
+def anew(cls: type[Agent], agent: str) -> Agent:
+    """A fresh agent with this id. Raises `ConfigError` if its class needs more than a name."""
+    try:
+        return cls(agent.partition("/")[2])
+    except TypeError as error:
+        raise ConfigError(
+            "agents", f"{agent} cannot be made from its name ({error}): give a function that makes the agents"
+        ) from None
+
+
+def _listed(given: Any) -> list[Any]:  # noqa: ANN401 - the user's own
+    return list(given) if isinstance(given, Iterable) and not isinstance(given, str | type | Agent) else [given]
+
+
+def _opened(url: str, cluster: str | None, secret_file: Path | None) -> ObjectStore:
+    if ":" not in url and not Path(url).exists():
+        raise ConfigError("source", f"there is no file or folder {url!a}")
+    found = [cluster] if cluster else clusters_in(url)
+    if len(found) != 1:
+        raise ConfigError("cluster", f"the store holds these clusters: {', '.join(found[:20]) or 'none'}; name one")
+    return open_store(url, cluster_name(found[0]), writable=False, secret_file=secret_file)
+
+
+def _chosen(store: ObjectStore, epoch: int | None, at: str | datetime | None) -> int:
+    if at is not None:
+        if epoch is not None:
+            raise ConfigError("at", "give an epoch or a time, and not both")
+        return epoch_at(beginnings(store), read_time("at", str(at), datetime.now(UTC)))[0]
+    known = committed_epochs(store)
+    if not known or (epoch is not None and epoch not in known):
+        held = f"{len(known)}, from {known[0]} to {known[-1]}" if known else "none"
+        raise ConfigError("epoch", f"{store.url} has no epoch {epoch or 'at all'}; it holds {held}")
+    return epoch or known[-1]

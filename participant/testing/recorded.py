@@ -1,0 +1,95 @@
+"""Looks up the steps of a recorded cluster in its effect ledger: a folder, PostgreSQL or Redis. Nothing is written there.
+
+A ledger may hold millions of steps, and a simulation meets few of them. So each is read when it is asked for.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import TypeVar
+
+from participant.effects.entries import Entry
+from participant.runtime.operators.folder_reader import read_effects, whole_effects
+from participant.runtime.steps.redis_ledger import RedisEffects
+from protocol.errors import ConfigError, StoreError
+from protocol.ids import ClusterIdentity
+
+T = TypeVar("T")
+
+Lookup = Callable[[str], Entry | None]
+"""A step's token -> its entry. It blocks."""
+
+
+def in_folder(participant: Path) -> Lookup:
+    """The ledger in a participant's folder."""
+    ledger = read_effects(participant)
+
+    def look_up(token: str) -> Entry | None:
+        with whole_effects(participant, ledger) as view:
+            return view.get(token)
+
+    return look_up
+
+
+def at_server(url: str, cluster: str, identity: str) -> Lookup:
+    """The ledger of a cluster at the URL that its participants have as ``log`` or as ``effects``.
+
+    Raises:
+        ConfigError: The URL is wrong, or the server has no ledger of this cluster.
+        StoreError: The database cannot be read.
+        Unreachable: Redis does not answer.
+    """
+    if url.startswith(("postgresql://", "postgres://")):
+        return _in_postgres(url, cluster, identity)
+    if url.startswith(("redis://", "rediss://")):
+        return _in_redis(url, cluster, identity)
+    raise ConfigError("effects", "give the participants' log=postgresql://... or effects=redis://...")
+
+
+def _in_postgres(url: str, cluster: str, identity: str) -> Lookup:
+    try:
+        from participant.runtime.postgres.database import Database
+        from participant.runtime.postgres.step_rows import StepRows
+    except ImportError as error:
+        raise ConfigError("effects", f"needs psycopg: pip install 'cleancut[postgres]' ({error})") from None
+    database = Database(url, cluster, reads_only=True)
+    rows = StepRows(database, identity)
+    close = weakref.finalize(rows, database.close)
+    try:
+        if not rows.was_opened():
+            raise _no_ledger(database.where, cluster)
+    except (ConfigError, StoreError):
+        close()
+        raise
+    return rows.get
+
+
+def _in_redis(url: str, cluster: str, identity: str) -> Lookup:
+    def made() -> RedisEffects:
+        return RedisEffects(url, cluster=cluster, identity=lambda: ClusterIdentity(identity))
+
+    def ask(question: Callable[[RedisEffects], Awaitable[T]]) -> T:
+        async def asked() -> T:
+            ledger = made()
+            try:
+                return await question(ledger)
+            finally:
+                await ledger.aclose()
+
+        # The caller's event loop may be a simulated one, which has no sockets.
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(asyncio.run, asked()).result()
+
+    if identity not in ask(RedisEffects.identities):
+        raise _no_ledger(made().shown, cluster)
+    return lambda token: ask(lambda ledger: ledger.entry(token))
+
+
+def _no_ledger(server: str, cluster: str) -> ConfigError:
+    return ConfigError(
+        "effects", f"{server} has no effect ledger of this cluster {cluster}: give the URL that its participants have"
+    )

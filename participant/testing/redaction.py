@@ -1,0 +1,168 @@
+"""Takes the secrets out of a moment that is to lie beside a test.
+
+Each secret is overwritten wherever it stands, by a text of the same length. So every encoding stays whole, and equal secrets stay equal.
+"""
+
+from __future__ import annotations
+
+import re
+from copy import copy
+from difflib import SequenceMatcher
+from itertools import accumulate, pairwise
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from participant.testing.moment import KEYS, NAME
+from protocol.epochs.digests import digest, manifest_key, pack_key, snapshot_key
+from protocol.epochs.documents import encode_local_snapshot, packs_of, sign_manifest
+from protocol.epochs.layers import encode_alone
+from protocol.epochs.manifest import LAYERED, ChunkRef
+from protocol.epochs.outlines import sign_outline
+from protocol.epochs.packs import PackBuilder
+from protocol.epochs.stored import read_snapshot
+from protocol.errors import ConfigError
+from protocol.offline.rows import rows_of
+from protocol.storage.memory import MemoryStore
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+    from participant.agents.agent import Agent
+    from participant.testing.moment import Moment
+
+_NAMES: Final = re.compile(
+    r"(?i)passw(or)?d|passphrase|secret|credential|authorization|cookie|(api|access|private).?key|token$"
+)
+_SHAPES: Final = re.compile(
+    r"\b(?:sk|pk|rk|gh[pousr]|github_pat|xox[a-z])[-_][\w-]{12,}|\b(?:AKIA|AIza)[\w-]{16,}|\beyJ[\w-]+\.[\w-]+\.[\w-]+"
+    r"|(?<=Bearer )[\w.~+/=-]{8,}|(?<=://)[^/\s:@]*:[^/\s@]+(?=@)|-----BEGIN [A-Z ]*PRIVATE KEY-----[^-]+"
+)
+_OURS: Final = frozenset(
+    ("id", "token", "source", "target", "agent", "participant", "type", "sink", "kind", "name", "state", "message_id")
+)
+"""What a row has beside the user's values. With other names, the moment could not go on."""
+_SHORT: Final = 8
+"""Bytes below which a secret is overwritten only where it is a whole text. Otherwise it would be found in numbers and names."""
+
+
+def redacted(moment: Moment, classes: Iterable[type[Agent]]) -> tuple[Moment, int]:
+    """A copy without secrets, and their number.
+
+    A secret is a text under a name such as ``password`` or ``api_key``, one that looks like a key, and whatever a class's
+    ``history=`` or the ``redact=`` of a text field takes out of any text.
+    """
+    functions: list[Any] = []
+    for cls in classes:
+        functions += [each.redact for each in cls.__cleancut_fields__.values() if each.redact and each.declared is str]
+        functions += filter(callable, [cls.__cleancut_history__])
+    reader = moment.reader()
+    values: list[tuple[object, object]] = [(step.name, step.result) for step in moment.steps.values() if step]
+    values += [("", [step.reason, step.shown, ""]) for step in moment.steps.values() if step]
+    values += [("", reader.read([ref])) for agent in reader.agents() for ref in reader.agent_snapshot(agent).replies]
+    messages = [each for row in reader.manifest.channels for each in reader.channel(row.source, row.target)]
+    messages += [each for name in reader.members for each in reader.unrouted(name)]
+    for agent in reader.agents():
+        messages += [*reader.mailbox(agent), *(each for _, each in reader.timers(agent))]
+        messages += [each.message for each in reader.dead_letters(agent)]
+    values += [header for message in messages for header in message.headers]
+    for row in rows_of(reader):
+        key = row.key if isinstance(row.key, str) else None  # a tuple comes as a list
+        value = {key: row.value} if row.field else {name: row.value[name] for name in row.value.keys() - _OURS}
+        values += [(row.field, value), ("", row.key)]
+    found = {each.encode() for name, value in values for each in _secrets(name, value, functions) if each}
+    instead: dict[bytes, bytes] = {}
+    for number, secret in enumerate(sorted(found, key=lambda each: (-len(each), each))):
+        mask = (b"%d" % number).rjust(len(secret), b"*")[-len(secret) :]
+        frames = (
+            [(b"", b"")]
+            if len(secret) >= _SHORT
+            else [(bytes([0xA0 + len(secret)]), b""), *((q, q) for q in (b'"', b"'"))]
+        )
+        instead |= {before + secret + after: before + mask + after for before, after in frames}
+    pattern = re.compile(b"|".join(map(re.escape, instead)) or b"(?!)")
+    return _rewritten(moment, lambda data: pattern.sub(lambda match: instead[match[0]], data)), len(found)
+
+
+def _secrets(name: object, value: object, functions: list[Callable[[str], str]]) -> Iterator[str]:
+    named = isinstance(name, str) and _NAMES.search(name)
+    if isinstance(value, dict):
+        for key, each in value.items():
+            yield from _secrets(name if named else key, each, functions)
+    elif isinstance(value, list | tuple):
+        pair = len(value) == 2 and not named  # such as a header
+        for at, each in enumerate(value):
+            yield from _secrets(value[0] if pair and at else name, each, functions)
+    elif isinstance(value, bytes):
+        try:
+            inner = msgspec.msgpack.decode(value)
+        except (msgspec.MsgspecError, ValueError):
+            inner = value.decode(errors="ignore")
+        yield from _secrets(name, inner, functions)
+    elif isinstance(value, str):
+        yield from [value] if named else _SHAPES.findall(value)
+        for function in functions:
+            try:
+                kept = str(function(value))
+            except Exception as error:  # noqa: BLE001 - the user's code; its message may quote the secret
+                raise ConfigError("redact", f"{function.__name__} raised {type(error).__name__} for a text") from None
+            changes = [] if kept == value else SequenceMatcher(None, value, kept, autojunk=False).get_opcodes()
+            if spans := [(first, end) for what, first, end, _, _ in changes if what != "equal"]:
+                taken = value[spans[0][0] : spans[-1][1]]
+                yield taken if len(taken) >= _SHORT else value
+
+
+def _rewritten(moment: Moment, change: Callable[[bytes], bytes]) -> Moment:
+    """A copy in which all content has gone through `change`, which keeps its length."""
+    reader = moment.reader()
+    manifest, builders = reader.manifest, [PackBuilder()]
+    moved: dict[tuple[ChunkRef, ...], list[tuple[str, int, int]]] = {}
+
+    def pack(refs: tuple[ChunkRef, ...]) -> tuple[ChunkRef, ...]:
+        data, moved[refs] = change(reader.read(refs)), []
+        for first, end in pairwise(accumulate((ref.bytes for ref in refs), initial=0)):
+            if builders[-1].full:
+                builders.append(PackBuilder())
+            moved[refs].append((builders[-1].add(data[first:end]), len(builders) - 1, end - first))
+        return refs
+
+    def mapped(part: Any, chunks: Callable[[tuple[ChunkRef, ...]], object]) -> Any:  # noqa: ANN401 - any part of a record
+        if isinstance(part, tuple):
+            return (
+                chunks(part) if part and isinstance(part[0], ChunkRef) else tuple(mapped(each, chunks) for each in part)
+            )
+        if isinstance(part, msgspec.Struct):
+            new = {name: mapped(getattr(part, name), chunks) for name in part.__struct_fields__}
+            if isinstance(reason := new.get("reason"), str):
+                new["reason"] = change(reason.encode()).decode()
+            return replace(part, **new)
+        return part
+
+    parts = [
+        mapped(replace(read_snapshot(moment.store, row.snapshot), sleepers=msgspec.UNSET), pack)
+        for row in manifest.members
+    ]
+    other = copy(moment)
+    other.lookups = []  # a step that is read later would keep its secrets
+    other.store = store = MemoryStore(NAME)
+    packs = [builder.finish() for builder in builders]
+    for data, name, _ in packs:
+        store.put(pack_key(name), data)
+    parts = [
+        mapped(part, lambda refs: tuple(ChunkRef(name, packs[at][1], size) for name, at, size in moved[refs]))
+        for part in parts
+    ]
+    members = []
+    for row, part in zip(manifest.members, parts, strict=True):
+        data = (encode_alone if part.format == LAYERED else encode_local_snapshot)(part)
+        store.put(snapshot_key(digest(data)), data)
+        members.append(replace(row, snapshot=digest(data)))
+    manifest = replace(manifest, members=tuple(members), packs=packs_of(parts))
+    signed = sign_outline(manifest, KEYS, inline=True) if manifest.format == LAYERED else sign_manifest(manifest, KEYS)
+    store.put(manifest_key(moment.epoch), signed)
+    other.steps = {
+        token: step and msgspec.msgpack.decode(change(msgspec.msgpack.encode(step)), type=type(step))
+        for token, step in moment.steps.items()
+    }
+    return other

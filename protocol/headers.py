@@ -1,0 +1,64 @@
+"""Headers: short texts that travel with a message, and with all that comes of it.
+
+They are no part of what a message asks for. So they count neither when an input is repeated, nor when a turn runs again.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final, TypeAlias
+
+from protocol.errors import LimitExceeded
+from protocol.limits import HEADERS_BYTES_MAX, HEADERS_MAX, TRACE_STATE_CHARS_MAX
+
+Headers: TypeAlias = tuple[tuple[str, str], ...]
+"""Names in lower case, each with its value."""
+
+TRACE: Final = ("traceparent", "tracestate")
+"""The headers of W3C Trace Context. They have limits of their own, so a tracer never pushes a message over the others."""
+
+_NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
+_PARENT: Final = re.compile(r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}(-[!-~]{0,200})?")
+
+
+def checked_headers(given: object) -> Headers:
+    """Headers as a program has given them.
+
+    Raises:
+        LimitExceeded: They are too many or too long, or one of them is no header.
+    """
+    if not isinstance(given, Mapping):
+        raise LimitExceeded(f"headers are a dict of texts, not a {type(given).__name__}")
+    headers: dict[str, str] = {}
+    for name, value in given.items():
+        if not isinstance(name, str) or not _NAME.fullmatch(name):
+            raise LimitExceeded(f"the name of a header is 1 to 64 of a-z, 0-9, '.', '_' and '-', not {name!a:.80}")
+        if not isinstance(value, str) or not value.isprintable():
+            raise LimitExceeded(f"the header {name} must be a text of printable characters, not {value!a:.40}")
+        if name.lower() in TRACE and len(value) > TRACE_STATE_CHARS_MAX:
+            raise LimitExceeded(
+                f"the header {name} has {len(value)} characters; at most {TRACE_STATE_CHARS_MAX} are sent"
+            )
+        headers[name.lower()] = value
+    others = without_trace(tuple(headers.items()))
+    size = sum(len(name) + len(value.encode()) for name, value in others)
+    if len(others) > HEADERS_MAX or size > HEADERS_BYTES_MAX:
+        raise LimitExceeded(
+            f"{len(others)} headers of {size} bytes; a message has at most {HEADERS_MAX}, of {HEADERS_BYTES_MAX} bytes "
+            "together. Put larger things into the message itself"
+        )
+    return tuple(headers.items())
+
+
+def without_trace(headers: Headers) -> Headers:
+    """The headers for work that begins a trace of its own."""
+    return tuple(pair for pair in headers if pair[0] not in TRACE)
+
+
+def trace_of(parent: str, state: str) -> dict[str, str]:
+    """The headers for a trace. Proxies add these unasked, so what is malformed is left out and not refused."""
+    if not _PARENT.fullmatch(parent):
+        return {}
+    fits = 0 < len(state) <= TRACE_STATE_CHARS_MAX and state.isprintable()
+    return {"traceparent": parent, "tracestate": state} if fits else {"traceparent": parent}

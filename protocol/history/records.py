@@ -1,0 +1,161 @@
+"""What the history keeps of a turn, and how one tells that a rollback has undone it. Pure."""
+
+# No postponed annotations here: msgspec would compile each of them at every start.
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final, TypeAlias
+
+import msgspec
+from msgspec.structs import replace
+
+from protocol.calls import ANSWER_TYPE, CALL, decode_answer, decode_note
+from protocol.envelope import Envelope
+from protocol.epochs.journal import ROUND, FinishedStep
+
+COMMITTED: Final = "committed"
+FORGOTTEN: Final = "forgotten"
+"""The outcome of a tombstone: a record which says that all earlier ones of its agent are to go."""
+TAG: Final = 40
+"""No record of the log of turns has this tag, so a `Turn` lies there as it is."""
+
+Links: TypeAlias = dict[int, tuple[int, int]]
+"""Incarnation -> the incarnation and the epoch that it began from; (0, 0): from the start."""
+
+
+class Step(msgspec.Struct, array_like=True, gc=False):
+    """A step, a question or a call. Append-only."""
+
+    kind: str
+    name: str
+    ordinal: int
+    state: str
+    began: int
+    """Nanoseconds since 1970; 0: not known."""
+    ended: int
+    arguments: str
+    """For people."""
+    result: bytes
+    reason: str
+    """Why it has failed. If it is done: notes (`protocol.epochs.journal.note_in`)."""
+    target: str = ""
+    request: bytes = b""
+    """The id of a call's message."""
+    attempt: int = 1
+    failed_with: str = ""
+    """The error of the attempt before."""
+
+
+class Turn(msgspec.Struct, array_like=True, tag=TAG, gc=False):
+    """One record. Append-only."""
+
+    number: int
+    """Its end in microseconds since 1970, raised if need be to be above that of the participant's record before."""
+    took: int
+    """Nanoseconds."""
+    incarnation: int
+    after: int
+    """The newest epoch that does not have the turn."""
+    message: Envelope
+    outcome: str
+    reason: str
+    attempt: int
+    fields: list[str] | None = None
+    """That have changed. Only a log of turns finds that out."""
+    steps: list[Step] = []
+    sends: list[Envelope] = []
+    timers: list[tuple[int, Envelope]] = []
+    """Each with its delay in nanoseconds."""
+    outputs: list[tuple[bytes, str, bytes]] = []
+    """Id, sink and payload."""
+    left_out: int = 0
+    """Steps, sends, timers and outputs that the record had no room for."""
+
+    @property
+    def order(self) -> tuple[int, int, int]:
+        """Grows with each turn of one agent, whatever the clocks of its hosts say."""
+        return self.incarnation, self.after, self.number
+
+
+encode_turn: Final = msgspec.msgpack.Encoder().encode
+decode_turn: Final = msgspec.msgpack.Decoder(Turn).decode
+decode_turns: Final = msgspec.msgpack.Decoder(list[Turn]).decode
+
+
+def step_of(entry: FinishedStep, answered: Mapping[bytes, int]) -> Step:
+    """An entry of a turn's journal. `answered` has the time at which each request got its answer."""
+    kind, name, ordinal, state = entry.kind, entry.name, entry.ordinal, entry.state
+    if kind != CALL:
+        result = entry.result if state == "done" else b""
+        kind = kind.removeprefix(ROUND)
+        return Step(kind, name, ordinal, state, entry.began, entry.ended, entry.shown, result, entry.reason)
+    note = decode_note(entry.result)
+    answer, ended = note.answer, answered.get(entry.key, 0)
+    result, reason = (b"", "") if answer is None else (answer.value, answer.reason or (answer.error and answer.type))
+    reason = note.sentence or reason or ""
+    state = "failed" if reason else state
+    return Step(kind, name, ordinal, state, note.since, ended, "", result, reason, note.target, entry.key)
+
+
+def followed(before: Step | None, now: Step) -> Step:
+    """One step, from what was known of it and what has become of it since. A call is sent once, so it has one attempt."""
+    if before is None:
+        return now
+    again = before.state == "failed" and now.kind != CALL and now.ended != before.ended
+    failed_with = before.reason if again else before.failed_with
+    return replace(now, began=before.began or now.began, attempt=before.attempt + again, failed_with=failed_with)
+
+
+def mapped(turn: Turn, value: Callable[[bytes], bytes], text: Callable[[str], str]) -> Turn:
+    """A record in which each encoded value, and each text that may quote one, has gone through a function."""
+
+    def message(envelope: Envelope) -> Envelope:
+        if envelope.type != ANSWER_TYPE:
+            headers = tuple((name, text(each)) for name, each in envelope.headers)
+            return replace(envelope, body=value(envelope.body), headers=headers)
+        answer = decode_answer(envelope.body)
+        kept = replace(answer, value=answer.value and value(answer.value), error=b"")
+        return replace(envelope, body=encode_turn(kept))
+
+    def step(each: Step) -> Step:
+        reason = each.reason if each.state == "done" and each.kind != CALL else each.reason and text(each.reason)
+        result = each.result and value(each.result)
+        arguments, failed_with = each.arguments and text(each.arguments), each.failed_with and text(each.failed_with)
+        return replace(each, arguments=arguments, result=result, reason=reason, failed_with=failed_with)
+
+    return replace(
+        turn,
+        message=message(turn.message),
+        reason=turn.reason and text(turn.reason),
+        steps=list(map(step, turn.steps)),
+        sends=list(map(message, turn.sends)),
+        timers=[(delay, message(each)) for delay, each in turn.timers],
+        outputs=[(identity, sink, value(payload)) for identity, sink, payload in turn.outputs],
+    )
+
+
+def without_type(result: object) -> object:
+    """A step's decoded result. That of a step without an annotation is recorded together with its type."""
+    if isinstance(result, dict) and list(result) == ["__result_type__", "__value__"]:
+        return result["__value__"]
+    return result
+
+
+def left_out(value: bytes) -> bytes:
+    """What stands in place of a value that is not kept."""
+    return encode_turn({"left_out_bytes": len(value)})
+
+
+class Line:
+    """The incarnations that the newest one comes from, each up to an epoch."""
+
+    def __init__(self, links: Iterable[Links]) -> None:
+        known = {incarnation: base for each in links for incarnation, base in each.items()}
+        self.newest = self._oldest = max(known, default=0)
+        self._until: dict[int, int] = {}
+        while self._oldest in known and known[self._oldest][0] < self._oldest:
+            self._oldest, epoch = known[self._oldest]
+            self._until[self._oldest] = epoch
+
+    def undone(self, turn: Turn) -> bool:
+        """Whether a rollback has gone back to before this turn."""
+        return self._oldest <= turn.incarnation < self.newest and self._until.get(turn.incarnation, 0) <= turn.after

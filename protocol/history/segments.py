@@ -1,0 +1,230 @@
+"""The objects that hold the history. `docs/design/objects.md` has their bytes.
+
+A *block* is up to some hundred records, compressed together. A *segment* is blocks with an index, which leads from an
+agent or an origin to the blocks that have it. So a reader needs three requests for a segment of any size, and segments
+are merged without a look at their records.
+"""
+
+from __future__ import annotations
+
+import struct
+from bisect import bisect_left, bisect_right
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from itertools import accumulate
+from operator import attrgetter
+from typing import Final, NamedTuple, TypeVar
+from zlib import crc32
+
+import msgspec
+
+from protocol.envelope import Envelope
+from protocol.epochs.digests import DIGEST_PREFIX, digest
+from protocol.epochs.layers import zstd  # type: ignore[attr-defined]  # the one for this Python
+from protocol.errors import ObjectCorrupt, UnsupportedVersion
+from protocol.history.names import Listed, key_of
+from protocol.history.records import Links, Turn, decode_turns
+from protocol.limits import KIB, MIB
+from protocol.ports import ObjectStore
+
+FORMAT: Final = 1
+BLOCK_TURNS: Final = 256
+BLOCK_BYTES: Final = 256 * KIB
+"""Before compression. To show one turn, a reader decodes its whole block."""
+SEGMENT_BYTES_MAX: Final = 256 * MIB
+"""Far above what anybody writes. A larger object is not read."""
+_START: Final = struct.Struct(">4sBxxxI")
+_MAGIC: Final = b"CLHS"
+_PAGE_ENTRIES: Final = 1024
+_READ_AT_ONCE: Final = 64 * KIB
+"""A smaller segment is read whole. Of a larger one, half of this is read in the hope that it has the head."""
+_OPTIONS: Final[dict[int, int]] = {
+    zstd.CompressionParameter.compression_level: 1,
+    zstd.CompressionParameter.checksum_flag: 1,
+}
+_T = TypeVar("_T")
+
+Edges = Counter[tuple[str, str]]
+"""Kind of the sender and kind of the receiver -> messages."""
+
+
+class Block(NamedTuple):
+    """Some records, with what the index is to know of them."""
+
+    data: bytes
+    first: int
+    """The lowest `Turn.number`."""
+    last: int
+    hashes: Sequence[int]
+    """Of its agents and origins."""
+    edges: Edges
+
+
+class _Head(msgspec.Struct):
+    blocks: list[tuple[int, int, int]]
+    """Bytes, first and last number of each."""
+    pages: list[tuple[int, int]]
+    """Bytes and first entry of each. An entry is ``hash << 32 | block``, and all are sorted."""
+    links: Links
+    edges: list[tuple[str, str, int]]
+
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode_head: Final = msgspec.msgpack.Decoder(_Head).decode
+_decode_page: Final = msgspec.msgpack.Decoder(list[int]).decode
+
+
+def hash_of(name: str) -> int:
+    """Of an agent or an origin. Equal hashes only cost a reader one more block."""
+    return crc32(name.encode(errors="replace"))
+
+
+def edges_of(messages: Iterable[Envelope]) -> Edges:
+    """Who has written to whom. What an agent sends to itself does not count."""
+    edges = Edges()
+    for (source, target), count in Counter(map(attrgetter("source", "target"), messages)).items():
+        if source != target:
+            edges[source.partition("/")[0], target.partition("/")[0]] += count
+    return edges
+
+
+class OpenBlock:
+    """Collects encoded records."""
+
+    def __init__(self) -> None:
+        self.records: list[bytes] = []
+        self.numbers: list[int] = []
+        self.messages: list[Envelope] = []
+        self.bytes = 0
+
+    def add(self, turn: Turn, record: bytes) -> bool:
+        """Add a turn and its encoding. Returns whether the block is full."""
+        self.records.append(record)
+        self.numbers.append(turn.number)
+        self.messages.append(turn.message)
+        self.bytes += len(record)
+        return self.bytes >= BLOCK_BYTES or len(self.records) >= BLOCK_TURNS
+
+    def sealed(self) -> Block:
+        """What it has now, which must be something."""
+        names = {*map(attrgetter("target"), self.messages), *map(attrgetter("origin"), self.messages)} - {""}
+        data = _frame(b"".join((struct.pack(">BI", 0xDD, len(self.records)), *self.records)))  # a msgpack array
+        return Block(data, min(self.numbers), max(self.numbers), sorted(map(hash_of, names)), edges_of(self.messages))
+
+
+def read_whole(store: ObjectStore, key: str) -> bytes:
+    """A segment's bytes, checked against its key. Raises `StoreError`."""
+    data = store.get(key, size_max=SEGMENT_BYTES_MAX)
+    if not key.endswith(digest(data).removeprefix(DIGEST_PREFIX)):
+        raise ObjectCorrupt("get", key, "its bytes are not those of its name, so turns are missing from the history")
+    return data
+
+
+def turns_in(data: bytes, key: str = "history") -> list[Turn]:
+    """The records of a block. Raises `ObjectCorrupt`."""
+    return _decoded(decode_turns, data, key)
+
+
+def encode_segment(prefix: str, blocks: Sequence[Block], links: Links) -> tuple[str, bytes]:
+    """The key and the bytes of a segment."""
+    entries = sorted([each << 32 | number for number, block in enumerate(blocks) for each in block.hashes])
+    pages = {
+        entries[at]: _frame(_encode(entries[at : at + _PAGE_ENTRIES])) for at in range(0, len(entries), _PAGE_ENTRIES)
+    }
+    edges = Edges()
+    for block in blocks:
+        edges.update(block.edges)
+    head = _Head(
+        [(len(block.data), block.first, block.last) for block in blocks],
+        [(len(page), first) for first, page in pages.items()],
+        dict(sorted(links.items())),
+        [(*edge, count) for edge, count in sorted(edges.items()) if count > 0],
+    )
+    start = _frame(_encode(head))
+    data = b"".join((_START.pack(_MAGIC, FORMAT, len(start)), start, *pages.values(), *(each.data for each in blocks)))
+    first, last = min(block.first for block in blocks), max(block.last for block in blocks)
+    return key_of(prefix, first, last, digest(data).removeprefix(DIGEST_PREFIX)), data
+
+
+class Segment:
+    """Reads one segment. Each method may block, and raise `StoreError`.
+
+    Args:
+        store: Only read.
+        listed: The segment.
+        whole: Read all of it at once.
+    """
+
+    def __init__(self, store: ObjectStore, listed: Listed, *, whole: bool = False) -> None:
+        self._store, self.key = store, listed.key
+        if whole or listed.size <= _READ_AT_ONCE:
+            self._start = read_whole(store, self.key)
+        else:
+            self._start = store.get_range(self.key, 0, _READ_AT_ONCE // 2)
+        magic, version, size = _START.unpack_from(self._start.ljust(_START.size))
+        if magic != _MAGIC:
+            raise ObjectCorrupt("get", self.key, "it is no segment of a history")
+        if version != FORMAT:
+            raise UnsupportedVersion(f"{self.key} has format version {version}; this build reads version {FORMAT}")
+        head = _decoded(_decode_head, self._read(_START.size, size), self.key)
+        self.links = head.links
+        self.edges = Edges({(source, target): count for source, target, count in head.edges})
+        self.spans = [(first, last) for _, first, last in head.blocks]
+        """Of each block."""
+        self._firsts = [first for _, first in head.pages]
+        self._offsets = list(accumulate((each[0] for each in (*head.pages, *head.blocks)), initial=_START.size + size))
+
+    def _read(self, offset: int, length: int) -> bytes:
+        if offset + length <= len(self._start):
+            return self._start[offset : offset + length]
+        return self._store.get_range(self.key, offset, length)
+
+    def _part(self, number: int) -> bytes:
+        return self._read(self._offsets[number], self._offsets[number + 1] - self._offsets[number])
+
+    def entries(self, page: int) -> list[int]:
+        """Of one page of the index."""
+        return _decoded(_decode_page, self._part(page), self.key)
+
+    def blocks_with(self, hashes: Iterable[int]) -> set[int]:
+        """The numbers of the blocks that have any of these hashes."""
+        found: set[int] = set()
+        pages: dict[int, list[int]] = {}
+        for each in hashes:
+            low, high = each << 32, (each + 1) << 32
+            for page in range(max(0, bisect_right(self._firsts, low) - 1), bisect_left(self._firsts, high)):
+                entries = pages[page] = pages.get(page) or self.entries(page)
+                found.update(entry - low for entry in entries[bisect_left(entries, low) : bisect_left(entries, high)])
+        if max(found, default=0) >= len(self.spans):
+            raise ObjectCorrupt("get", self.key, "its index names a block that it does not have")
+        return found
+
+    def turns(self, block: int) -> list[Turn]:
+        """The records of one block."""
+        return turns_in(self._part(len(self._firsts) + block), self.key)
+
+    def blocks(self) -> list[Block]:
+        """All of them, to be written into another segment. They have no edges: only the segment has."""
+        hashes: dict[int, list[int]] = {number: [] for number in range(len(self.spans))}
+        for page in range(len(self._firsts)):
+            for entry in self.entries(page):
+                hashes[entry & 0xFFFFFFFF].append(entry >> 32)
+        return [
+            Block(self._part(len(self._firsts) + number), first, last, hashes[number], Edges())
+            for number, (first, last) in enumerate(self.spans)
+        ]
+
+
+def _frame(data: bytes) -> bytes:
+    return zstd.compress(data, options=_OPTIONS)
+
+
+def _decoded(decode: Callable[[bytes], _T], frame: bytes, key: str) -> _T:
+    try:
+        decompressor = zstd.ZstdDecompressor()
+        data = decompressor.decompress(frame, SEGMENT_BYTES_MAX)
+        if decompressor.eof:
+            return decode(data)
+    except (zstd.ZstdError, msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise ObjectCorrupt("get", key, f"a part of it is damaged: {error}") from None
+    raise ObjectCorrupt("get", key, "a part of it is cut off")

@@ -1,0 +1,212 @@
+"""Reads one epoch after another, and tells which agents differ. An epoch costs the layers and sleeper files that are new in it."""
+
+from __future__ import annotations
+
+from functools import reduce
+from itertools import takewhile
+from operator import ior
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from protocol.epochs import layers
+from protocol.epochs.contents import decode_mailbox
+from protocol.epochs.digests import snapshot_key
+from protocol.epochs.packs import ChunkReader
+from protocol.epochs.sleeper_files import View, entries, is_tombstone, stored_view
+from protocol.epochs.stored import at_cut, read_objects
+from protocol.errors import UnknownAgent
+from protocol.offline.reader import EpochReader
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from protocol.envelope import Envelope
+    from protocol.epochs.manifest import (
+        AgentSnapshot,
+        IncomingCut,
+        LocalSnapshot,
+        Manifest,
+        ManifestMember,
+        SleeperFileRef,
+    )
+    from protocol.ports import ObjectStore
+
+
+class _Part:
+    """The records of one member, as of the last epoch that was read."""
+
+    head: LocalSnapshot
+
+    def __init__(self, row: ManifestMember) -> None:
+        self.row = row
+        self._chain: list[tuple[str, dict[str, bytes]]] = []
+        """Each layer's digest and the records that it has replaced, the oldest first."""
+        self._layered: dict[str, bytes] = {}
+        self._files: list[tuple[object, dict[str, bytes]]] = []
+        """The `_identity` and the records of each sleeper file, the oldest first."""
+
+    def agents(self) -> set[str]:
+        """All that it may have a record of."""
+        return set(self._layered).union(*(records for _, records in self._files))
+
+    def record(self, agent: str) -> bytes:
+        """The newest record of an agent, which may be a tombstone; empty: there is none."""
+        if agent in layers.NO_AGENTS or (self.row.left and not self.row.holds(agent)):
+            return b""
+        if agent in self._layered:
+            return self._layered[agent]
+        return next((records[agent] for _, records in reversed(self._files) if agent in records), b"")
+
+    def move_to(self, row: ManifestMember, store: ObjectStore, chunks: ChunkReader) -> set[str]:
+        """Take the member's snapshot in another epoch. Returns the agents whose records may differ."""
+        before, self.row = self.row, row
+        touched = self.agents() if (row.left or before.left) and row != before else set()
+        if self._chain and self._chain[-1][0] == row.snapshot:
+            return touched
+        known = {name: place for place, (name, _) in enumerate(self._chain, 1)}
+        new, name = [], row.snapshot
+        for each in read_objects(store, name):
+            new.append((name, each))
+            if (name := each.head.below) in known:
+                break
+        self.head = new[0][1].head.snapshot
+        while len(self._chain) > known.get(name, 0):
+            _, undo = self._chain.pop()
+            touched.update(undo)
+            for agent, record in undo.items():
+                if record:
+                    self._layered[agent] = record
+                else:
+                    self._layered.pop(agent, None)
+        for name, each in reversed(new):
+            if each.data.startswith(layers.MAGIC):
+                layers.apply_layer(self._layered, each.data, each.key, undo := {})
+            else:
+                self._layered = layers.whole_records(each.head.snapshot)
+                undo = dict.fromkeys(self._layered, b"")
+            self._chain.append((name, undo))
+            touched.update(undo)
+        return touched | self._move_files(chunks)
+
+    def _move_files(self, chunks: ChunkReader) -> set[str]:
+        listed = self._layered.get(layers.SLEEPERS)
+        refs = layers.decode_sleepers(listed, snapshot_key(self.row.snapshot)).files if listed else ()
+        old, self._files = self._files, []
+        for ref in refs:
+            name = _identity(ref)
+            records = next((records for had, records in old if had == name), None)
+            self._files.append((name, _records_in(stored_view(chunks, ref)) if records is None else records))
+        # A merge puts the same records into another file, so it touches no agent.
+        same = len(list(takewhile(lambda pair: pair[0][1] is pair[1][1], zip(old, self._files, strict=False))))
+        before, after = _newest(old[same:]), _newest(self._files[same:])
+        return (before.keys() - after.keys()).union(each for each in after if after[each] != before.get(each))
+
+
+def _identity(ref: SleeperFileRef) -> object:
+    """Equal for the same records. Two epochs that overlap store a new file in different packs."""
+    return [each.digest for each in ref.chunks], msgspec.structs.replace(ref, chunks=())
+
+
+def _records_in(view: View) -> dict[str, bytes]:
+    """The records of a file that count. If all do, whole pages are taken, which is much faster."""
+    file, ref = view
+    bits, inside = ref.shards.bits, file.summary().shards
+    if ref.shift or ref.shards.named or not all(bits.get(kind, 0) >> at & 1 for kind in inside for at in inside[kind]):
+        found = entries([view])
+        return {each.agent: msgspec.msgpack.encode(each.record()) if ref.shift else each.data for each in found}
+    return reduce(ior, map(file.records, range(len(file.firsts))), {})
+
+
+def _newest(files: list[tuple[object, dict[str, bytes]]]) -> dict[str, bytes]:
+    return files[0][1] if len(files) == 1 else reduce(ior, (records for _, records in files), {})
+
+
+class Follower:
+    """Keeps the record of each agent in memory. Not thread safe, and of no use once it has raised.
+
+    Args:
+        store: Where the epochs are.
+        wanted: Whether an agent is of interest.
+    """
+
+    def __init__(self, store: ObjectStore, wanted: Callable[[str], bool] = lambda _: True) -> None:
+        self.store = store
+        self.chunks = ChunkReader(store)
+        self.parts: dict[str, _Part] = {}
+        self.records: dict[str, bytes] = {}
+        self.hosts: dict[str, str] = {}
+        self._wanted = wanted
+
+    def read(self, outline: Manifest) -> FollowedEpoch:
+        """Go on to any other epoch. Readers that it gave before are void."""
+        return FollowedEpoch(self, outline)
+
+    def move_to(self, rows: Iterable[ManifestMember]) -> set[str]:
+        """Take the members of another epoch. Returns the agents that have changed, come or gone."""
+        old, self.parts = self.parts, {}
+        touched: dict[str, set[str]] = {}
+        for row in rows:
+            part = self.parts[row.participant] = old.pop(row.participant) if row.participant in old else _Part(row)
+            touched[row.participant] = part.move_to(row, self.store, self.chunks)
+        touched |= {name: part.agents() for name, part in old.items()}
+        changed: set[str] = set()
+        for name, agents in touched.items():
+            for agent in filter(self._wanted, agents):
+                record = self.parts[name].record(agent) if name in self.parts else b""
+                if record and record == self.records.get(agent):
+                    self.hosts[agent] = name
+                elif record and not is_tombstone(layers.decode_record(agent, record, f"snapshot of {name}")):
+                    self.records[agent], self.hosts[agent] = record, name
+                    changed.add(agent)
+                elif self.hosts.get(agent) == name:
+                    del self.records[agent], self.hosts[agent]
+                    changed.add(agent)
+        return changed
+
+
+class FollowedEpoch(EpochReader):
+    """An epoch with the agents that a `Follower` wants.
+
+    Attributes:
+        changed: The agents that differ from the epoch that the follower had before, or are in only one of the two.
+    """
+
+    def __init__(self, follower: Follower, outline: Manifest) -> None:
+        super().__init__(follower.store, outline, chunks=follower.chunks)
+        self._follower = follower
+        self.changed = follower.move_to(self._manifest.members)
+
+    def __contains__(self, agent: str) -> bool:
+        return agent in self._follower.records
+
+    def agents(self) -> tuple[str, ...]:
+        """See `EpochReader`."""
+        return tuple(sorted(self._follower.records))
+
+    def host_of(self, agent: str) -> str:
+        """See `EpochReader`."""
+        if agent not in self:
+            raise UnknownAgent(f"epoch {self._manifest.epoch} holds no agent {ascii(agent)[:150]}")
+        return self._follower.hosts[agent]
+
+    def agent_snapshot(self, agent: str) -> AgentSnapshot:
+        """See `EpochReader`."""
+        name = f"snapshot of {self.host_of(agent)}"
+        return layers.decode_record(agent, self._follower.records[agent], name)
+
+    def incoming(self, target: str) -> tuple[IncomingCut, ...]:
+        """See `EpochReader`."""
+        return () if target in self._suspended else self._follower.parts[target].head.incoming
+
+    def unrouted(self, participant: str) -> list[Envelope]:
+        """See `EpochReader`."""
+        held = self._follower.parts[participant].head.unrouted
+        if held and participant in self._suspended:
+            return super().unrouted(participant)
+        return decode_mailbox(self._join(held), f"unrouted messages of {participant}")
+
+    def _timers_age(self, agent: str) -> int:
+        part = self._follower.parts[self.host_of(agent)]
+        head = part.head if part.row.left else at_cut(part.head, self._manifest)
+        return head.timers_age(self.agent_snapshot(agent))

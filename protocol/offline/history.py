@@ -1,0 +1,411 @@
+"""Records of the history as the API and the commands show them. It needs no class of the user's."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+from msgspec import UNSET, UnsetType
+
+from protocol.calls import ANSWER_TYPE, CALL, decode_answer
+from protocol.envelope import Envelope
+from protocol.epochs.contents import decode_value
+from protocol.epochs.journal import ANSWERED_BY, INCLUDES, USED, note_in
+from protocol.errors import ObjectCorrupt
+from protocol.history import records
+from protocol.history.reader import HistoryReader, Listing
+from protocol.history.segments import Edges
+from protocol.offline.reader import shown, shown_timer
+from protocol.ports import ObjectStore
+
+_MS: Final = 1_000_000
+_CANCEL_TIMER: Final = "cleancut.cancel-timer"
+
+
+class Usage(msgspec.Struct):
+    """What steps have reported with `report_usage`."""
+
+    input_tokens: int = 0
+    """That a model has read."""
+    output_tokens: int = 0
+    """That it has written."""
+    cost: float = 0.0
+    """In the program's own currency."""
+    model: str = ""
+    """Empty: none was named, or several."""
+
+
+class Message(msgspec.Struct, kw_only=True):
+    """A message."""
+
+    id: str
+    """In hex."""
+    source: str
+    """The agent that sent it; ``outside/ingest`` for outside input."""
+    type: str
+    """Its registered name."""
+    target: str = ""
+    """The agent that it is for."""
+    version: int = 1
+    """Of the type."""
+    body: Any = None
+    """Its fields."""
+
+
+class Timer(Message, kw_only=True):
+    """A message that a turn has set a timer for."""
+
+    in_ms: int
+    """From the end of the turn."""
+    in_ns: int
+    """The same in nanoseconds."""
+    key: str
+    """Empty: it has none."""
+    every: str
+    """Its schedule; empty: it comes once."""
+
+
+class Output(msgspec.Struct):
+    """What a turn has given to a sink."""
+
+    id: str
+    """In hex."""
+    sink: str
+    """Its name."""
+    payload: Any
+    """What the agent emitted."""
+
+
+class Step(msgspec.Struct, kw_only=True):
+    """A step, a question or a call."""
+
+    kind: str
+    """``step``, ``question`` or ``call``."""
+    name: str
+    """Of the step; of a call, the type of its message."""
+    ordinal: int
+    """From 0, among those of one kind and name in the turn."""
+    state: str
+    """``done``, ``failed`` or ``expired``; ``cancelled``: the turn has stopped waiting for it; ``open``: it has no end."""
+    attempt: int = 1
+    """From 1: one more for each time that the step's function has raised before, in any attempt of the turn."""
+    failed_with: str | UnsetType = UNSET
+    """The error of the attempt before."""
+    began_ms: float | None = None
+    """Null: not known."""
+    ended_ms: float | None = None
+    """Null: not known."""
+    arguments: str = ""
+    """What a step was called with, or the text of a question."""
+    question: Any | UnsetType = UNSET
+    """What an open question asks."""
+    result: Any | UnsetType = UNSET
+    """Or the answer."""
+    reason: str | UnsetType = UNSET
+    """Why it has no result."""
+    target: str | UnsetType = UNSET
+    """The agent that was called."""
+    request: str | UnsetType = UNSET
+    """The id of a call's message."""
+    answered_by: str | UnsetType = UNSET
+    """The name of the token with which a question was answered, or else its role; ``program`` for `Participant.answer`."""
+    usage: Usage | UnsetType = UNSET
+    """What the step has reported, with the steps inside it."""
+
+
+class Turn(msgspec.Struct, kw_only=True):
+    """One turn. From a log of turns, it has only some of these."""
+
+    number: int
+    """It grows from turn to turn. ``before`` takes it."""
+    at_ms: int
+    """When it ended."""
+    at: int
+    """The same in nanoseconds."""
+    message: Message
+    """That it handled."""
+    outcome: str
+    """``committed``, ``cancelled``, ``rejected``, ``dead-letter`` or ``stopped``. In a task also ``open``: it has not ended."""
+    attempt: int
+    """From 1."""
+    agent: str = ""
+    """Whose turn it was."""
+    part: int = 1
+    """From 1. Each ``ctx.commit()`` ends a turn, and the message goes on in the next part."""
+    began_ms: float = 0.0
+    """When its last attempt began, or an earlier one of its steps."""
+    took_ms: float = 0.0
+    """From then to its end."""
+    origin: str = ""
+    """The token of its task; empty: it comes from no input."""
+    reason: str = ""
+    """Why it has not committed."""
+    undone: bool = False
+    """A rollback has gone back to before it."""
+    incarnation: int = 0
+    """In which it ran."""
+    epoch: int = 0
+    """The newest one from before it."""
+    fields: list[str] | UnsetType = UNSET
+    """That have changed. They are known with durability ``turn``."""
+    steps: list[Step] = []
+    """With its questions and calls."""
+    sends: list[Message] = []
+    """Messages that it sent."""
+    reply: Any | UnsetType = UNSET
+    """What it has answered to a call."""
+    timers: list[Timer] = []
+    """That it set."""
+    cancelled_timers: list[str] = []
+    """Keys that it gave to ``ctx.cancel_timer``."""
+    outputs: list[Output] = []
+    """That it gave to sinks."""
+    left_out: int = 0
+    """Steps, sends, timers and outputs beyond those that a record has room for."""
+    usage: Usage = msgspec.field(default_factory=Usage)
+    """Of all its steps."""
+    depth: int | UnsetType = UNSET
+    """In a task: 0 for the turn on the input, 1 for those that it has caused, and so on."""
+    parent: int | UnsetType | None = UNSET
+    """In a task: the index of the turn that caused it; null: none, or it is not known."""
+
+
+class Unanswered(msgspec.Struct):
+    """Where turns may be missing from."""
+
+    participant: str
+    """That could not be asked for its newest turns; or the key of a damaged object."""
+    why: str
+    """For people."""
+
+
+class AgentHistory(msgspec.Struct, kw_only=True):
+    """Turns of one agent."""
+
+    agent: str
+    """Its id."""
+    participant: str
+    """That hosts it; empty: none does."""
+    turns: list[Turn]
+    """The oldest first."""
+    more: bool
+    """Whether there are older ones."""
+    kept: bool = False
+    """False: the cluster keeps no history, and these come from a log of turns."""
+    unanswered: list[Unanswered] = []
+    """Empty if nothing is missing."""
+
+
+class Task(msgspec.Struct, kw_only=True):
+    """All that came of one input."""
+
+    token: str
+    """The input's token, or else its id."""
+    began_ms: float
+    """Of the first turn."""
+    ended_ms: float
+    """Of the last one so far."""
+    usage: Usage
+    """Of all steps. One that several turns have had counts once."""
+    turns: list[Turn]
+    """Each is followed by those that it has caused."""
+    more: bool
+    """The task is too large, and its later turns are left out."""
+    unanswered: list[Unanswered] = []
+    """Empty if nothing is missing."""
+
+    def why_empty(self) -> tuple[str, str]:
+        """What to say of a task without turns, and a hint."""
+        missing = "".join(f"; {each.participant}: {each.why}" for each in self.unanswered[:3])
+        hint = "its input may still wait, or be too old; or its agents were forgotten, or have history=False"
+        return f"the history has no turn of {self.token[:200]!r}{missing}", hint
+
+
+class Edge(msgspec.Struct):
+    """Messages from agents of one kind to those of another."""
+
+    source: str
+    """A kind, or ``outside``."""
+    target: str
+    """A kind."""
+    messages: int
+    """That were handled, also in turns that were undone."""
+
+
+class Graph(msgspec.Struct):
+    """Who writes to whom."""
+
+    edges: list[Edge]
+    """Over all the history that is kept."""
+
+
+class Lookup:
+    """Answers one question about the history. Its methods block, and raise `StoreError`. See `HistoryReader`."""
+
+    def __init__(self, store: ObjectStore, listing: Listing, links: records.Links) -> None:
+        self._reader = partial(HistoryReader, store, listing, links)
+        self.unstored: list[records.Turn] = []
+        self.unanswered: list[Unanswered] = []
+        self._edges = Edges()
+        self._cut: list[int] = []
+        """The last number of each participant's answer that had no room for all."""
+
+    def take(self, answer: dict[str, Any]) -> None:
+        """Add a participant's answer to `protocol.control.operator_requests.ReadRecords`."""
+        self.unstored += [records.decode_turn(bytes.fromhex(each)) for each in answer.get("records", ())]
+        self._edges.update({(source, target): count for source, target, count in answer.get("edges", ())})
+        self._cut += filter(None, [answer.get("cut_at")])
+
+    def agent(self, agent: str, participant: str, *, before: int, limit: int) -> AgentHistory:
+        """A page of an agent's turns."""
+        reader = self._reader(self.unstored)
+        found, more = reader.of_agent(agent, before=before, limit=limit)
+        return AgentHistory(
+            agent=agent,
+            participant=participant,
+            turns=[shown_turn(each, reader.line) for each in found if each.number >= max(self._cut, default=0)],
+            more=more or bool(self._cut),
+            kept=True,
+            unanswered=self._missing(reader),
+        )
+
+    def task(self, token: str) -> Task:
+        """A task. It has no turns if none is known."""
+        reader = self._reader(self.unstored)
+        found, more = reader.of_task(token)
+        return _task(token, found, reader.line, self._missing(reader), more=more or bool(self._cut))
+
+    def graph(self) -> Graph:
+        """Who writes to whom."""
+        return Graph([Edge(*edge, count) for edge, count in sorted((self._reader().edges() + self._edges).items())])
+
+    def _missing(self, reader: HistoryReader) -> list[Unanswered]:
+        return [*self.unanswered, *(Unanswered(*each) for each in sorted(reader.damaged.items()))]
+
+
+def shown_turn(turn: records.Turn, line: records.Line) -> Turn:
+    """One record."""
+    at = turn.number * 1000
+    began = min([at - turn.took, *(each.began for each in turn.steps if each.began)])
+    steps = sorted(map(_step, turn.steps), key=lambda each: each.began_ms or 0)
+    answer = next((decode_answer(each.body) for each in turn.sends if each.type == ANSWER_TYPE), None)
+    return Turn(
+        number=turn.number,
+        at_ms=at // _MS,
+        at=at,
+        message=Message(**_message(turn.message)),
+        outcome=turn.outcome,
+        attempt=turn.attempt,
+        agent=turn.message.target,
+        part=turn.message.commits + 1,
+        began_ms=began / _MS,
+        took_ms=(at - began) / _MS,
+        origin=turn.message.origin,
+        reason=turn.reason,
+        undone=line.undone(turn),
+        incarnation=turn.incarnation,
+        epoch=turn.after,
+        fields=UNSET if turn.fields is None else sorted(turn.fields),
+        steps=steps,
+        sends=[Message(**_message(each)) for each in turn.sends if each.type != ANSWER_TYPE],
+        reply=_value(answer.value) if answer is not None and answer.value else UNSET,
+        timers=[
+            Timer(in_ms=delay // _MS, in_ns=delay, **shown_timer(each), **_message(each))
+            for delay, each in turn.timers
+            if each.type != _CANCEL_TIMER
+        ],
+        cancelled_timers=[shown_timer(each)["key"] for _, each in turn.timers if each.type == _CANCEL_TIMER],
+        outputs=[Output(identity.hex(), sink, _value(payload)) for identity, sink, payload in turn.outputs],
+        left_out=turn.left_out,
+        usage=_total([turn]),
+    )
+
+
+def _task(
+    token: str, found: Sequence[records.Turn], line: records.Line, unanswered: list[Unanswered], *, more: bool
+) -> Task:
+    # A turn may have ended between a participant's answer and the look into the store.
+    ended = {(each.incarnation, each.message.turn_id) for each in found if each.outcome == records.COMMITTED}
+    found = [each for each in found if each.outcome != "open" or (each.incarnation, each.message.turn_id) not in ended]
+    turns = [shown_turn(each, line) for each in found]
+    senders: defaultdict[bytes, list[int]] = defaultdict(list)
+    for index, turn in enumerate(found):
+        sent = (*turn.sends, *(each for _, each in turn.timers))
+        for identity in {*(each.id for each in sent), *(each.request for each in turn.steps)}:
+            senders[identity].append(index)
+    children: defaultdict[int | None, list[int]] = defaultdict(list)
+    for index, turn in sorted(enumerate(found), key=lambda each: turns[each[0]].began_ms):
+        # After a rollback, two turns may have sent the message. An incarnation gets it from itself or an earlier one.
+        could = senders[turn.message.id]
+        fitness = [(found[each].incarnation <= turn.incarnation, found[each].order, each) for each in could]
+        children[max(fitness)[2] if could else None].append(index)
+    ordered: list[Turn] = []
+    stack: list[tuple[int, int | None, int]] = [(index, None, 0) for index in reversed(children[None])]
+    while stack:
+        index, parent, depth = stack.pop()
+        stack += [(child, len(ordered), depth + 1) for child in reversed(children[index])]
+        ordered.append(msgspec.structs.replace(turns[index], parent=parent, depth=depth))
+    return Task(
+        token=token,
+        began_ms=min((each.began_ms for each in turns), default=0),
+        ended_ms=max((each.at for each in turns), default=0) / _MS,
+        usage=_total(found),
+        turns=ordered,
+        more=more,
+        unanswered=unanswered,
+    )
+
+
+def _total(turns: Iterable[records.Turn]) -> Usage:
+    # A step that a later turn has found recorded has the same end there, and was paid once.
+    steps = {(turn.message.target, x.ended, x.arguments, x.reason): x for turn in turns for x in turn.steps}.values()
+    notes = [(each.name, each.reason) for each in steps if each.state == "done" and each.kind == "step"]
+    included = {f"(in step {note_in(text, INCLUDES)})" for _, text in notes}
+    used = (note_in(text, USED) for name, text in notes if name[name.rfind("(") :] not in included)
+    found = [msgspec.json.decode(each, type=Usage) for each in used if each]
+    models = {each.model for each in found} - {""}
+    return Usage(
+        sum(each.input_tokens for each in found),
+        sum(each.output_tokens for each in found),
+        round(sum(each.cost for each in found), 12),
+        models.pop() if len(models) == 1 else "",
+    )
+
+
+def _step(step: records.Step) -> Step:
+    notes, reason = (step.reason, "") if step.state == "done" and step.kind != CALL else ("", step.reason)
+    used = note_in(notes, USED)
+    return Step(
+        kind=step.kind,
+        name=step.name,
+        ordinal=step.ordinal,
+        state=step.state,
+        attempt=step.attempt,
+        failed_with=step.failed_with or UNSET,
+        began_ms=step.began / _MS or None,
+        ended_ms=step.ended / _MS or None,
+        arguments=step.arguments,
+        question=_value(step.result) if step.state == "open" and step.result else UNSET,
+        result=_value(step.result) if step.state != "open" and step.result else UNSET,
+        reason=reason or UNSET,
+        target=step.target or UNSET,
+        request=step.request.hex() or UNSET,
+        answered_by=note_in(notes, ANSWERED_BY) or UNSET,
+        usage=msgspec.json.decode(used, type=Usage) if used else UNSET,
+    )
+
+
+def _message(message: Envelope) -> dict[str, Any]:
+    names = {"source": message.source, "target": message.target, "type": message.type}
+    return {"id": message.id.hex(), **names, "version": abs(message.version), "body": _value(message.body)}
+
+
+def _value(data: bytes) -> Any:  # noqa: ANN401 - any value
+    try:
+        value = decode_value(data, "value")
+    except ObjectCorrupt:
+        return shown(data)
+    return shown(records.without_type(value))

@@ -1,0 +1,71 @@
+"""Draws the worlds of `--workload fleet`: small ones with the logs in a database, whose hosts vanish or are cut off."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from simulations.faults.checkpoints import add_checkpoints
+from simulations.faults.swarm import draw_faults, draw_run
+from simulations.options import Fault, Run
+from simulations.world.event_queue import MS, SECOND
+from simulations.world.prng import log_uniform, stream
+from simulations.world.topologies import names_of
+
+_WORKLOADS: Final = ("orders", "orders", "calls", "customers")
+_BESIDE: Final = (
+    "crash", "crash-leader", "cut", "cut-control", "deploy", "go-back", "move", "pause", "pause-coordinator", "restore",
+    "split-leader", "store-fail", "store-stuck", "twin",
+)  # fmt: skip
+"""Kinds of faults that may come on top."""
+_NOT_IN_A_DATABASE: Final = ("local-lost", "local-rot", "local-fails")
+
+
+def draw_fleet(seed: int) -> Run:
+    """A world in which at least one host is lost for longer than `takeover_after`."""
+    random = stream(seed, "fleet worlds")
+    workload, turns = random.pick(_WORKLOADS), bool(random.chance(3, 4))
+    options = draw_run(seed, recovery=True, workload=workload, turns=turns, elsewhere=True, deploys=True).options
+    options.database = options.leases = True
+    options.by_hand = options.refuse = options.settled = options.disk = options.deep = False
+    options.nodes, options.spares, options.coordinators = (
+        random.pick((2, 2, 3)),
+        random.below(3),
+        random.pick((1, 1, 3)),
+    )
+    options.lease_ns, options.takeover_ns = 1500 * MS, log_uniform(random, 10 * MS, SECOND)
+    options.faults_ns = log_uniform(random, 5 * SECOND, 8 * SECOND)
+    options.tick_ns, options.burst = max(options.tick_ns, 700 * MS), 1
+    options.interval_ns, options.store_ns = max(options.interval_ns, 700 * MS), min(options.store_ns, 20 * MS)
+    options.collects = bool(random.chance(1, 4))
+    names, at = names_of(options), random.between(SECOND // 2, options.faults_ns // 2)
+    faults = draw_faults(options, [kind for kind in _BESIDE if random.chance(1, 12)])
+
+    def add(kind: str, at_ns: int, who: str = "", rate: int = 0, least_ns: int = 50 * MS) -> None:
+        faults.append(
+            Fault(kind=kind, at_ns=at_ns, for_ns=log_uniform(random, least_ns, 6 * SECOND), who=who, rate=rate)
+        )
+
+    for _ in range(random.pick((1, 1, 2, 3))):
+        who, kind = random.pick(names), random.pick(("vanish", "vanish", "cut-off", "crash"))
+        add(kind, at, who, least_ns=50 * MS if kind == "vanish" else options.lease_ns)
+        if kind == "cut-off" and random.chance(1, 2):
+            add("database-down", at + random.below(SECOND), who, least_ns=SECOND)
+        at += random.pick((0, 1)) * random.below(2 * SECOND)
+    if random.chance(1, 3):
+        add("vanish-standing-in", 0, rate=log_uniform(random, 10, 2000))
+    if random.chance(1, 4):
+        add("database-down", random.below(options.faults_ns), random.pick(("", *names)))
+    if random.chance(1, 4):
+        add("database-unheard", random.below(options.faults_ns), rate=log_uniform(random, 20, 300))
+    if random.chance(1, 4):
+        add("vanish-arriving", random.below(at + 1), rate=random.below(2))
+    if workload == "customers" and options.spares:
+        late = stream(seed, "fleet joiners")
+        rate, for_ns = log_uniform(late, 1, 200), log_uniform(late, SECOND, 4 * SECOND)
+        faults.append(Fault(kind="vanish-joining", at_ns=0, for_ns=for_ns, rate=rate, nth=late.pick((1, 1, 2))))
+    run = Run(options=options, faults=faults)
+    if turns and random.chance(1, 4):
+        add_checkpoints(run)
+    kept = (fault for fault in run.faults if fault.kind not in _NOT_IN_A_DATABASE)
+    run.faults = sorted(kept, key=lambda fault: (fault.at_ns, fault.kind))
+    return run

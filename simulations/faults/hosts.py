@@ -1,0 +1,131 @@
+"""What happens to hosts whose logs are in a database, and to that database. `simulations.faults.fleet` draws these faults."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
+
+from simulations.world.event_queue import MS
+
+if TYPE_CHECKING:
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.fleet import StandInLife
+    from simulations.options import Fault
+
+
+def _vanish(cluster: SimulatedCluster, fault: Fault, _injector: object = None) -> bool:
+    """A host is gone for good, also the last one. A spare one starts in its place after the fault's time, under another id."""
+    name = fault.who
+    spare = next(
+        (each for each in cluster.spares if each in cluster.lasting and each not in cluster.fleet.vanished), None
+    )
+    staying = [each for each in cluster.participants if each not in cluster.lasting and each != name]
+    if name in cluster.absent or not (spare or staying):
+        return False
+    cluster.absent[name] = cluster.lasting[name] = None
+    cluster.fleet.vanished.append(name)
+    for life in [cluster.participant(name), *cluster.fleet.beside, *cluster.frozen]:
+        if life is not None and life.name == name and life.host is None:
+            life.end("vanished")
+    if spare is not None:
+        del cluster.lasting[spare]
+        cluster.world.after(fault.for_ns, cluster.fleet.random, cluster.comes_back, spare)
+    return True
+
+
+def _vanish_standing_in(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
+    """The host of the next stand-in vanishes, `rate` milliseconds after that has begun."""
+
+    def strike(life: StandInLife) -> None:
+        if not cluster.healing:
+            _vanish(cluster, replace(fault, who=life.place))
+
+    def begun(life: StandInLife) -> None:
+        cluster.world.after(fault.rate * MS, cluster.fleet.random, strike, life)
+
+    cluster.fleet.next_stand_in.append(begun)
+    return True
+
+
+def _vanish_arriving(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
+    """The next host that is given agents vanishes before its log has them. With `rate` it only crashes."""
+
+    def strike(name: str) -> None:
+        if not cluster.healing and not (fault.rate and cluster.crash_participant(name, fault.for_ns)):
+            _vanish(cluster, replace(fault, who=name))
+
+    cluster.fleet.next_arrival.append(lambda life: cluster.world.after(0, cluster.fleet.random, strike, life.name))
+    return True
+
+
+def _vanish_joining(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
+    """The next spare host that joins vanishes `rate` milliseconds later. With `nth` 2 it is cut off, from its database too."""
+
+    def strike(name: str) -> None:
+        aimed = replace(fault, who=name)
+        if cluster.healing:
+            return
+        if fault.nth == 1 and _vanish(cluster, aimed):
+            return
+        _cut_off(cluster, aimed, None)
+        _down(cluster, aimed, None)
+        cluster.world.after(fault.for_ns, cluster.fleet.random, end, aimed)
+
+    def end(aimed: Fault) -> None:
+        if not cluster.healing:
+            _end_down(cluster, aimed)
+            _end_cut_off(cluster, aimed)
+
+    def look() -> None:
+        lives = (cluster.participant(name) for name in cluster.spares)
+        if life := next((each for each in lives if each is not None and each.ghost.session), None):
+            cluster.world.after(fault.rate * MS, cluster.fleet.random, strike, life.name)
+        elif not cluster.healing:
+            cluster.world.after(20 * MS, cluster.fleet.random, look)
+
+    look()
+    return True
+
+
+def _cut_off(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
+    """A host reaches neither peers nor coordinators. It still reaches the database, the store and the bank."""
+    cluster.fleet.cut_off.append(fault.who)
+    cluster.block_control(fault.who, "")
+    return True
+
+
+def _end_cut_off(cluster: SimulatedCluster, fault: Fault) -> None:
+    cluster.fleet.cut_off.remove(fault.who)
+    cluster.unblock_control(fault.who, "")
+
+
+def _down(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
+    cluster.fleet.down.append(fault.who)
+    return True
+
+
+def _end_down(cluster: SimulatedCluster, fault: Fault) -> None:
+    cluster.fleet.down.remove(fault.who)
+    cluster.fleet.go_on()
+
+
+def _unheard(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
+    cluster.fleet.unheard = fault.rate
+    return True
+
+
+def _end_unheard(cluster: SimulatedCluster, _fault: Fault) -> None:
+    cluster.fleet.unheard = 0
+
+
+FLEET_KINDS: Final[dict[str, tuple[Any, Any]]] = {
+    "vanish": (_vanish, None),
+    "vanish-standing-in": (_vanish_standing_in, None),
+    "vanish-arriving": (_vanish_arriving, None),
+    "vanish-joining": (_vanish_joining, None),
+    "cut-off": (_cut_off, _end_cut_off),
+    "database-down": (_down, _end_down),
+    "database-unheard": (_unheard, _end_unheard),
+}
+"""As `simulations.faults.injection.KINDS`."""

@@ -1,0 +1,141 @@
+"""Headers and the origin go from an input to all that comes of it, and last as long as the messages do."""
+
+from dataclasses import dataclass
+
+import msgspec
+import pytest
+
+from cleancut import Agent, DeadLetter, LimitExceeded, handler, value
+from cleancut.testing import Cluster
+from protocol.envelope import OUTSIDE, Envelope
+
+PARENT = f"00-{'a' * 32}-{'b' * 16}-01"
+GIVEN = {"tenant": "acme", "traceparent": PARENT}
+
+
+@dataclass
+class Note:
+    name: str
+
+
+@dataclass
+class Blocks:
+    pass
+
+
+@dataclass
+class Look:
+    pass
+
+
+class Relay(Agent, kind="relay"):
+    failure = DeadLetter()
+    seen = value(list[tuple[str, str, dict[str, str]]], default=[])
+    broken = False
+
+    @handler
+    async def on_note(self, ctx, note: Note):
+        if note.name == "fails" and Relay.broken:
+            raise RuntimeError("broken")
+        if note.name == "spread":
+            await ctx.call("relay/b", Note("called"))
+            await ctx.step(self.inside, ctx, idempotent=True, intent=None)
+            await ctx.commit()
+            ctx.send("relay/b", Note("sent"))
+            ctx.send("relay/b", Blocks())
+            ctx.after(3600, Note("timer"))
+        elif note.name == "schedule":
+            ctx.every(10, Note("tick"))
+        elif note.name == "tick":
+            ctx.send("relay/b", Note("of a tick"))
+        self.seen.append((note.name, ctx.origin, dict(ctx.headers)))
+        return dict(ctx.headers)
+
+    async def inside(self, ctx):
+        await ctx.call("relay/b", Note("called in a step"))
+
+    @handler(blocking=True)
+    def on_blocks(self, ctx, _: Blocks):
+        self.seen.append(("blocks", ctx.origin, dict(ctx.headers)))
+
+    @handler(read_only=True)
+    def on_look(self, ctx, _: Look):
+        return dict(ctx.headers)
+
+
+def seen(cluster):
+    return sorted([*cluster["relay/a"].seen, *cluster["relay/b"].seen], key=lambda each: each[0])
+
+
+@pytest.mark.parametrize("durability", ["epoch", "turn"])
+async def test_all_that_comes_of_an_input_has_them_through_sleep_and_a_crash(tmp_path, durability):
+    async with Cluster([], [], hosts=[Relay], idle_after=60, local=str(tmp_path), durability=durability) as cluster:
+        await cluster.call(
+            "relay/a", Note("spread"), token="order-1", headers={"Tenant": "acme", "traceparent": PARENT}
+        )
+        await cluster.advance(120)
+        epoch = await cluster.epoch()
+        await cluster.advance(120)
+        await cluster.crash(cluster.participant_of("relay/a").id)
+        await (cluster.resume() if durability == "turn" else cluster.restore(epoch))
+        await cluster.advance(3600)
+        await cluster.call("relay/a", Note("without"), token="order-2")
+        names = ["blocks", "called", "called in a step", "sent", "spread", "timer"]
+        assert seen(cluster) == [*((name, "order-1", GIVEN) for name in names), ("without", "order-2", {})]
+        assert await cluster.call("relay/a", Look(), headers=GIVEN) == GIVEN
+
+
+async def test_an_input_without_a_token_is_known_by_its_id_and_a_dead_letter_keeps_both(monkeypatch):
+    async with Cluster(Relay("a"), Relay("b")) as cluster:
+        monkeypatch.setattr(Relay, "broken", True)
+        taken = await cluster.participant_of("relay/a").ingest("relay/b", Note("fails"), headers=GIVEN)
+        await cluster.idle()
+        await cluster.restore(await cluster.epoch())
+        monkeypatch.setattr(Relay, "broken", False)
+        assert await cluster.retry_dead_letters() == 1
+        await cluster.idle()
+        assert seen(cluster) == [("fails", taken.id.hex(), GIVEN)]
+
+
+async def test_each_time_of_a_schedule_is_an_origin_outside_of_the_trace():
+    async with Cluster(Relay("a"), Relay("b")) as cluster:
+        await cluster.call("relay/a", Note("schedule"), headers=GIVEN)
+        await cluster.advance(25)
+        first, *ticks = cluster["relay/a"].seen
+        assert len({first[1], *(origin for _, origin, _ in ticks)} - {""}) == 3
+        assert cluster["relay/b"].seen == [("of a tick", origin, {"tenant": "acme"}) for _, origin, _ in ticks]
+
+
+async def test_the_same_token_with_other_headers_is_the_same_input(tmp_path):
+    async with Cluster(Relay("a"), Relay("b"), local=str(tmp_path)) as cluster:
+        for headers in (GIVEN, {"traceparent": PARENT.replace("a", "c")}, None):
+            assert await cluster.call("relay/a", Note("once"), token="t", headers=headers) == GIVEN
+        assert len(seen(cluster)) == 1
+
+
+@pytest.mark.parametrize(
+    ("headers", "says"),
+    [
+        ({f"h{n}": "" for n in range(33)}, "33 headers"),
+        ({"h": "é" * 2048}, "4097 bytes"),
+        ({"tracestate": "x" * 513}, "513 characters"),
+        ({"a b": ""}, "name of a header"),
+        ({"h": 1}, "must be a text"),
+        ({"h": "a\r\nb"}, "printable"),
+        ({"h": "\ud800"}, "printable"),
+        ("h: 1", "dict of texts"),
+    ],
+)
+async def test_headers_past_a_limit_are_refused(headers, says):
+    async with Cluster(Relay("a"), Relay("b")) as cluster:
+        with pytest.raises(LimitExceeded, match=says):
+            await cluster.send("relay/a", Note("x"), headers=headers)
+        full = {f"{n:02}": "x" * 126 for n in range(32)} | {"traceparent": PARENT}
+        assert await cluster.call("relay/a", Note("x"), headers=full) == full
+        assert len(seen(cluster)) == 1
+
+
+def test_a_message_that_was_stored_without_these_fields_opens():
+    stored = msgspec.msgpack.encode([bytes(16), OUTSIDE, "relay/a", "Note", 1, b"\x80"])
+    message = msgspec.msgpack.decode(stored, type=Envelope)
+    assert (message.headers, message.origin) == ((), "0" * 32)

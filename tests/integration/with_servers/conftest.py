@@ -1,0 +1,35 @@
+"""One PostgreSQL server for the tests of a worker, and a schema in it for each test."""
+
+import itertools
+from contextlib import ExitStack, closing
+
+import pytest
+
+_schemas = itertools.count()
+
+
+@pytest.fixture(scope="session")
+def postgres():
+    from tests import databases
+
+    with databases.postgresql_server() as running:
+        yield running
+
+
+@pytest.fixture
+def log_url(postgres):
+    schema = f"test{next(_schemas)}"
+    with postgres.connect() as connection:
+        connection.execute(f"CREATE SCHEMA {schema}")
+    return f"postgresql://postgres:hunter2@127.0.0.1:{postgres.port}/postgres?options=-csearch_path%3D{schema}"
+
+
+@pytest.fixture
+def in_database(log_url):
+    """Makes the folder of one more process."""
+    from participant.runtime.postgres.folder import DatabaseFolder
+
+    with ExitStack() as stack:
+        yield lambda name="p1", at=log_url: stack.enter_context(
+            closing(DatabaseFolder(at, None, cluster="shop", participant=name))
+        )

@@ -1,0 +1,75 @@
+"""The page's preview of going back costs about the same with many sleeping agents as with few."""
+
+from functools import partial
+
+import pytest
+
+from participant import Agent, value
+from participant.runtime.epochs import writer
+from participant.runtime.operators import state_check
+from protocol.errors import ObjectCorrupt
+from protocol.limits import SLEEPERS_FILED_AT
+from protocol.offline.reader import EpochReader
+from protocol.restore.damage import check_epoch
+from tests.integration.in_process.test_damaged_sleepers import damage
+from tests.integration.in_process.test_filed_sleepers import crowd, filed
+from tests.integration.in_process.test_sleep import ANN, Do, Guest, inn  # noqa: F401 - a fixture
+from tests.operator_world import shop
+from tests.waiting import until
+
+COUNT = 3 * SLEEPERS_FILED_AT + 10
+
+
+class Unfit(Agent, kind="guest"):
+    did = value(int, default=0)
+
+
+async def test_samples_stand_for_the_sleepers_which_are_still_counted_exactly(tmp_path, monkeypatch):
+    decoded, read = [], state_check.read_fields
+    async with shop(tmp_path) as world:
+
+        async def check(**body):
+            status, plan = await world.call("POST", f"/v1/epochs/{epoch}/check", {"brief": True, **body})
+            assert status == 200, plan
+            return plan
+
+        host = await world.join("p1", hosts=[Guest], idle_after=0.01)
+        await host.call(ANN, Do("remind"))
+        await until(lambda: host.statistics()["agents_asleep"])
+        await crowd(host, ANN, COUNT - 1)
+        for agent, what in (("guest/0", "forget"), ("guest/777", "forget"), ("guest/778", "a"), ("guest/new", "a")):
+            await host.call(agent, Do(what))
+        epoch = (await world.call("POST", "/v1/epochs", {"wait": True}))[1]["epoch"]
+        await world.call("POST", f"/v1/epochs/{epoch}/pin", {"name": "kept"})
+        whole = await check()
+        total = whole["counts"]["matched"]
+        assert (total >= COUNT - 1, whole["unread"]) == (True, {})
+
+        monkeypatch.setattr(state_check, "read_fields", lambda *given: decoded.append(1) or read(*given))
+        plan = await check(samples=True)
+        assert 0 < len(decoded) < COUNT / 4, "by the participant"
+        assert plan["counts"]["matched"] < COUNT / 4, "by the coordinator"
+        assert (plan["ok"], plan["counts"]["matched"] + plan["unread"]["guest"]) == (True, total)
+
+        for hosts, fate in (([Unfit], "refused"), ([], "unclaimed")):
+            await world.crash("p1")
+            await world.join("p1", hosts=hosts)
+            plan = await check(samples=True)
+            assert plan["counts"][fate] + sum(plan["unread"].values()) == total
+            assert not plan["ok"]
+        assert plan["unread"] == {}
+
+
+async def test_damage_is_found_in_a_sleeper_that_is_no_sample(inn, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(writer, "EncodingLimits", partial(writer.EncodingLimits, filed_at=12))
+    await inn.restart()
+    for letter in "abcdefghijk":
+        await inn.do(f"guest/{letter}", letter)
+    older = await inn.epoch()
+    await inn.do("guest/z", "fragile")
+    epoch = await filed(inn, 12)
+    damage(inn.store, b"fragile")
+    reader = EpochReader.open(inn.store, epoch.number, samples=True)
+    assert "guest/z" not in reader.agents()
+    with pytest.raises(ObjectCorrupt, match=f"epoch {older.number} is the newest without it.*guest/z"):
+        check_epoch(inn.store, reader, lambda: True)

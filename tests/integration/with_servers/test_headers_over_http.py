@@ -1,0 +1,42 @@
+"""Headers reach a handler from clients and over HTTP, straight to the host and through a coordinator that does not lead."""
+
+import asyncio
+
+from cleancut import BlockingClient, Client
+from tests.integration.in_process.test_headers import GIVEN, PARENT, Look, Note, Relay
+from tests.operator_world import shop
+
+MESSAGES = "/v1/agents/relay/a/messages?wait=20s"
+
+
+async def test_headers_come_by_each_way(tmp_path):
+    async with shop(tmp_path, 3, durability="turn") as world:
+        leader = await world.made.leader()
+        at = next(each for each in world.made.coordinators if each is not leader)
+        await world.join("host", Relay("a"), durability="turn")
+        web = await world.join("web", durability="turn")
+        token = world.made.keys.token("operator")
+
+        async def post(http, **more):
+            body = {"type": "Note", "body": {"name": "x"}, **more}
+            http = {"Authorization": f"Bearer {token}", **http}
+            async with world.made.session.post(at.url + MESSAGES, json=body, headers=http) as answer:
+                status, found = answer.status, await answer.json()
+            return found["reply"] if status == 200 else (status, found["error"]["code"])
+
+        traced = {"traceparent": PARENT, "tracestate": "a=1"}
+        assert await post(traced, headers={"Tenant": "acme"}, token="t") == GIVEN | traced
+        assert await post({"traceparent": PARENT.replace("a", "c")}, token="t") == GIVEN | traced
+        assert await post({"traceparent": PARENT.replace("a", "c"), "tracestate": "a=1"}, headers=GIVEN) == GIVEN
+        assert await post({"traceparent": "junk", "tracestate": "a=1"}) == {}
+        assert await post({"traceparent": PARENT, "tracestate": "a" * 600}) == {"traceparent": PARENT}
+        assert await post({}, headers={"h": "x" * 5000}) == (400, "bad-headers")
+
+        for message in (Note("x"), Look()):
+            assert await web.call("relay/a", message, headers=GIVEN) == GIVEN
+            for direct in (True, False):
+                settings = {"coordinators": at.http, "token": token, "direct": direct}
+                async with Client(**settings) as client:
+                    assert await client.call("relay/a", message, headers=GIVEN) == GIVEN
+        with BlockingClient(**settings) as blocking:
+            assert await asyncio.to_thread(blocking.call, "relay/a", Note("x"), headers=GIVEN) == GIVEN

@@ -1,0 +1,89 @@
+"""Each condition that fences a log in PostgreSQL, in the one order of events where no other condition helps."""
+
+import asyncio
+
+import psycopg
+import pytest
+
+from participant.logs.parts import Life, PartName, Run
+from participant.runtime.disk.log import Log
+from participant.runtime.postgres.database import _TAKE_OVER
+from participant.runtime.steps.postgres_ledger import PostgresEffects
+from protocol.errors import FencedError, StoreError
+from protocol.outputs.output import FencingToken
+from tests.waiting import until
+
+RECORD = {PartName.INPUTS: Run(1, 1, b"\x01")}
+
+
+def before_takeover(folder, act):
+    """`act` gets a function that sends the statement which makes this process the writer."""
+    run = folder.database.run
+
+    def intercepted(statement, **values):
+        if statement is _TAKE_OVER:
+            del folder.database.run
+            act(lambda: run(statement, **values))
+        return run(statement, **values)
+
+    folder.database.run = intercepted
+
+
+def records(folder):
+    return folder.database.run("SELECT count(*) FROM cleancut_records")[0][0]
+
+
+def test_a_replaced_writer_is_refused_also_where_the_counter_has_its_number_again(in_database):
+    old, new = in_database(), in_database()
+    old.home.begin(Life(1, 1))
+    ((commits,),) = old.database.run("SELECT commits FROM cleancut_logs")
+    new.database.run("UPDATE cleancut_logs SET commits = 0")  # the database has come back older
+    new.home.begin(Life(1, 2))
+    assert new.database.run("SELECT commits FROM cleancut_logs") == [(commits,)]
+    with pytest.raises(StoreError, match="come back older"):
+        old.home.write(RECORD, sync=True)
+    assert records(new) == 0
+
+
+def test_a_process_does_not_take_the_log_from_a_writer_that_has_become_newer_since_it_looked(in_database):
+    writer, late = in_database(), in_database()
+    writer.home.begin(Life(1, 1))
+    before_takeover(late, lambda _: writer.take_over(Life(2, 1)))
+    with pytest.raises(FencedError):
+        late.take_over(Life(1, 2))
+    writer.home.write(RECORD, sync=True)
+
+
+def test_a_takeover_that_arrives_once_more_on_a_dead_connection_is_not_taken_for_a_commit(in_database):
+    folder, copies = in_database(), []
+    before_takeover(folder, copies.append)
+    folder.home.begin(Life(1, 1))
+    copies[0]()
+    folder.home.write(RECORD, sync=True)
+    assert records(folder) == 1
+
+
+def test_a_replaced_writer_removes_no_file(in_database):
+    old, new = in_database(), in_database()
+    old.take_over(Life(1, 1))
+    old.replace("base", b"kept")
+    new.take_over(Life(1, 2))
+    with pytest.raises(FencedError):
+        old.remove(["base"])
+    assert new.get("base") == b"kept"
+
+
+async def test_the_fence_of_steps_rises_only_when_the_commits_that_saw_the_lower_one_have_ended(in_database, log_url):
+    folder = in_database()
+    log = Log(folder.home)
+    steps = PostgresEffects(folder, log, identity=lambda: "shop")
+    steps.prepare()
+    await steps.open(FencingToken("p1", 1, 1))
+    with psycopg.connect(log_url) as slow:  # Its transaction is open until the end of this block.
+        slow.execute("SELECT FROM cleancut_change_steps('shop/p2', 'shop', false, '[]')")
+        rising = asyncio.create_task(steps.open(FencingToken("p1", 2, 2)))
+        waits = "SELECT FROM pg_locks WHERE locktype = 'advisory' AND NOT granted"
+        await until(lambda: rising.done() or slow.execute(waits).fetchall())
+        assert not rising.done()
+    await rising
+    await log.close()

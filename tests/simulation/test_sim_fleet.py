@@ -1,0 +1,24 @@
+"""Hosts with their logs in a database vanish, and others stand in for them."""
+
+from collections import Counter
+
+import pytest
+
+from simulations.faults.hosts import FLEET_KINDS
+from simulations.run import run
+from simulations.sweeps.seeds import drawn
+
+pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
+
+
+def test_nothing_is_lost_or_undone_in_any_kind_of_world():
+    reached, worlds = Counter(), set()
+    for seed in range(25, 37):
+        what = drawn(seed, workload="fleet")
+        outcome = run(what)
+        assert outcome.ok, f"seed {seed}: {outcome.text}"
+        reached.update(outcome.probes)
+        worlds |= {what.options.workload, what.options.turns}
+    assert worlds == {"orders", "calls", "customers", True, False}
+    assert reached["stand_in.left"] > 5
+    assert {"stand_in.lost_with_host", *(f"fault.{kind}" for kind in FLEET_KINDS)} <= reached.keys()

@@ -1,0 +1,74 @@
+"""Whom the leader asks to go on from a lost host's log, and how long a rollback waits for that."""
+
+import pytest
+
+from protocol.control.messages import StandIn, StandInFailed
+from tests.coordinator_world import RECOVERING, cluster
+
+
+@pytest.fixture
+def world():
+    """`a` is lost. `b` and `c` can take its agent; `able` has no log in the database, and `alien` lacks the code."""
+    world = cluster("other", policy=RECOVERING)
+    for name in ("a", "b", "c"):
+        world.add(name, shared_log=True, kinds=("worker",))
+    world.add("able", kinds=("worker",))
+    world.add("alien", shared_log=True)
+    world.run(until=lambda: len(world.ledger.state.topology.members) == 6 and world.ready())
+    world.trigger()
+    world.run(1)
+    world.kill_participant("a")
+    world.run(until=lambda: not world.ledger.state.participants["a"].live)
+    return world
+
+
+def orders(world):
+    found = {
+        name: sum(isinstance(each, StandIn) for each in host.received) for name, host in world.participants.items()
+    }
+    return {name: count for name, count in found.items() if count}
+
+
+def fail(world, name, *, final, lost=None):
+    host, lost = world.participants[name], lost or world.participants["a"].session
+    host.say(StandInFailed(session=host.session, participant="a", lost=lost, cause="no", final=final))
+    world.run(0.2)
+
+
+def test_one_host_with_the_code_is_asked_after_takeover_after_and_nobody_goes_back_meanwhile(world):
+    world.run(4)
+    assert orders(world) == {}
+    world.run(60)
+    assert (orders(world), world.ledger.state.incarnation) == ({"b": 1}, 1)
+
+
+def test_a_passing_failure_is_tried_again_and_a_rollback_comes_when_all_have_refused(world):
+    world.run(6)
+    fail(world, "b", final=False)
+    fail(world, "c", final=True)
+    assert orders(world) == {"b": 1, "c": 1}
+    world.run(2)
+    assert (orders(world), world.ledger.state.incarnation) == ({"b": 2, "c": 1}, 1)
+    fail(world, "b", final=True)
+    world.run(5)
+    assert (orders(world), world.ledger.state.incarnation) == ({"b": 2, "c": 1}, 2)
+
+
+def test_only_the_asked_host_can_refuse_and_only_for_the_lost_session(world):
+    world.run(6)
+    fail(world, "c", final=True)
+    fail(world, "b", final=True, lost=world.participants["c"].session)
+    assert orders(world) == {"b": 1}
+    fail(world, "b", final=True)
+    assert orders(world) == {"b": 1, "c": 1}
+
+
+def test_the_order_outlasts_a_connection_and_its_host(world):
+    world.run(6)
+    host = world.participants["b"]
+    host.hung_up(host.connection)
+    world.run(1)
+    assert orders(world) == {"b": 2}
+    world.kill_participant("b")
+    world.run(until=lambda: "c" in orders(world))
+    assert world.ledger.state.incarnation == 1

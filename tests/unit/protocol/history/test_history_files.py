@@ -1,0 +1,174 @@
+"""Segments of the history: what is found in them, at what cost, and what tidying leaves."""
+
+import random
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from protocol.envelope import OUTSIDE, Envelope
+from protocol.errors import ObjectCorrupt
+from protocol.history import tidy as tidying
+from protocol.history.names import TOMBSTONES, TURNS
+from protocol.history.reader import HistoryReader
+from protocol.history.records import COMMITTED, FORGOTTEN, Line, Turn, encode_turn
+from protocol.history.segments import OpenBlock, encode_segment
+from protocol.history.tidy import Tidy, tidy
+from protocol.offline.history import Lookup
+from protocol.restore.ancestry import Ancestry
+from protocol.storage import MemoryStore
+from protocol.storage.listing import list_sizes
+
+DAY = 86_400_000_000
+
+
+def turn(number, agent="order/1", token="", *, incarnation=1, after=0, outcome=COMMITTED):
+    identity = random.Random(number).randbytes(16) if number % 16 == 0 else number.to_bytes(16, "big")
+    message = Envelope(
+        identity, OUTSIDE, agent, "Order", 1, msgspec.msgpack.encode(number), token=token or f"t{number}"
+    )
+    return Turn(number, 1000, incarnation, after, message, outcome, "", 1)
+
+
+def write(store, turns, links=None, prefix=TURNS):
+    blocks, growing = [], OpenBlock()
+    for each in turns:
+        if growing.add(each, encode_turn(each)):
+            blocks.append(growing.sealed())
+            growing = OpenBlock()
+    key, data = encode_segment(prefix, blocks + [growing.sealed() for _ in growing.records[:1]], links or {})
+    store.put(key, data)
+    return key
+
+
+def forget(store, agent, number, **where):
+    write(store, [turn(number, agent, outcome=FORGOTTEN, **where)], prefix=TOMBSTONES)
+
+
+def numbers(store, agent="order/1", links=None, before=0, limit=10_000):
+    found, _ = HistoryReader(store, list_sizes, links or {}).of_agent(agent, before=before, limit=limit)
+    return [each.number for each in found]
+
+
+def a_pass(store, **given):
+    return tidy(store, list_sizes, Tidy(**{"now_us": 0, "keep_us": DAY, "links": {}, "epoch": 9, **given}))
+
+
+@pytest.fixture
+def store():
+    return MemoryStore("shop")
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_pages_and_tasks_are_those_of_a_plain_list_before_and_after_merging(store, seed):
+    draw = random.Random(seed)
+    turns = [turn(number, f"order/{draw.randrange(5)}", f"task {draw.randrange(40)}") for number in range(1, 3000)]
+    for host in range(3):  # their segments overlap in time, and some records are there twice
+        own, at = turns[host::3], 0
+        while at < len(own):
+            size = draw.choice((1, 2, 5, 300))
+            write(store, own[max(0, at - draw.choice((0, 0, 2))) : at + size])
+            at += size
+    for _ in range(2):
+        pages = [numbers(store, "order/2", limit=97)]
+        while pages[0]:
+            pages.insert(0, numbers(store, "order/2", before=pages[0][0], limit=97))
+        assert [x for page in pages for x in page] == [x.number for x in turns if x.message.target == "order/2"]
+        found, more = HistoryReader(store, list_sizes, {}).of_task("task 7")
+        assert (found, more) == ([each for each in turns if each.message.token == "task 7"], False)
+        before = len(list(store.list(TURNS)))
+        list(a_pass(store))
+    assert before < 2 * tidying.MERGED_AT
+
+
+def test_a_segment_of_format_1_is_read(store):
+    """It is what examples/order_history.py has left."""
+    for path in (Path(__file__).parents[3] / "golden" / "history").iterdir():
+        store.put(TURNS + path.name, path.read_bytes())
+    task = Lookup(store, list_sizes, {}).task("order-4711")
+    assert [(each.agent, each.depth) for each in task.turns] == [("shop/main", 0), ("stock/main", 1), ("post/main", 1)]
+    assert ([each.result for each in task.turns[0].steps], task.usage.cost) == (["food", "shelf 7"], 0.0031)
+
+
+def test_a_question_reads_a_small_part_of_a_large_history(store):
+    for first in range(1, 40_000, 10_000):
+        write(store, (turn(number, f"order/{number % 5000}") for number in range(first, first + 10_000)))
+    whole, read, get_range = sum(size for _, size in list_sizes(store, "")), [], store.get_range
+    store.get, store.get_range = None, lambda key, offset, size: read.append(size) or get_range(key, offset, size)
+    assert numbers(store, "order/7") == list(range(7, 40_000, 5000))
+    assert len(read) <= 4 * 2 + 8
+    assert sum(read) < whole / 4
+    read.clear()
+    assert [each.number for each in Lookup(store, list_sizes, {}).task("t12345").turns] == [12345]
+    assert len(read) <= 4 * 2 + 1
+
+
+def test_a_turn_is_undone_if_it_came_after_the_epoch_that_its_successors_began_from():
+    # 2 began from epoch 5 of incarnation 1, and was given up as a whole: 3 went back to epoch 4.
+    links = Ancestry(incarnation=4, through=((3, 8), (1, 4))).links()
+    undone = Line([{2: (1, 5)}, links]).undone
+    for incarnation, after, expected in [(1, 3, 0), (1, 4, 1), (2, 5, 1), (3, 7, 0), (3, 8, 1), (4, 8, 0), (5, 9, 0)]:
+        assert undone(turn(1, incarnation=incarnation, after=after)) == expected, (incarnation, after)
+    assert Line([Ancestry(incarnation=2).links()]).undone(turn(1)), "it went back to the start"
+    forgetful = Ancestry(incarnation=4, through=((3, 8),), known_from=3).links()
+    assert not Line([forgetful]).undone(turn(1, after=4))
+    assert Line([forgetful, {3: (1, 4)}]).undone(turn(1, after=4)), "a segment remembers what the ledger does not"
+
+
+def test_a_forgotten_agent_is_hidden_at_once_and_purged_however_the_work_is_cut_off():
+    for steps in range(100):
+        store = MemoryStore("shop")
+        write(store, [turn(1), turn(2, "order/2")])
+        write(store, [turn(3), turn(5), turn(6, "order/2")])
+        forget(store, "order/1", 4)
+        work = a_pass(store, thorough=True)
+        done = [next(work, True) for _ in range(steps)][-1:] == [True]
+        assert (numbers(store), numbers(store, "order/2")) == ([5], [2, 6])
+        list(a_pass(store, thorough=True))
+        assert list(store.list(TOMBSTONES)) == []
+        assert (numbers(store), numbers(store, "order/2")) == ([5], [2, 6])
+        if done:
+            return
+    pytest.fail("the pass has no end")
+
+
+def test_a_forgetting_that_can_be_undone_purges_nothing(store):
+    write(store, [turn(1, after=2)])
+    forget(store, "order/1", 4, after=3)
+    list(a_pass(store, thorough=True, epoch=3))
+    assert numbers(store) == []
+    assert numbers(store, links={2: (1, 3)}) == [1]
+    list(a_pass(store, thorough=True, epoch=4, links={2: (1, 3)}))
+    assert (numbers(store), list(store.list(TOMBSTONES))) == ([1], [])
+
+
+def test_old_records_go_also_from_a_segment_that_has_new_ones(store):
+    write(store, [turn(DAY)])
+    write(store, [turn(2 * DAY), turn(4 * DAY)])
+    list(a_pass(store, now_us=4 * DAY))
+    assert numbers(store) == [4 * DAY]
+    assert HistoryReader(store, list_sizes, {}).edges() == {("outside", "order"): 1}
+    list(a_pass(store, keep_us=0))
+    assert list(store.list("history/")) == []
+
+
+def test_a_reader_finds_what_was_merged_after_its_listing(store):
+    for number in range(1, 10):
+        write(store, [turn(number)])
+
+    def listing(store, prefix):
+        found = list(list_sizes(store, prefix))
+        list(a_pass(store))
+        return found
+
+    assert len(HistoryReader(store, listing, {}).of_agent("order/1", before=0, limit=50)[0]) == 9
+
+
+def test_a_damaged_segment_is_named_and_keeps_no_other_from_being_read_or_merged(store):
+    key, *_ = (write(store, [turn(number)]) for number in range(1, 10))
+    store.replace(key, store.get(key, size_max=10_000)[:-1] + b"!")
+    with pytest.raises(ObjectCorrupt):
+        list(a_pass(store))
+    assert len(list(store.list(TURNS))) == 2
+    found = Lookup(store, list_sizes, {}).agent("order/1", "", before=0, limit=50)
+    assert (len(found.turns), [each.participant for each in found.unanswered]) == (8, [key])
