@@ -20,7 +20,16 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from participant.logs.parts import PartName, Run
-from participant.logs.segment import CorruptLog, End, SegmentHeader, decode_segment_header, ordinal_of, read_batches
+from participant.logs.segment import (
+    Batch,
+    CorruptLog,
+    End,
+    SegmentHeader,
+    array_header,
+    decode_segment_header,
+    ordinal_of,
+    read_batches,
+)
 from protocol.errors import StoreError
 from protocol.limits import LOG_HEADER_BYTES_MAX, LOG_SEGMENTS_MAX
 
@@ -38,6 +47,7 @@ _Item = tuple[int, int, int, bytes] | None
 """Number of the first record, how many there are, the checksum, and the records."""
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(tuple[_Item, _Item, _Item]).decode
+_split: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
 class LogIdentity(NamedTuple):
@@ -134,6 +144,9 @@ def segments_of(
             raise CorruptLog(f"{where}/{name}", 0, f"it belongs to a log of {header.kind}, which has another form")
     if segments and oldest_in(segments[0].header) != 1:
         raise CorruptLog(f"{where}/{segments[0].name}", 0, "the segments before it are gone")
+    # A reader also gets here if the writer began a segment and dropped records after the names were listed.
+    if any(mark.start > segments[-1].header.ordinal for each in segments for mark in each.header.marks):
+        raise CorruptLog(f"{where}/{segments[-1].name}", 0, "the segments after it are gone")
     return segments
 
 
@@ -201,3 +214,15 @@ def runs_of(contents: Contents, part: PartName, first: int, end: int, where: str
         raise CorruptLog(where, contents.end.size, f"its {part} end before record {number}, and not before {end}")
     if joined:
         yield Run(first, number - first, b"".join(joined))
+
+
+def batch_of(run: Run, after: int, before: int | None) -> Batch | None:
+    """The records of a run whose numbers lie between these two; None: it has none."""
+    end = run.first + run.records_count
+    first, data = max(run.first, after + 1), run.data
+    count = min(end, before or end) - first
+    if count <= 0:
+        return None
+    if count < run.records_count:
+        data = b"".join(_split(array_header(run.records_count) + data)[first - run.first :][:count])
+    return Batch(first, count, 0, memoryview(array_header(count) + data))

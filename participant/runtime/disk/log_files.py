@@ -28,14 +28,13 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from participant.logs.parts import Extent, Life, PartName, Run
-from participant.logs.recovery import KIND, Segment, contents_of, encode_runs, oldest_in, runs_of, segments_of
+from participant.logs.recovery import KIND, Segment, batch_of, contents_of, encode_runs, oldest_in, runs_of, segments_of
 from participant.logs.segment import (
     Batch,
     CorruptLog,
     End,
     Mark,
     SegmentHeader,
-    array_header,
     encode_batch,
     encode_segment_header,
     ordinal_of,
@@ -224,7 +223,10 @@ class LogFiles:
         return Extent(floor.first, end.first, end.offset - floor.offset, part in self._damage)
 
     def read(self, part: PartName, after: int, before: int | None = None) -> Iterator[Batch]:
-        """See `LogHome.read`. It goes segment by segment, and reads none that begins at `before` or later."""
+        """See `LogHome.read`. It goes segment by segment, and gives no record from `before` on.
+
+        A drop may join a segment that was read with one that was not. Each record still comes once.
+        """
         if part in self._damage:
             raise self._damage[part]
         end, looks = self._ends[part].first, 0
@@ -245,8 +247,8 @@ class LogFiles:
                     self._look()
                     continue
             for run in self._runs(span, contents(), part):
-                if run.first + run.records_count > after + 1:
-                    yield Batch(run.first, run.records_count, 0, memoryview(array_header(run.records_count) + run.data))
+                if (batch := batch_of(run, after, before)) is not None:
+                    yield batch
             after = span.ends[part].first - 1
         if part is PartName.EFFECTS:
             self._verified, self._verified_room = {}, 0  # a start reads them last

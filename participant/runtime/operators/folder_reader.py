@@ -6,6 +6,7 @@ records are dropped meanwhile, the log is read again. The folder may still have 
 
 from __future__ import annotations
 
+import os
 from contextlib import closing, contextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -277,17 +278,24 @@ def _read(participant: Path, part: PartName, read: Callable[[_Records], T]) -> T
     """Read a log that may be in use, again if it was disturbed."""
     attempt, folder = 1, participant / LOG_NAME
     while True:
-        names = sorted(folder.glob("*"))
+        files = _files_in(folder)
         try:
             return read(_Records(participant, part))
         except CorruptLog as error:
-            if attempt == TRIES or (attempt > 1 and names == sorted(folder.glob("*"))):
+            if attempt == TRIES or (attempt > 1 and files == _files_in(folder)):
                 raise ObjectCorrupt("get", error.key, error.reason) from None
         except OSError as error:
             # Old logs may be deleted meanwhile, because they were taken over.
             if attempt == TRIES or not isinstance(error, FileNotFoundError):
                 raise store_error("get", str(participant), error) from error
         attempt += 1
+
+
+def _files_in(folder: Path) -> dict[str, int]:
+    """Names and inodes, since a segment that is written again keeps its name."""
+    with suppress(OSError), os.scandir(folder) as entries:
+        return {entry.name: entry.inode() for entry in entries}
+    return {}
 
 
 def _folder_of(participant: Path, part: PartName) -> Path:

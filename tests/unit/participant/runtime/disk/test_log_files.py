@@ -233,7 +233,41 @@ def test_a_reader_goes_on_while_another_part_drops_its_records():
     readers = [each.read(INPUTS, 0) for each in (log, outside)]
     assert [next(each).first for each in readers] == [1, 1]
     log.drop(TURNS, 5)
-    assert [[(batch.first, batch.records_count) for batch in each] for each in readers] == [[(1, 4), (5, 1)]] * 2
+    assert [[(batch.first, batch.records_count) for batch in each] for each in readers] == [[(2, 3), (5, 1)]] * 2
+    assert [(batch.first, batch.records_count) for batch in outside.read(INPUTS, 1, 4)] == [(2, 2)]
+
+
+@pytest.mark.parametrize("kept", [0, 2])
+def test_a_reader_that_the_writer_overtakes_after_any_of_its_calls_reads_all_that_stays(kept):
+    class Overtaken:
+        """The writer begins three segments and drops turns just after the reader's call number `at`."""
+
+        def __init__(self, at):
+            self.files, self.calls, self.at = disk(), 0, at
+            self.where = self.files.where
+            self.writer, _ = opened(self.files, segment_bytes=1)
+            for number in (1, 2, 3):
+                written(self.writer, number, parts=(INPUTS, TURNS))
+
+        def __getattr__(self, name):
+            def call(*arguments):
+                result = getattr(self.files, name)(*arguments)
+                self.calls += 1
+                if self.calls == self.at:
+                    for number in (4, 5, 6):
+                        written(self.writer, number, parts=(INPUTS, TURNS))
+                    self.writer.drop(TURNS, 6 - kept)
+                return result
+
+            return call
+
+    for at in count(1):
+        files = Overtaken(at)
+        found = found_in(files, part=INPUTS)
+        assert found == list(range(1, max(3, len(found)) + 1))
+        if files.calls < at:
+            break
+    assert at > 6
 
 
 @pytest.mark.parametrize("hit", list(PartName))
@@ -316,6 +350,17 @@ def test_a_segment_missing_in_the_middle_is_a_hole():
         files.delete(segment_name(number))
     with pytest.raises(CorruptLog, match="before it are gone"):
         found_in(files)
+
+
+def test_a_missing_newest_segment_is_named_if_an_older_one_has_dropped_records_for_it():
+    files = disk()
+    log, _ = opened(files, segment_bytes=1)
+    for number in (1, 2, 3):
+        written(log, number)
+    log.drop(TURNS, 3)
+    files.delete(segment_name(3))
+    with pytest.raises(CorruptLog, match="the segments after it are gone"):
+        opened(files, session=2)
 
 
 def test_an_older_copy_of_a_segment_is_noticed():

@@ -186,6 +186,31 @@ def test_a_log_that_is_written_and_cut_off_at_its_beginning_meanwhile_is_read_wh
         log.close()
 
 
+def test_drops_that_change_no_name_are_not_taken_for_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    log = LogFiles(
+        FolderFiles.made(tmp_path / "p1" / "log"), LogIdentity("shop", "p1"), segment_bytes=1, input_bytes=16
+    )
+    log.begin(Life(1, 1))
+    for number in range(1, 7):  # the input keeps each segment a file of its own
+        runs = {
+            PartName.TURNS: Run(number, 1, turn_record("buyer/a", number)),
+            PartName.INPUTS: Run(number, 1, b"\xa1x"),
+        }
+        log.write(runs, sync=True)
+    names, drops, read = sorted((tmp_path / "p1" / "log").iterdir()), [4, 3, 2], LogFiles.read
+
+    def overtaken(self: LogFiles, part: PartName, after: int, before: int | None = None) -> Any:
+        if drops and after + 2 == drops[-1]:
+            log.drop(part, drops.pop())
+        return read(self, part, after, before)
+
+    monkeypatch.setattr(LogFiles, "read", overtaken)
+    page = folder_reader.history_page(tmp_path / "p1", "buyer/a")
+    assert ([turn["number"] for turn in page.rows], drops) == ([4, 5, 6], [])
+    assert sorted((tmp_path / "p1" / "log").iterdir()) == names
+    log.close()
+
+
 def test_segments_that_an_epoch_covered_may_be_gone(tmp_path: Path):
     log_turns(tmp_path / "p1", "buyer/a", 40, segment_bytes=1_500)
     log = LogFiles(FolderFiles(tmp_path / "p1" / "log"), None)
