@@ -150,6 +150,13 @@ class Assistant(Agent, kind="assistant"):
         return "Monday"
 
     @handler
+    async def on_complain(self, ctx: Context, complaint: Complain) -> None:
+        if not ctx.committed:
+            self.said.append(complaint.text)
+            await ctx.commit()
+        self.said.append("We are sorry.")
+
+    @handler
     async def on_rush(self, ctx: Context, rush: Rush) -> None:
         """Blocks its host, so that what it sends leaves after the others have made their cut."""
         await until_there("block")

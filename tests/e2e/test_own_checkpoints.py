@@ -86,6 +86,23 @@ def test_a_restart_replays_little_and_a_damaged_checkpoint_only_costs_time(shop,
     assert "its own checkpoint is of no use" in shop.program.end()
 
 
+def test_damage_in_the_log_before_a_checkpoint_undoes_no_turn_and_is_said(shop):
+    shop.start()
+    shop.command("policy set --keep-history 0s")
+    shop.command("epoch trigger")
+    shop.count("a", 5)
+    shop.start(points=NO_EPOCH)  # each process has a segment of its own
+    shop.count("b", 1000)
+    shop.wait_saved()
+    shop.program.crash()
+    oldest = min(each for each in Path("shop/local/main/log").glob("*.log") if b"secret line" in each.read_bytes())
+    oldest.write_bytes(oldest.read_bytes().replace(b"secret line", b"secret lane", 1))
+    shop.start(points=NO_EPOCH)
+    assert (shop.order("count a 0"), shop.order("count b 0")) == (5, 1000)
+    shop.program.crash()
+    assert "its log is damaged; no turn is undone" in shop.program.end()
+
+
 def test_an_idle_one_is_encrypted_as_the_store_is_and_the_next_epoch_does_not_need_it(shop):
     shop.start()
     shop.program.crash()

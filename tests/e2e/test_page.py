@@ -353,6 +353,13 @@ def test_an_order_is_followed_from_its_history_to_its_task_and_the_team(shop, ta
     tab.expect(tab.page.locator("tbody a")).to_have_text(["payments/main"])
 
 
+def test_the_turns_of_one_message_are_shown_as_its_parts(shop, tab):
+    shop.give("assistant/cy", "Complain", "late", wait=True, text="It came late.")
+    tab.open("agents/assistant/cy?tab=history")
+    turns = tab.card("History").locator("summary", has_text="Complain")
+    tab.expect(turns).to_have_text([re.compile("part 2"), re.compile("It came late")])
+
+
 def test_large_state_and_many_agents_come_in_pages(shop, tab):
     shop.give("stock/main", "Restock", "restock", wait=True, count=1_200)
     tab.open("agents/stock/main")

@@ -106,6 +106,31 @@ def test_langgraph_with_a_stream_and_a_state_of_its_own(tmp_path):
     assert (written["seen"], written["prices"]) == ({"last": "#"}, {str(n): "##" for n in range(40)})
 
 
+def test_langgraph_with_a_serializer_that_encrypts_shows_no_result_in_the_clear(tmp_path):
+    from langchain.agents import create_agent
+    from langchain_openai import ChatOpenAI
+    from langgraph.checkpoint.memory import InMemorySaver
+    from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
+
+    from cleancut.langgraph import kind
+
+    class Flipping:
+        def encrypt(self, plaintext):
+            return "flipped", bytes(each ^ 255 for each in plaintext)
+
+        def decrypt(self, ciphername, ciphertext):
+            return self.encrypt(ciphertext)[1]
+
+    saver = InMemorySaver(serde=EncryptedSerializer(Flipping()))
+    asyncio.run(talk(kind("desk", create_agent(ChatOpenAI(model="any"), [lookup], checkpointer=saver)), tmp_path))
+    done = CliRunner().invoke(task, ["show", "order-7", "--json", "--dir", str(tmp_path)])
+    steps = [each for turn in json.loads(done.stdout)["turns"] for each in turn["steps"]]
+    assert {"node model", "node tools", "tool lookup"} <= {each["name"].partition(" (")[0] for each in steps}
+    for step in steps:
+        assert step["state"] == "done"
+        assert not any(each in json.dumps(step["result"]) for each in (CARD, CARD.encode().hex())), step["name"]
+
+
 def test_pydantic_ai_with_a_tool_that_changes_its_deps(tmp_path):
     import pydantic_ai
 

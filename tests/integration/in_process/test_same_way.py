@@ -301,6 +301,28 @@ async def test_a_step_that_is_reached_sooner_than_before_takes_no_place_of_anoth
     assert World.done == ["first", "other", "fallback"]
 
 
+async def test_a_limit_that_is_held_back_for_a_step_that_new_code_leaves_out_runs_out_after_all(tmp_path, monkeypatch):
+    monkeypatch.setattr("participant.runtime.replay.order.REPLAY_PATIENCE_SECONDS", 0.2)
+
+    async def before(_agent, ctx, _go):
+        await ctx.step(pay, "first")
+        await ctx.step(pay, "second")
+        return await ctx.ask("Ship?")
+
+    async def deployed(_agent, ctx, _go):
+        await ctx.step(pay, "first")
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0.01):
+                await asyncio.sleep(600)
+        World.seen.append("gave up")
+
+    async with waiting_turn(tmp_path, before, "from the log") as (_, again):
+        World.body = deployed
+        await again()
+        await until(lambda: World.seen)
+    assert World.done == ["first", "second"]
+
+
 async def test_a_time_limit_of_anyio_runs_out_again(tmp_path):
     async def body(_agent, ctx, _go):
         with pytest.raises(TimeoutError), anyio.fail_after(0.2):
