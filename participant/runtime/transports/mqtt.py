@@ -293,10 +293,13 @@ class MqttTransport:
         return True
 
     async def close(self) -> None:
-        """Send waiting frames, for a second at most, then disconnect."""
-        with contextlib.suppress(TimeoutError):
+        """Wait until the broker has all frames, for a second at most, then disconnect."""
+        with contextlib.suppress(TimeoutError, aiomqtt.MqttError):
             async with asyncio.timeout(CLOSE_SECONDS):
                 await self._drained.wait()
+                if self._client is not None:
+                    # A broker that writes to a closed socket gets a reset, and throws away what it has not read yet.
+                    await self._round_trip(self._client)
         self._sink = None
         await self._tasks.close()
         if self._started is not None and self._started.done() and not self._started.cancelled():
@@ -415,10 +418,13 @@ class MqttTransport:
                 if self._sink is not None:
                     self._sink.peer_disconnected(peer, "no connection to the broker")
 
-    async def _ping(self, client: _Client, pings: Pings) -> None:
-        written = self._written
+    async def _round_trip(self, client: _Client) -> None:
         # The client has no call for MQTT's own ping. Every broker answers this request, and it changes nothing.
         await client.unsubscribe(f"{self._root}/{self._me}/{self._me}", timeout=math.inf)
+
+    async def _ping(self, client: _Client, pings: Pings) -> None:
+        written = self._written
+        await self._round_trip(client)
         pings.heard, self._confirmed = True, written
         self._check_rules(client)
 

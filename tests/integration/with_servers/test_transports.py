@@ -219,6 +219,25 @@ async def test_closing_delivers_what_was_handed_over(network: Network) -> None:
     await b_sink.wait(lambda: len(b_sink.frames) == 20)
 
 
+@pytest.mark.parametrize("network", ["mqtt"], indirect=True)
+@pytest.mark.parametrize("wakes", [True, False])
+async def test_closing_waits_for_a_slow_broker_but_not_for_ever(network: Network, monkeypatch, wakes: bool) -> None:
+    monkeypatch.setattr("participant.runtime.transports.mqtt.CLOSE_SECONDS", 15 if wakes else 0.1)
+    a, _ = await network.join("a")
+    b, b_sink = await network.join("b")
+    network.broker._process.send_signal(signal.SIGSTOP)
+    a.set_peers({"b": b.address})  # the broker's answer to this greeting must not meet a closed socket
+    for i in range(20):
+        assert a.send("b", bytes([i]) * 1000)
+    closing = asyncio.create_task(a.close())
+    await asyncio.wait([closing], timeout=0.2 if wakes else 15)
+    assert closing.done() is not wakes
+    network.broker._process.send_signal(signal.SIGCONT)
+    await closing
+    if wakes:
+        await b_sink.wait(lambda: len(b_sink.frames) == 20)
+
+
 # --- only memory: faults to order
 
 
