@@ -231,6 +231,10 @@ class Rollbacks:
         context, ledger = self._context, self._ledger
         if context.proposals.busy("rollback") or any(each.state == SEALED for each in ledger.epochs.open()):
             return
+        if self._request is not None and any(
+            context.proposals.busy("seal", str(each.epoch)) for each in ledger.epochs.open()
+        ):
+            return  # Behind that seal the ledger would refuse it, and only automatic rollbacks are prepared again.
         if self._request is None and now < crash_loops.rollback_not_before(self._context):
             self.waiting = "a pause after the last rollbacks"
             return

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from itertools import count
 
 import pytest
 
@@ -286,6 +287,23 @@ def test_participant_that_hangs_in_a_restore_is_not_waited_for_for_ever():
     world.participants["a"].disconnect("cable")
     world.participants["a"].connect()
     world.run(until=lambda: world.running(world.ledger.state.incarnation))
+
+
+@pytest.mark.parametrize("epoch", [1, None])
+def test_an_operators_restore_begins_at_whatever_moment_of_an_epoch_it_is_asked_for(epoch):
+    found = set()
+    for wait_ms in count():
+        world = with_epoch("a", "b")
+        world.trigger()
+        world.run(until=lambda: world.state_of(2) == "started")  # noqa: B023
+        world.run(wait_ms / 1000)
+        found.add(state := world.state_of(2))
+        request = world.restore(epoch)
+        world.run(until=lambda: request in world.answers)  # noqa: B023
+        assert world.answers[request]["ok"], (wait_ms, world.answers[request])
+        if state == "committed":
+            break
+    assert found == {"started", "sealed", "committed"}
 
 
 def test_sealed_epoch_is_committed_first():
