@@ -33,6 +33,10 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--costs", type=int, default=0, metavar="N", help="name the N files that have used the most CPU")
+
+
 def pytest_configure(config: pytest.Config) -> None:
     """Linux may share the CPU out by sessions, and each process of the demo and of chaos has one of its own.
 
@@ -41,6 +45,10 @@ def pytest_configure(config: pytest.Config) -> None:
     if hasattr(config, "workerinput"):
         with contextlib.suppress(PermissionError):  # it leads a group of processes already
             os.setsid()
+    if files := config.getoption("costs"):
+        from tests.costs import Costs
+
+        config.pluginmanager.register(Costs(files))
 
 
 def pytest_collection_finish() -> None:
