@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 SEED_MAX: Final = 2**63 - 1
 INTERRUPTED: Final = 130
+ALL: Final = "all"
 
 
 class SeedRange(click.ParamType[range]):
@@ -54,8 +55,9 @@ class SeedRange(click.ParamType[range]):
 @click.option("--mutant", default="", help="Plant this bug in every run (`cleancut simulate mutants` lists them).")
 @click.option(
     "--workload",
-    type=click.Choice(["same-way", "long-turns", "cancels", "fleet", "rules"]),
-    help="Run only worlds with this workload. No seed has it otherwise.",
+    type=click.Choice(["same-way", "long-turns", "cancels", "fleet", "rules", ALL]),
+    help="Run only worlds with this workload. No seed has it otherwise. "
+    "With `all`, half of the seeds have one of these, and most others a world with recovery.",
 )
 @click.option("--runtimes", is_flag=True, expose_value=False, help="Has no effect: the real drivers always run.")
 @click.option("--probes/--no-probes", default=False, help="Fail, with 1, if a rare state was not reached.")
@@ -87,8 +89,10 @@ def sweep_command(
         raise click.UsageError("--keep-going and --stop-at exclude each other")
     if dask is not None and jobs is not None:
         raise click.UsageError("--jobs are this machine's; with --dask the cluster's workers decide")
-    if probes and workload:
-        raise click.UsageError("--probes asks for the rare states of all workloads: leave out --workload")
+    if probes and workload not in {None, ALL}:
+        raise click.UsageError(
+            "--probes asks for the rare states of all workloads: say --workload all, or leave it out"
+        )
     if mutant and mutant not in MUTANTS:
         raise click.BadParameter(no_mutant(mutant), param_hint="--mutant")
     if save is not None:
@@ -135,9 +139,9 @@ def _outcomes(
 ) -> Generator[Outcome | None]:
     from simulations.sweeps.dask_cluster import run_on_dask
     from simulations.sweeps.pool import run_here
-    from simulations.sweeps.seeds import run_seed
+    from simulations.sweeps.seeds import run_among_all, run_seed
 
-    run_one = partial(run_seed, workload=workload) if workload else run_seed
+    run_one = run_among_all if workload == ALL else partial(run_seed, workload=workload) if workload else run_seed
     if dask is not None:
         return run_on_dask(seeds, url=dask, mutant=mutant, run_one=run_one)
     return run_here(seeds, jobs=jobs, mutant=mutant, run_one=run_one)
@@ -167,8 +171,21 @@ def _saved(outcome: Outcome, folder: Path, mutant: str, workload: str | None) ->
     from simulations.users.location import write
 
     file = _file_of(outcome, folder)
-    write(file, stored(drawn(outcome.seed, mutant, workload=workload or ""), outcome))
+    write(file, stored(drawn(outcome.seed, mutant, workload=_workload_of(outcome, workload)), outcome))
     return str(file)
+
+
+def _workload_of(outcome: Outcome, asked: str | None) -> str:
+    from simulations.sweeps.seeds import workload_among_all
+
+    return workload_among_all(outcome.seed) if asked == ALL else asked or ""
+
+
+def _again(outcome: Outcome, mutant: str, asked: str | None) -> str:
+    """The command that runs a seed of this sweep again."""
+    workload = _workload_of(outcome, asked)
+    only, planted = f" --workload {workload}" if workload else "", f" --mutant {mutant}" if mutant else ""
+    return f"cleancut simulate run --seed {outcome.seed}{only}{planted}"
 
 
 def _file_of(outcome: Outcome, folder: Path) -> Path:
@@ -233,6 +250,6 @@ def _tell(
     if save is not None:
         click.echo(f"cleancut simulate replay {_file_of(totals.failures[0], save)}")
     else:
-        planted = f" --mutant {mutant}" if mutant else ""
-        only = f" --workload {workload}" if workload else ""
-        click.echo(f"cleancut simulate run --seed {totals.failures[0].seed}{only}{planted}")
+        # Among all workloads the number of a seed is not enough to run it again.
+        for outcome in totals.failures if workload == ALL else totals.failures[:1]:
+            click.echo(_again(outcome, mutant, workload))

@@ -34,6 +34,10 @@ FAILURES_KEPT: Final = 20
 _DIGESTS: Final = 1 << 128
 LOST: Final = "ProcessLost"
 """Stands for an invariant if the process that ran the seed has died."""
+AMONG_ALL: Final = ("same-way", "long-turns", "cancels", "fleet", "rules")
+"""The workloads that `--workload all` runs beside the worlds that seeds draw by themselves."""
+WITHOUT_RECOVERY_ONE_OF: Final = 6
+"""One of so many worlds without recovery keeps its place there."""
 
 
 @dataclass(kw_only=True)
@@ -134,6 +138,23 @@ def drawn(seed: int, mutant: str = "", *, workload: str = "") -> Run:
     if planted.checkpoints:
         add_checkpoints(what)
     return what
+
+
+def workload_among_all(seed: int) -> str:
+    """What `sweep --workload all` runs for this seed; "": the world that the seed draws by itself.
+
+    More than half of the seeds draw a world without recovery, which few users run. Most of those give their place to a workload that
+    no seed draws by itself.
+    """
+    random = stream(seed, "all workloads")
+    if draw_run(seed).options.recovery or random.chance(1, WITHOUT_RECOVERY_ONE_OF):
+        return ""
+    return random.pick(AMONG_ALL)
+
+
+def run_among_all(seed: int, mutant: str = "") -> Outcome:
+    """Run one seed of `sweep --workload all`."""
+    return run_seed(seed, mutant, workload=workload_among_all(seed))
 
 
 def run_seed(seed: int, mutant: str = "", *, workload: str = "") -> Outcome:

@@ -4,6 +4,7 @@ import json
 import os
 import signal
 import sys
+from collections import Counter
 from itertools import permutations
 
 import pytest
@@ -14,7 +15,7 @@ from simulations.options import decode_run
 from simulations.run import Outcome
 from simulations.sweeps import pool, progress
 from simulations.sweeps.pool import run_here
-from simulations.sweeps.seeds import LOST, Totals, run_seed
+from simulations.sweeps.seeds import AMONG_ALL, LOST, Totals, drawn, run_seed, workload_among_all
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
@@ -179,6 +180,28 @@ def test_the_worst_finding_is_the_exit_code(sweep, kinds, code):
         assert f"seed {seed}: {kind} what {seed} broke" in err, "at once"
         assert f"seed {seed}: {kind} what {seed} broke" in out, "and at the end"
     assert ("cleancut simulate run --seed 3" in out) == bool(kinds)
+
+
+def test_among_all_workloads_half_of_the_seeds_have_those_that_no_seed_draws_and_few_have_no_recovery():
+    seeds = range(600)
+    chosen = Counter(workload_among_all(seed) for seed in seeds)
+    assert chosen.keys() == {"", *AMONG_ALL}
+    assert 0.42 < 1 - chosen[""] / len(seeds) < 0.55
+    worlds = [drawn(seed, workload=workload_among_all(seed)).options for seed in seeds]
+    assert 0.05 < sum(not each.recovery for each in worlds) / len(seeds) < 0.13
+    assert sum(each.turns for each in worlds) / len(seeds) > 0.28
+
+
+def test_a_failure_among_all_workloads_is_printed_and_saved_with_its_own_workload(sweep, tmp_path):
+    seed = next(seed for seed in range(10) if workload_among_all(seed))
+    plain = next(seed for seed in range(10) if not workload_among_all(seed))
+    failing = [(seed, "safety"), (plain, "safety")]
+    _, out, _ = sweep("--workload", "all", outcomes=failing)
+    assert f"cleancut simulate run --seed {seed} --workload {workload_among_all(seed)}\n" in out
+    assert f"cleancut simulate run --seed {plain}\n" in out
+    sweep("--workload", "all", "--save", str(tmp_path), outcomes=failing)
+    saved = decode_run((tmp_path / f"seed-{seed}.json").read_bytes())
+    assert saved.options == drawn(seed, workload=workload_among_all(seed)).options
 
 
 def test_no_seed_is_begun_after_so_many_failures(sweep):
