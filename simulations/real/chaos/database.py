@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from simulations.real.chaos.network import ROUTER, program
 from simulations.real.demo import children
-from simulations.real.demo.cluster import POLL_SECONDS, ClusterFailed
+from simulations.real.demo.cluster import POLL_SECONDS, READY_SECONDS, ClusterFailed
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -56,7 +56,11 @@ async def start_again(server: children.Child) -> None:
 
 
 async def _answers(server: children.Child) -> None:
+    clock = asyncio.get_running_loop().time
+    limit = clock() + READY_SECONDS
     while await (await asyncio.create_subprocess_exec(program("pg_isready"), "-q", "-d", URL)).wait():
         if not server.running:
             raise ClusterFailed(f"PostgreSQL has ended: {server.last_lines()}")
+        if clock() > limit:
+            raise ClusterFailed(f"PostgreSQL has not answered for {READY_SECONDS:.0f} s: {server.last_lines()}")
         await asyncio.sleep(10 * POLL_SECONDS)
