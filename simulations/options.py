@@ -186,6 +186,8 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """The collector runs often, and keeps two or three epochs."""
     history: bool = False
     """The cluster keeps a history of turns."""
+    history_refused: bool = False
+    """With `history`: the store refuses each of its objects, also in the healed world."""
     checkpoint_bytes: int = 0
     """With `turns`: the participants' ``own_checkpoints``."""
     markers: Literal["all", "in-use", "mixed"] = "all"

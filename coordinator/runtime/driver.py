@@ -207,7 +207,12 @@ class Driver:
         self._threads = threads(STORE_THREADS, "store")
         self._own_threads = threads(OWN_STORE_THREADS, "store-own")
         self._collector_threads = threads(COLLECTOR_JOBS_MAX, "store-collector")
-        self.collecting = Collecting(store, lambda work: self.in_thread(work, threads=self._collector_threads))
+        self._history_threads = threads(COLLECTOR_JOBS_MAX, "store-history")
+        self.collecting = Collecting(
+            store,
+            lambda work: self.in_thread(work, threads=self._collector_threads),
+            lambda work: self.in_thread(work, threads=self._history_threads),
+        )
         self._probe_address = probe
         self._probes = asyncio.Semaphore(PROBES_MAX)
         self._keep_ages = keep_ages
@@ -653,3 +658,4 @@ class Driver:
         self._threads.shutdown(wait=False, cancel_futures=True)
         self._own_threads.shutdown(wait=False, cancel_futures=True)
         self._collector_threads.shutdown(wait=False, cancel_futures=True)
+        self._history_threads.shutdown(wait=False, cancel_futures=True)

@@ -381,7 +381,7 @@ class Driver:
             listener=EpochOutcomes(core, input_log=self.input.log, turn_log=self.turn_log),
             ledger=self._ledger,
             before_report=None if self.steps is None else self.steps.wait_rollbacks_known,
-            history=self.history.of_cut,
+            history=self.history.wait_stored,
         )
 
     def _make_hosting(self, resources: Resources) -> None:

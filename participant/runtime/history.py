@@ -1,7 +1,10 @@
 """Keeps a record of each turn, and brings the records into the store.
 
 Records wait in memory, in compressed blocks. A cut sends them off as one segment, beside the epoch's own objects, and the
-epoch is reported only when that is stored. So the store has all turns that a committed epoch has.
+epoch waits for it before it is reported. So the store has all turns that a committed epoch has.
+
+But the history is only a record, and never fails an epoch. If the store takes the epoch's objects and not the segment, the
+epoch goes on after a while, and later ones do not wait until a put has succeeded again. An alert says so meanwhile.
 
 With durability ``turn`` a record is also in the log, in the batch of its turn. It goes to the store only once that is
 durable, and a process that continues from the log takes it up again. With ``epoch`` a crash loses the records that wait,
@@ -12,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
@@ -22,15 +26,15 @@ from participant.agents.history import RECORD_BYTES_MAX, make_readable, redactor
 from participant.agents.trail import mishaps_in
 from participant.runtime.base.backoff import Backoff
 from participant.runtime.base.part import Part
-from participant.runtime.base.threads import in_thread
+from participant.runtime.base.threads import THREADS_MAX, DaemonThreads, in_thread
 from protocol.calls import ANSWER_TYPE, CALL, decode_answer
-from protocol.control.alerts import one_line
+from protocol.control.alerts import INCOMPLETE_HISTORY, Alert, one_line
 from protocol.envelope import MIGRATION_TYPE, Envelope
 from protocol.epochs.journal import CANCEL, TRAIL
-from protocol.errors import SnapshotError, StoreError
+from protocol.errors import describe
 from protocol.history.names import TOMBSTONES, TURNS
 from protocol.history.records import COMMITTED, FORGOTTEN, Step, Turn, decode_turn, encode_turn, followed, step_of
-from protocol.history.segments import Block, Edges, OpenBlock, encode_segment, hash_of, turns_in
+from protocol.history.segments import Block, Edges, OpenBlock, encode_segment, hash_of, put_segment, turns_in
 from protocol.ids import AgentId
 from protocol.limits import CONSULT_BYTES_MAX, MIB, REASON_CHARS_MAX
 from protocol.system.uptime import read_clocks
@@ -57,9 +61,15 @@ WAITING_BYTES_MAX = 64 * MIB
 """While the store fails, the oldest records beyond this are dropped. The agents must not stand still for their history."""
 FIRST_WAIT_NS = 15_000_000_000
 """Records wait so long for a cut. The wait doubles until one comes, since segments are merged only after epochs."""
+PUT_SECONDS = 10.0
+"""A put without an answer is made again after so long. The time doubles, since each such put may hold a thread for ever."""
 _CLOSE_SECONDS: Final = 5.0
+_ALERT_NS: Final = 86_400 * 10**9
 _TOMBSTONES_TOLD_MAX: Final = 1_000
 _SECOND: Final = 1_000_000_000
+_threads: Final = DaemonThreads(THREADS_MAX, "participant-history")
+"""Puts that hang must not use up the threads that epochs need."""
+os.register_at_fork(after_in_child=_threads.reset)
 
 
 class _Waiting:
@@ -125,9 +135,17 @@ class Recorder(Part):
         self._links: Links = {}
         self._running = self._stopped = False
         self._cuts: dict[int, tuple[int, int]] = {}
-        self._writing = asyncio.Lock()
-        self._between_cuts: list[asyncio.Task[None]] = []
-        """Writes that no epoch has asked for, and that so have no deadline."""
+        """Open epoch -> the counts of blocks before its cut, of turns and of tombstones."""
+        self._due = self._owed = (0, 0)
+        """The counts that the writer is to reach, and those of the newest committed epoch."""
+        self._writer: asyncio.Task[None] | None = None
+        self._progress = asyncio.Event()
+        self._failure = ""
+        """Why the last put has failed; "": it has not."""
+        self._gave_up = False
+        """An epoch has waited in vain, and no put has succeeded since."""
+        self._lost = "", 0
+        """The newest loss of records, and until when it is an alert."""
         self._timer: Cancellable | None = None
         self._wait_ns = FIRST_WAIT_NS
         self._counts = dict.fromkeys(("history_segments", "history_bytes", "history_dropped_bytes"), 0)
@@ -164,6 +182,8 @@ class Recorder(Part):
                 turn = decode_turn(record)
                 self._number = max(self._number, turn.number)
                 self._keep(turn, record)
+            if self.on and turn_log.history_damaged:
+                self._lose("its log was damaged, so the records of turns since the newest epoch are lost")
 
     # --- as things happen ---------------------------------------------------------------------------------------------
 
@@ -280,34 +300,53 @@ class Recorder(Part):
         before = self._turns.bytes
         self._turns.drop(self._turns.gone + 1 + len(self._turns.blocks) // 8)
         self._counts["history_dropped_bytes"] += before - self._turns.bytes
-        log.error(
-            "%s: the store has taken no history for too long, so the oldest %d bytes of it are lost",
-            self._core.id,
-            before - self._turns.bytes,
-        )
+        self._lose(f"the store has taken no history for too long, so {before - self._turns.bytes} bytes of it are lost")
+
+    def _lose(self, what: str) -> None:
+        log.error("%s: %s", self._core.id, what)
+        self._lost = what, self._now() + _ALERT_NS
 
     # --- into the store -----------------------------------------------------------------------------------------------
 
     def cut(self, epoch: int) -> None:
-        """See `Part`."""
+        """Begin to store what came before the cut."""
         self._after, self._wait_ns = epoch, FIRST_WAIT_NS
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        through = self._sealed()
-        if self._turns.blocks or self._tombstones.blocks:
-            self._cuts[epoch] = through
+        if self._failure and not self._is_behind():
+            self._stop_writer()  # its pause may be longer than the epoch waits
+        self._write_soon()
+        if not self._has_stored(self._due):
+            self._cuts[epoch] = self._due
+
+    async def wait_stored(self, epoch: int, give_up: Callable[[], int]) -> None:
+        """Wait until the store has what came before a cut, but not beyond the instant that `give_up` returns.
+
+        Raises:
+            SnapshotError: The log of turns has failed.
+        """
+        through = self._cuts.get(epoch, (0, 0))
+        if self._has_stored(through) or (self._gave_up and self._is_behind()):
+            return
+        await self._logged()  # the time that this takes is not the store's
+        if not await self._comes(through, (give_up() - self._now()) / _SECOND):
+            self._gave_up = True
+
+    def committed(self, epoch: int) -> None:
+        """From here on a crash would lose the records before this epoch's cut that still wait."""
+        was_behind = self._is_behind()
+        self._owed = self._cuts.pop(epoch, self._owed)
+        if self._is_behind() and not was_behind:
+            log.warning("%s: %s", self._core.id, self._why_behind())
 
     def dropped(self, epoch: int) -> None:
-        """See `Part`. A put that hangs may have held the epoch up, and must not do so with the next one."""
+        """The store may have hung for the whole epoch. The next one must not wait for a put that never returns."""
         self._cuts.pop(epoch, None)
-        while self._between_cuts:
-            self._between_cuts.pop().cancel()
-
-    def of_cut(self, epoch: int, give_up: int) -> asyncio.Task[None] | None:
-        """Begin to store what came before a cut. None: there is nothing. The task raises `StoreError`."""
-        through = self._cuts.pop(epoch, None)
-        return None if through is None else asyncio.get_running_loop().create_task(self._write(through, give_up))
+        if not self._is_behind():
+            self._stop_writer()
+            if self._cuts:
+                self._start_writer()
 
     def halt(self) -> None:
         """See `Part`. The turns that are undone stay in the history."""
@@ -315,58 +354,92 @@ class Recorder(Part):
         self._cuts.clear()
         self._answered.clear()
 
-    def _sealed(self) -> tuple[int, int]:
-        return self._turns.seal(), self._tombstones.seal()
+    def _has_stored(self, through: tuple[int, int]) -> bool:
+        return self._turns.gone >= through[0] and self._tombstones.gone >= through[1]
+
+    def _is_behind(self) -> bool:
+        """Whether the store lacks records of a committed epoch."""
+        return not self._has_stored(self._owed)
+
+    def _why_behind(self) -> str:
+        why = self._failure or "the store has not answered"
+        return f"epochs commit without their history, which waits in memory and would be lost in a crash: {why}"
+
+    async def _logged(self) -> None:
+        if self._turn_log is not None and self._running:
+            await self._turn_log.covered()
+
+    async def _comes(self, through: tuple[int, int], seconds: float) -> bool:
+        """Whether all blocks up to these counts are stored within this time."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while not self._has_stored(through):
+                    self._progress.clear()
+                    await self._progress.wait()
+        return self._has_stored(through)
 
     def _waited(self) -> None:
         self._timer, self._wait_ns = None, 2 * self._wait_ns
         self._write_soon()
 
     def _write_soon(self) -> None:
-        async def write() -> None:
+        self._due = self._turns.seal(), self._tombstones.seal()
+        self._start_writer()
+
+    def _start_writer(self) -> None:
+        idle = self._writer is None or self._writer.done()
+        if idle and not self._has_stored(self._due) and not self._core.lifetime.closed:
+            self._writer = self._core.tasks.spawn(self._write(), name="history")
+
+    def _stop_writer(self) -> None:
+        if self._writer is not None:
+            self._writer.cancel()
+            self._writer = None
+
+    async def _write(self) -> None:
+        """Store all blocks that are due. No error ends this."""
+        backoff, patience = Backoff(first=0.05, most=1.0), PUT_SECONDS
+        while not (self._has_stored(self._due) or self._stopped):
             try:
-                await self._write(self._sealed())
-            except SnapshotError as error:
-                log.warning("%s: the history waits in memory for the next epoch: %s", self._core.id, error)
+                await self._attempt(self._due, patience)
+            except Exception as error:  # noqa: BLE001 - a store of the user's may raise anything
+                if isinstance(error, TimeoutError):
+                    self._failure, patience = f"the store has not answered for {patience:g} s", 2 * patience
+                else:
+                    self._failure = describe(error)
+                await asyncio.sleep(backoff.next())
+            else:
+                self._failure, self._gave_up = "", False
 
-        if not self._core.lifetime.closed:
-            self._between_cuts = [each for each in self._between_cuts if not each.done()]
-            self._between_cuts.append(self._core.tasks.spawn(write(), name="history"))
-
-    async def _write(self, through: tuple[int, int], give_up: int = 0) -> None:
-        """Store all blocks up to these counts. After an error it tries again, until this instant."""
-        if self._turn_log is not None and self._running:
-            await self._turn_log.covered()
-        async with self._writing:
+    async def _attempt(self, through: tuple[int, int], seconds: float) -> None:
+        """Put the next segment of turns, and beside it that of tombstones."""
+        await self._logged()
+        async with asyncio.timeout(seconds):
             if self._tombstones.gone >= through[1]:
-                await self._put(self._turns, through[0], give_up)
+                await self._put(self._turns, through[0])
                 return
-            puts = (self._put(*each, give_up) for each in zip((self._turns, self._tombstones), through, strict=True))
+            puts = map(self._put, (self._turns, self._tombstones), through)
             for error in filter(None, await asyncio.gather(*puts, return_exceptions=True)):
                 raise error
 
-    async def _put(self, waiting: _Waiting, through: int, give_up: int) -> None:
-        backoff = Backoff(first=0.05, most=1.0)
-        while waiting.gone < through and not self._stopped:
-            blocks, size = [], 0
-            for block in waiting.blocks[: through - waiting.gone]:
-                if size < 2 * SEGMENT_BYTES:
-                    blocks.append(block)
-                    size += len(block.data)
-            end = waiting.gone + len(blocks)
-            try:
-                self._counts["history_bytes"] += await in_thread(self._put_now, waiting.prefix, blocks, {**self._links})
-            except StoreError:
-                if self._now() >= give_up:
-                    raise
-                await asyncio.sleep(backoff.next())
-            else:
-                self._counts["history_segments"] += 1
-                waiting.drop(end)
+    async def _put(self, waiting: _Waiting, through: int) -> None:
+        blocks, size = [], 0
+        for block in waiting.blocks[: max(0, through - waiting.gone)]:
+            if size < 2 * SEGMENT_BYTES:
+                blocks.append(block)
+                size += len(block.data)
+        if not blocks or self._stopped:
+            return
+        end, loop = waiting.gone + len(blocks), asyncio.get_running_loop()
+        size = await loop.run_in_executor(_threads, self._put_now, waiting.prefix, blocks, {**self._links})
+        self._counts["history_bytes"] += size
+        self._counts["history_segments"] += 1
+        waiting.drop(end)
+        self._progress.set()
 
     def _put_now(self, prefix: str, blocks: list[Block], links: Links) -> int:
         key, data = encode_segment(prefix, blocks, links)
-        self._store.put(key, data)
+        put_segment(self._store, key, data)
         return len(data)
 
     def stop(self) -> None:
@@ -376,13 +449,22 @@ class Recorder(Part):
             self._timer.cancel()
 
     async def close(self) -> None:
-        """Store what still waits."""
-        through = self._sealed()
-        if not self._stopped and (self._turns.blocks or self._tombstones.blocks):
-            with suppress(SnapshotError, TimeoutError):  # then it is as after a crash
-                async with asyncio.timeout(_CLOSE_SECONDS):
-                    await self._write(through)
+        """Store what still waits. If that fails, it is as after a crash."""
+        self._stop_writer()
+        self._due = self._turns.seal(), self._tombstones.seal()
+        with suppress(Exception):
+            async with asyncio.timeout(_CLOSE_SECONDS):
+                while not (self._has_stored(self._due) or self._stopped):
+                    await self._attempt(self._due, _CLOSE_SECONDS)
+        if self._is_behind():
+            self._lose("the participant ends before the store has taken its history, so records of turns are lost")
         self.stop()
+
+    def alerts(self) -> list[Alert]:
+        """One while records of committed epochs wait, and for a day after any were lost."""
+        details = [self._lost[0]] if self._lost[0] and self._now() < self._lost[1] else []
+        details += [self._why_behind()] if self._is_behind() else []
+        return [Alert(kind=INCOMPLETE_HISTORY, detail="; ".join(details))] if details else []
 
     def statistics(self) -> dict[str, int]:
         """See `Part`."""

@@ -34,6 +34,8 @@ DEADLOCK: Final = "deadlock"
 """A call has failed lately, because it closed a circle of agents that waited for each other."""
 LOST_INPUT: Final = "lost-input"
 """The participant has found lately that its folder lacks input which it may have acknowledged."""
+INCOMPLETE_HISTORY: Final = "incomplete-history"
+"""The store lacks records of turns that committed epochs have. They wait in memory, or were lost lately."""
 MISSING_AGENT: Final = "missing-agent"
 """Messages wait for an agent that nobody hosts."""
 OUTPUT_IN_DOUBT: Final = "output-in-doubt"
@@ -66,6 +68,7 @@ KINDS: Final = (
     DEADLOCK,
     SUSPENDED,
     MISSING_AGENT,
+    INCOMPLETE_HISTORY,
     RETRYING,
 )
 """All kinds, the most urgent first."""

@@ -21,7 +21,7 @@ import msgspec
 from protocol.envelope import Envelope
 from protocol.epochs.digests import DIGEST_PREFIX, digest
 from protocol.epochs.layers import zstd  # type: ignore[attr-defined]  # the one for this Python
-from protocol.errors import ObjectCorrupt, UnsupportedVersion
+from protocol.errors import ObjectConflict, ObjectCorrupt, UnsupportedVersion
 from protocol.history.names import Listed, key_of
 from protocol.history.records import Links, Turn, decode_turns
 from protocol.limits import KIB, MIB
@@ -120,6 +120,15 @@ def read_whole(store: ObjectStore, key: str) -> bytes:
     return data
 
 
+def put_segment(store: ObjectStore, key: str, data: bytes) -> None:
+    """Store a segment. Its key names its bytes, so other bytes there are damage, and are replaced. Raises `StoreError`."""
+    try:
+        store.put(key, data)
+    except ObjectConflict:
+        store.replace(key, data)
+        store.put(key, data)  # finds a store that said yes and did nothing
+
+
 def turns_in(data: bytes, key: str = "history") -> list[Turn]:
     """The records of a block. Raises `ObjectCorrupt`."""
     return _decoded(decode_turns, data, key)
@@ -171,6 +180,14 @@ class Segment:
         self.edges = Edges({(source, target): count for source, target, count in head.edges})
         self.spans = [(first, last) for _, first, last in head.blocks]
         """Of each block."""
+        # Only the whole segment can be checked against its key. This finds the bytes of another one without that.
+        if (min(self.spans, default=(0,))[0], max((last for _, last in self.spans), default=0)) != (
+            listed.first,
+            listed.last,
+        ):
+            raise ObjectCorrupt(
+                "get", self.key, "it has the bytes of another segment, so turns are missing from the history"
+            )
         self._firsts = [first for _, first in head.pages]
         self._offsets = list(accumulate((each[0] for each in (*head.pages, *head.blocks)), initial=_START.size + size))
 

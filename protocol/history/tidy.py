@@ -17,7 +17,17 @@ from protocol.errors import ObjectCorrupt, StoreError
 from protocol.history.names import TOMBSTONES, TURNS, Listed, segments_in
 from protocol.history.reader import Listing, hidden_by, is_hidden
 from protocol.history.records import Line, Links, Turn, encode_turn
-from protocol.history.segments import Block, Edges, OpenBlock, Segment, edges_of, encode_segment, hash_of, turns_in
+from protocol.history.segments import (
+    Block,
+    Edges,
+    OpenBlock,
+    Segment,
+    edges_of,
+    encode_segment,
+    hash_of,
+    put_segment,
+    turns_in,
+)
 from protocol.limits import KIB, MIB
 from protocol.ports import ObjectStore
 
@@ -164,7 +174,7 @@ def _rewrite(
     if blocks:
         edges.update(blocks[0].edges)
         key, data = encode_segment(TURNS, [blocks[0]._replace(edges=edges), *blocks[1:]], links)
-        store.put(key, data)
+        put_segment(store, key, data)
     for old in read:
         yield
         if old != key:

@@ -18,6 +18,7 @@ from protocol.epochs.walk import walk_epoch
 from protocol.ids import ClusterIdentity, ClusterName
 from protocol.keys import ClusterKeys
 from protocol.system.failpoints import disarm_failpoints, watch_failpoints
+from protocol.system.folder import LOG_NAME
 from protocol.system.uptime import Clocks
 from simulations.cluster.bad_clients import BadClient
 from simulations.cluster.coordinator import CoordinatorLife
@@ -463,9 +464,9 @@ class SimulatedCluster:
             disk = self._disks[name] = kind(name, stream(self.options.seed, f"disk:{name}"), self._taken_over)
         return disk
 
-    def disk_faults_to_come(self) -> int:
-        """How many writes and syncs are still to fail. Each waits for its disk's next use, also in a healed world."""
-        logs = [files for disk in self._disks.values() for files in disk.logs.values()]
+    def log_faults_to_come(self) -> int:
+        """How many writes and syncs of logs are still to fail. Each waits for its disk's next use, also in a healed world."""
+        logs = [disk.logs[LOG_NAME] for disk in self._disks.values() if LOG_NAME in disk.logs]
         return sum(bool(files.fail_next_sync) + bool(files.fail_next_append) for files in logs)
 
     def _taken_over(self, name: str, incarnation: int) -> None:

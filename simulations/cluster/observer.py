@@ -26,6 +26,7 @@ from participant.machine.events import (
     LocalNotRestored,
     LocalPersisted,
     LocalRestored,
+    LogSynced,
     MessageIngested,
     RecordLocal,
     RestoreLocal,
@@ -73,6 +74,7 @@ class ParticipantObserver:
             LocalNotRestored: lambda event: life.cluster.probes.hit(f"restore.failed_{event.kind}"),
             LocalPersisted: self._part_ended,
             LocalRestored: self._restored,
+            LogSynced: lambda event: self._judged(life.cluster.ghost.turns.synced, life.ghost, event.number),
             MessageIngested: self._ingested,
             TurnCommitted: self._turns_committed,
         }
@@ -156,7 +158,8 @@ class ParticipantObserver:
         self._judged(self._life.ghost.sent, event.sends)
 
     def _part_ended(self, event: LocalPersisted | LocalFailed) -> None:
-        del event
+        if isinstance(event, LocalPersisted):
+            self._history.reported(self._life, event.epoch)
         if self._life.participant.statistics()["capture_store_retries"]:
             self._life.cluster.probes.hit("upload.retried")
 
@@ -191,7 +194,7 @@ class ParticipantObserver:
     def _recorded(self, effect: RecordLocal) -> None:
         life = self._life
         self._judged(life.ghost.cut, effect)
-        self._history.cut(life, effect.epoch)
+        self._history.cut(life, effect.epoch, effect.deadline)
         self._judged(life.ghost.sleep.cut, life.driver)
         life.cluster.trace.note(life.now, life.name, "RecordLocal", effect.epoch, b"%d" % effect.epoch)
         life.probe_cut()
@@ -276,7 +279,7 @@ class ParticipantObserver:
     def log_recovered(self, recovered: Recovered | None, hosts: Iterable[AgentHost], number: int) -> None:
         """See `TurnLogObserver`."""
         self._life.ghost.sleep.asleep.clear()
-        self._history.replayed(self._life, number)
+        self._history.replayed(self._life, number, recovered)
         if recovered is None:
             told: tuple[Any, ...] = None, number, {}, (), hosts
         else:

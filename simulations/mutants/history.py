@@ -8,6 +8,8 @@ import participant.runtime.turn_log.log as turn_log
 from participant.runtime.history import Recorder
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from simulations.mutants.planted import Patcher
 
 
@@ -27,3 +29,17 @@ def cut_not_noted(patcher: Patcher) -> None:
         return planted
 
     patcher.method(Recorder, "cut", make)
+
+
+def awaited_for_ever(patcher: Patcher) -> None:
+    """An epoch waits for its history for as long as it lasts."""
+
+    async def planted(self: Recorder, epoch: int, _give_up: Callable[[], int]) -> None:
+        await self._comes(self._cuts.get(epoch, (0, 0)), 3600)
+
+    patcher.method(Recorder, "wait_stored", lambda _: planted)
+
+
+def gap_untold(patcher: Patcher) -> None:
+    """No alert says that the store lacks records."""
+    patcher.method(Recorder, "alerts", lambda _: lambda _self: [])

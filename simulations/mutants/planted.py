@@ -1391,6 +1391,18 @@ MUTANTS: Final[dict[str, Mutant]] = {
         recovery=True,
         world={"history": True},
     ),
+    "history-holds-epochs": Mutant(
+        what="no epoch commits while the store refuses the history",
+        patch=at_history.awaited_for_ever,
+        faults=(),
+        world={"history": True, "history_refused": True, "nodes": 2, "coordinators": 1, "faults_ns": 1_000_000_000},
+    ),
+    "history-gap-untold": Mutant(
+        what="no alert says that epochs commit without their history",
+        patch=at_history.gap_untold,
+        faults=(),
+        world={"history": True, "history_refused": True, "nodes": 2, "coordinators": 1, "faults_ns": 1_000_000_000},
+    ),
     "steps-expire-at-once": Mutant(
         what="steps are forgotten that a kept epoch brings back",
         patch=at_retention.steps_expire_at_once,

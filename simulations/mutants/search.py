@@ -233,6 +233,8 @@ MEANT_FOR: Final = {
     "finished-steps-anew": "I29",
     "newest-marked-only": "I15",
     "history-not-replayed": "I55",
+    "history-holds-epochs": "L2 L10",
+    "history-gap-untold": "I55",
     "undone-unmarked": "I55",
     "steps-expire-at-once": "I29",
     "call-asked-again": "I44",

@@ -92,6 +92,8 @@ class EpochHistory:
             self.term = term
         if self._cluster.options.turns:
             self._cluster.ghost.turns.entry_applied(coordinator, command)
+        if self._cluster.options.elsewhere:
+            self._cluster.placements.entry_applied(coordinator.ledger)
         self._cluster.handovers.entry_applied(coordinator.ledger, command, result)
         if command["kind"] == "forsake":
             self._forsaken(coordinator, int(command["epoch"]))

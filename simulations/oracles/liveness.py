@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from protocol.limits import ROLLBACK_PAUSE_NS_MAX
+from protocol.limits import ROLLBACK_PAUSE_NS, ROLLBACK_PAUSE_NS_MAX
 from simulations.oracles.policies import demand_saved
 from simulations.workloads.capacity import LOAD_MAX, captured_ns, drained_ns, load
 from simulations.world.event_queue import SECOND
@@ -26,13 +26,28 @@ RECORDING_ENOUGH: Final = 64 * 1024
 
 
 def _comes(cluster: SimulatedCluster, bound: int, until: Callable[[], bool]) -> bool:
-    """Whether a condition comes true in time. If a disk fails meanwhile, the time begins again, after the pause of a rollback."""
-    to_come, pause = cluster.disk_faults_to_come(), 0
-    while not cluster.world.run(cluster.world.now + pause + bound, until=until):
-        if cluster.disk_faults_to_come() == to_come:
+    """Whether a condition comes true in time.
+
+    A fault of a log waits for the log's next write, which may come only in the healed world. It may end the process then. So the
+    time counts from that write, and has the pause that the next rollback would have to keep.
+    """
+    world = cluster.world
+    end = world.now + bound
+    while to_come := cluster.log_faults_to_come():
+        if not world.run(end, until=lambda left=to_come: until() or cluster.log_faults_to_come() < left):  # type: ignore[misc]
             return False
-        to_come, pause = cluster.disk_faults_to_come(), ROLLBACK_PAUSE_NS_MAX
-    return True
+        if until():
+            return True
+        cluster.probes.hit("liveness.late_log_fault")
+        end = max(end, world.now + _rollback_pause(cluster) + bound)
+    return world.run(end, until=until)
+
+
+def _rollback_pause(cluster: SimulatedCluster) -> int:
+    """It doubles with each rollback that went to the same epoch as an earlier one."""
+    epochs = [each.epoch for each in cluster.placements.begun.values()]
+    in_vain = len(epochs) - len(set(epochs))
+    return min(ROLLBACK_PAUSE_NS << (in_vain - 1), ROLLBACK_PAUSE_NS_MAX) if in_vain else 0
 
 
 def demand_all_members(cluster: SimulatedCluster) -> None:
@@ -58,13 +73,13 @@ def demand_all_members(cluster: SimulatedCluster) -> None:
 def _demand_hosted(cluster: SimulatedCluster) -> None:
     """L3: every agent that a member's program declares has a host, whether an epoch has it or not."""
     hosted = {host.id for life in cluster.lives.values() if life.member for host in life.hosts}
-    names = cluster.workload.names
+    names, left = cluster.workload.names, cluster.placements.have_left()
     for name in sorted(cluster.lives):
         if not cluster.lives[name].member or name in cluster.spares:
             continue
         for first in (first_of(agent.id) for agent in cluster.workload.agents(name)):
             # An agent that an operator has renamed begins under its new name. One that has left with its host stays away.
-            if cluster.have_left or cluster.placements.gave_up(first) or names.declared(first) != names.now(first):
+            if first in left or cluster.placements.gave_up(first) or names.declared(first) != names.now(first):
                 continue
             if names.now(first) not in hosted:
                 raise LivenessViolation(

@@ -50,10 +50,6 @@ class DatabaseOfLife(FolderOfLife):
         """See `DatabaseFolder`."""
         return 0 if self.disk.owner is None else self.disk.owner.incarnation
 
-    def is_replaced(self) -> bool:
-        """Whether it was the writer, and is not any more."""
-        return self._life is not None and self.disk.takings != self._taking
-
     def replace(self, name: str, data: bytes) -> None:
         """See `DatabaseFolder`."""
         if self._life is not None:

@@ -225,6 +225,10 @@ class SimulatedFolder:
         if self.disk.takings != self._taking:
             raise self._fenced(self._life)
 
+    def is_replaced(self) -> bool:
+        """Whether another process has taken the folder from this one."""
+        return self._life is not None and self.disk.takings != self._taking
+
     def close(self) -> None:
         """See `LocalFolder`."""
         self._life = None

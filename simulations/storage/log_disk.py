@@ -26,12 +26,25 @@ class ProcessDied(BaseException):
 
 
 @dataclass(slots=True)
+class Unsynced:
+    """The bytes that a file has got since its last sync."""
+
+    lost: bool = False
+    """The power or the next sync has failed first, so any of them may be gone."""
+
+
+@dataclass(slots=True)
 class _File:
     content: bytearray = field(default_factory=bytearray)
     synced: int = 0
     """Bytes from the start that survive a power loss."""
     last: int = 0
     """Where the last write began."""
+    unsynced: Unsynced = field(default_factory=Unsynced)
+
+    def settle(self, *, lost: bool) -> None:
+        """What was unsynced is durable now, or perhaps gone."""
+        self.unsynced.lost, self.unsynced = lost, Unsynced()
 
 
 class SimulatedFiles:
@@ -130,8 +143,10 @@ class SimulatedFiles:
             number, self.fail_next_sync = self.fail_next_sync, 0
             # The pages are marked clean, and the disk has nothing of them.
             file.content[file.synced :] = bytes(len(file.content) - file.synced)
+            file.settle(lost=True)
             raise OSError(number, "simulated")
         file.synced = len(file.content)
+        file.settle(lost=False)
 
     def truncate(self, name: str, size: int) -> None:
         """See `Files.truncate`."""
@@ -169,10 +184,15 @@ class SimulatedFiles:
                     file.content[start:stop] = bytes(stop - start)
                 start = stop
             file.synced = kept
+            file.settle(lost=True)
 
     def die_soon(self, operations: int) -> None:
         """Let the process die in the n-th operation from now on, from 1."""
         self.die_at = self.operations + operations
+
+    def unsynced(self) -> list[Unsynced]:
+        """What is written and not durable at this moment."""
+        return [file.unsynced for file in self._files.values() if file.synced < len(file.content)]
 
     def older_bytes(self, name: str) -> int:
         """How many bytes of a file are durable and lie before its last write."""

@@ -20,6 +20,7 @@ from blake3 import blake3
 from protocol.epochs.digests import (
     EPOCHS_PREFIX,
     FORMAT_KEY,
+    HISTORY_PREFIX,
     PACKS_PREFIX,
     SNAPSHOTS_PREFIX,
     digest,
@@ -228,6 +229,9 @@ class SimulatedStore:
         if self.unreachable(who):
             self._probes.hit("store.down")
             return StoreError(operation, key, "connection refused", errno_name="ECONNREFUSED")
+        if self._options.history_refused and key.startswith(HISTORY_PREFIX):
+            self._probes.hit("history.refused")
+            return StoreError(operation, key, "injected", errno_name="EACCES")
         if self.fail and self._random.chance(self.fail, 1000):
             name = ("ENOSPC", "EIO", "EACCES")[self._random.below(3)]
             self._probes.hit(f"store.{name}")

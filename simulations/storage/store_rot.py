@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from protocol.epochs.digests import HISTORY_PREFIX
 from protocol.errors import ObjectCorrupt, ObjectMissing
 
 if TYPE_CHECKING:
@@ -181,6 +182,10 @@ class Spoiled:
     def note(self, key: str, data: bytes) -> None:
         """Remember an object that is about to be damaged."""
         self.meant.setdefault(key, data)
+
+    def of_epochs(self) -> bool:
+        """Whether anything was ever damaged that an epoch may need. None needs the history."""
+        return any(not key.startswith(HISTORY_PREFIX) for key in self.meant)
 
     def is_spoiled(self, store: ObjectStore, key: str) -> bool:
         """Whether the object's bytes are wrong now. A later put may have repaired it."""

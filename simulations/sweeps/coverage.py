@@ -100,6 +100,8 @@ WANTED_PROBES: Final = (
     "restore.by_hand",
     "restore.elsewhere",
     "restore.older_epoch",
+    "history.left_behind",
+    "history.refused",
     "history.undone_turn",
     "restore.renamed",
     "restore.repeated",

@@ -112,6 +112,7 @@ def drawn(seed: int, mutant: str = "", *, workload: str = "") -> Run:
         what.options.leases = what.options.recovery
         what.options.straight = bool(stream(seed, "straight").chance(1, 2))
         what.options.history = bool(stream(seed, "history").chance(1, 4))
+        what.options.history_refused = what.options.history and bool(stream(seed, "history refused").chance(1, 8))
         what.options.mutant = mutant  # whoever runs it says that there is no such bug
         return what
     if planted.cut_off:

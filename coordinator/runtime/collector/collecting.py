@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from coordinator.runtime.collector.work import StoreWork
     from protocol.ports import ObjectStore
 
+    _InThread = Callable[[Callable[[], Outcome | None]], Awaitable[Outcome | None]]
+
 log = logging.getLogger("cleancut.collector")
 
 _STEPS_AT_ONCE: Final = 8
@@ -30,13 +32,13 @@ class Collecting:
     Args:
         store: The cluster's.
         in_thread: Runs blocking work on threads that no epoch needs. Raises `TimeoutError`.
+        for_history: The same on other threads. If objects of the history hang, old epochs must still go, or the store fills up.
     """
 
-    def __init__(
-        self, store: ObjectStore, in_thread: Callable[[Callable[[], Outcome | None]], Awaitable[Outcome | None]]
-    ) -> None:
+    def __init__(self, store: ObjectStore, in_thread: _InThread, for_history: _InThread) -> None:
         self._store = store
         self._in_thread = in_thread
+        self._for_history = for_history
         self._work: StoreWork | None = None
         self.repack_bytes_min = REPACK_BYTES_MIN
         self.counts = dict.fromkeys(("rounds", "failures", "epochs", "objects", "repacked", "freed_bytes"), 0)
@@ -47,11 +49,12 @@ class Collecting:
 
         self._work = self._work or StoreWork(self._store, repack_bytes_min=self.repack_bytes_min)
         steps, outcome = self._work.steps(job), None
+        in_thread = self._for_history if isinstance(job, Tidy) else self._in_thread
         try:
             while outcome is None:
-                outcome = await self._in_thread(partial(_slice, steps))
+                outcome = await in_thread(partial(_slice, steps))
         except TimeoutError:
-            return Failed("the store does not answer")
+            outcome = Failed("the store does not answer")
         except Exception as error:
             # The cause lies in the store. If it ended the process, every later leader would end by it, too.
             log.exception("the collector has failed")

@@ -4,7 +4,7 @@
 * The refusals that one process has seen in one hour are one object, which is bounded (`protocol.audit.Tally`).
 * Age alone removes an object, so nothing can push an entry out.
 * A key begins with the time counted backwards, so a listing begins with the newest.
-* A store that fails stops no order. What is not written waits in memory.
+* A store that fails stops no order. What is not written waits in memory, and what is lost is counted and logged.
 """
 
 from __future__ import annotations
@@ -79,6 +79,8 @@ class Audit:
     def __init__(self, store: ObjectStore, keys: ClusterKeys, *, writes: bool = True) -> None:
         self.trouble = ""
         """Why entries are not written at the moment."""
+        self.lost = 0
+        """Objects for which there was no room in memory."""
         self._store = store
         self._keys = keys
         self._writes = writes
@@ -88,7 +90,7 @@ class Audit:
         self._written = asyncio.Event()
         self._tally, self._tally_key, self._tally_writes = Tally(), "", 0
         self._timer: asyncio.TimerHandle | None = None
-        self._pruned_at = 0
+        self._pruned_at, self._lost_key = 0, ""
 
     async def order(self, entry: Entry, key: str = "") -> str:
         """Record an order; with the `key` that this has returned, record it anew."""
@@ -130,6 +132,8 @@ class Audit:
         self._put_tally()
         await self._wait(next(reversed(self._unwritten), ""))
         self._writes = False
+        if self._unwritten:
+            log.error("%d objects of the audit are lost, since the store has not taken them", len(self._unwritten))
         if self._writer is not None:
             self._writer.cancel()
         self._thread.shutdown(wait=False)
@@ -150,10 +154,16 @@ class Audit:
             self._put(self._tally_key, self._tally.entries)
 
     def _put(self, key: str, entries: tuple[Entry, ...]) -> None:
-        if self._writes and (key in self._unwritten or len(self._unwritten) < UNWRITTEN_MAX):
-            self._unwritten[key] = entries
-            if self._writer is None or self._writer.done():
-                self._writer = asyncio.create_task(self._write(), name="audit")
+        if not self._writes:
+            return
+        if key not in self._unwritten and len(self._unwritten) >= UNWRITTEN_MAX:
+            if key != self._lost_key:  # an order comes twice
+                self.lost, self._lost_key = self.lost + 1, key
+                log.log(logging.DEBUG if self.lost > 1 else logging.ERROR, "the audit loses entries: %s", self.trouble)
+            return
+        self._unwritten[key] = entries
+        if self._writer is None or self._writer.done():
+            self._writer = asyncio.create_task(self._write(), name="audit")
 
     async def _write(self) -> None:
         loop, said = asyncio.get_running_loop(), False
@@ -161,9 +171,12 @@ class Audit:
             key, entries = next(iter(self._unwritten.items()))
             try:
                 await loop.run_in_executor(self._thread, self._write_now, key, entries)
-            except (SnapshotError, OSError) as error:
+            except Exception as error:  # noqa: BLE001 - a store of the user's may raise anything
                 log.log(logging.DEBUG if said else logging.WARNING, "the audit waits for the store: %s", error)
-                self.trouble, said = str(error), True
+                self.trouble, said = str(error) or repr(error), True
+                self._unwritten[key] = self._unwritten.pop(
+                    key
+                )  # one object that is refused must not hold up the others
             else:
                 self.trouble = ""
                 if self._unwritten[key] is entries:

@@ -16,6 +16,7 @@ from protocol.control.alerts import (
     DEADLOCK,
     DISK_FULL,
     FAILED_START,
+    INCOMPLETE_HISTORY,
     KINDS,
     LOST_INPUT,
     MISSING_AGENT,
@@ -128,6 +129,12 @@ _WORDS: Final = {
         "messages wait for agents that nobody hosts",
         "start a participant that hosts {agent}; if the name is wrong, correct the sender, too",
     ),
+    INCOMPLETE_HISTORY: Words(
+        "participant's history is incomplete",
+        "participants' histories are incomplete",
+        "no agent's state is harmed; let the store take objects under history/ before you restart {participant}. "
+        "After a loss this alert ends in a day, or with that restart",
+    ),
     RETRYING: Words(
         "message waits for a retry",
         "messages wait for a retry",
@@ -163,7 +170,7 @@ def alert(participant: str, found: Alert) -> dict[str, Any]:
     """Something that holds work up, and what to do about it."""
     hint = words_of(found.kind).hint.format(participant=participant, agent=shlex.quote(found.agent), peer=found.peer)
     return {
-        # disk-full, database-away, blocked-loop, unreachable-peer, rule-broken, rule-unknown, failed-start, cannot-wake, stopped, dead-letters, output-in-doubt, lost-input, undone-calls, deadlock, suspended, missing-agent or retrying
+        # disk-full, database-away, blocked-loop, unreachable-peer, rule-broken, rule-unknown, failed-start, cannot-wake, stopped, dead-letters, output-in-doubt, lost-input, undone-calls, deadlock, suspended, missing-agent, incomplete-history or retrying
         "kind": found.kind,
         "participant": participant,  # that reports it
         "agent": found.agent or None,  # that it concerns; null: none

@@ -120,14 +120,14 @@ class EpochWriter(Part):
         listener: EpochWriterListener,
         ledger: Callable[[], str] = str,
         before_report: Callable[[], Awaitable[None]] | None = None,
-        history: Callable[[int, int], asyncio.Task[None] | None] = lambda *_: None,
+        history: Callable[[int, Callable[[], int]], Awaitable[None]] | None = None,
     ) -> None:
         self._hosts = hosts
         self._ledger = ledger
         """Name of the effect ledger at hand, for the local snapshots."""
         self._before_report = before_report
         self._history = history
-        """Begins to store the history up to an epoch's cut. That goes beside the epoch's own objects."""
+        """Waits for the history up to an epoch's cut, which is stored beside the epoch's own objects."""
         self._cut_clock = cut_clock
         self._limits = EncodingLimits(salt=secrets.token_bytes(16) if getattr(store, "encrypted", False) else b"")
         self.capturer = Capturer(cut_clock, self._limits)
@@ -175,9 +175,6 @@ class EpochWriter(Part):
         part.shards, part.shard_notes = shards, dict(shard_notes or {})
         self._counts["parts_begun"] += 1
         part.task = self._tasks.spawn(self._complete(part), name=f"epoch {record.epoch}")
-        if (history := self._history(record.epoch, _give_up_at(record, began))) is not None:
-            history.add_done_callback(_retrieve)
-            part.uploads.append(history)
         part.timings["record"] = self._clock.now() - began
         fp("local.frozen")
 
@@ -333,6 +330,8 @@ class EpochWriter(Part):
         part.uploads += [self._upload(part, snapshot_key(each), [data]) for each, data in objects.items()]
         for upload in part.uploads:
             await upload
+        if self._history is not None:
+            await self._history(record.epoch, lambda: _give_up_at(record, self._clock.now()))
         self._note(part, "upload")
         new_bytes = part.frozen.new_bytes
         self._counts["state_bytes"] = snapshot.state_bytes

@@ -203,6 +203,8 @@ class TurnLog(Part):
         """See `LifeRecord.journaled`."""
         self.history: tuple[str, list[bytes]] | None = None
         """The cluster's identity in a log that was replayed, and the records of the history since its base."""
+        self.history_damaged = False
+        """Damage before an own checkpoint has made these records unreadable."""
 
     # --- the way back -------------------------------------------------------------------------------------------------
 
@@ -397,6 +399,7 @@ class TurnLog(Part):
                     raise
                 lacks = "no turn is undone, but the history, if one is kept, lacks turns since the newest epoch"
                 log.warning("%s: its log is damaged; %s: %s", self._participant, lacks, error)
+                self.history_damaged = True
             self.history = base.identity, kept
         hosts = replayed.hosts
         for agent, (identity, sink, payload) in replayed.outputs:

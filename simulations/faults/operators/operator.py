@@ -156,12 +156,13 @@ class Operator:
         cluster.world.after(WISH_NS + self._mind.below(2 * WISH_NS), self._mind, self._look_at_wishes)
 
     def _waits_in_vain(self, leader: CoordinatorLife) -> bool:
-        """A host has left with an agent that nobody declares, and is back without it. Only `takeover_after` ends that wait."""
+        """Whether a rollback rightly waits for `takeover_after`, which is an hour. No operator may end any other wait."""
         cluster = self._cluster
         if not (cluster.healing and cluster.have_left and cluster.options.takeover_ns >= PATIENT_NS) or self._wishes:
             return False
         all_there = all(each.live for each in leader.ledger.participants.all())
-        return all_there and "no host for" in leader.machine.live(Instant(leader.now)).recovery()[1]
+        waits = all_there and "no host for" in leader.machine.live(Instant(leader.now)).recovery()[1]
+        return waits and cluster.placements.is_stranded(leader.ledger)
 
     def _look_at(self, wish: Wish, leader: CoordinatorLife) -> None:
         cluster = self._cluster

@@ -5,8 +5,10 @@
 * A result or an answer that a run has got is the one that every run gets at that place, and it is that of its own call.
 * Each effect happens once.
 
-What a run has seen after its last such call may be forgotten in a crash: nothing outside rests on it. If turns are
-logged, a power cut may then even take the result of a step, since that shares the next sync. It never takes an answer.
+What a run has seen after its last such call may be forgotten in a crash: nothing outside rests on it. The result of a step stays
+even then, with one exception. If turns and steps share a log on the own disk, a handler gets a result once it is written, and
+the next sync makes it durable and checks who owns the log. So such a result may be lost if the power or that sync fails first,
+or if another process had taken the log before. An answer waits for its sync, and is never lost.
 """
 
 from __future__ import annotations
@@ -14,6 +16,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
+from protocol.system.folder import LOG_NAME
+from simulations.storage.log_disk import Unsynced
 from simulations.world.prng import stream
 from simulations.world.violations import Violation
 
@@ -21,7 +25,6 @@ if TYPE_CHECKING:
     from participant import Context
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantLife
-    from simulations.storage.local_disk import LocalDisk
 
 
 @dataclass(slots=True)
@@ -38,8 +41,13 @@ class _Job:
     """Binding: place -> the result of that part of the handler."""
     results: dict[tuple[str, str], object] = field(default_factory=dict)
     """By place, and by what the call was about."""
-    unsynced: dict[tuple[str, str], tuple[LocalDisk, int]] = field(default_factory=dict)
-    """For the result of a step: the disk that got it first, and how often that had lost power."""
+    unsynced: dict[tuple[str, str], list[Unsynced]] = field(default_factory=dict)
+    """For the result of a step: what was not durable of its log when a handler got it."""
+
+    def may_have_lost(self, key: tuple[str, str]) -> bool:
+        """Whether this result never became durable, and nothing outside rests on it."""
+        lost = any(each.lost for each in self.unsynced.get(key, ()))
+        return lost and (key[0], repr(self.results[key])) not in self.ends
 
 
 class SeenSoFar(NamedTuple):
@@ -74,12 +82,12 @@ class TurnRun:
         if not self._counts():
             return
         self._expect(not what or str(result).startswith(f"{what} #"), f"gets {result!r} for {what!r}")
-        known, key, life = self.known, (place, what), self._life
-        disk, stops = known.unsynced.get(key, (None, 0))
-        if disk is not None and disk.stops > stops and (place, repr(known.results[key])) not in known.ends:
+        known, key = self.known, (place, what)
+        if known.may_have_lost(key):
+            self._life.cluster.probes.hit("way.result_not_durable")
             del known.results[key]
-        if key not in known.results and life.cluster.options.turns and not is_answer:
-            known.unsynced[key] = (disk := life.cluster.disk_of(life.name)), disk.stops
+        if key not in known.results and not is_answer:
+            known.unsynced[key] = _unsynced(self._life)
         first = known.results.setdefault(key, result)
         self._expect(first == result, f"gets {result!r} at {place}; an earlier run got {first!r}")
         self._end(place, repr(result))
@@ -145,6 +153,10 @@ class SameWayJudge:
             known.bound_by, known.ends = run.number, run.ends[: caller.ends]
             known.decisions.update(run.decisions[: caller.decisions])
 
+    def may_have_lost(self, job: str) -> bool:
+        """Whether a step of this job may be in doubt, although a handler has got its result."""
+        return any(map(self._jobs[job].may_have_lost, self._jobs[job].results))
+
     def allow_twice(self, what: str) -> None:
         """A handler makes two equal calls."""
         self._twice.add(what)
@@ -168,6 +180,17 @@ class SameWayJudge:
     def newest(self) -> str:
         """The last jobs, for people."""
         return "; ".join(f"{name}, {job.runs} runs: {job.handler}" for name, job in list(self._jobs.items())[-3:])
+
+
+def _unsynced(life: ParticipantLife) -> list[Unsynced]:
+    """What is not durable of the log that has the results of this process's steps."""
+    options = life.cluster.options
+    if not options.turns or options.elsewhere:  # then agents move, and share an effect ledger
+        return []
+    if life.folder is not None and life.folder.is_replaced():
+        life.cluster.probes.hit("way.result_of_the_replaced")
+        return [Unsynced(lost=True)]
+    return life.cluster.disk_of(life.name).files(LOG_NAME).unsynced()
 
 
 def _fail(violation: Violation) -> None:

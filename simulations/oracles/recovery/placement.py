@@ -50,6 +50,8 @@ class Placements:
         """Agents that operators have given up."""
         self._given: dict[str, None] = {}
         """Names that agents were given in any incarnation."""
+        self._ever_at: dict[str, set[str]] = {}
+        """Participant -> the agents that any topology had there."""
 
     def beginning(self, incarnation: int) -> Beginning:
         """How it began."""
@@ -58,6 +60,30 @@ class Placements:
     def gave_up(self, first: str) -> bool:
         """Whether an agent was given up in any incarnation, by its first name."""
         return any(first_of(agent) == first for each in self.begun.values() for agent in each.dropped)
+
+    def have_left(self) -> set[str]:
+        """The first names of the agents that were ever with a participant that has left for good."""
+        gone = self._cluster.have_left
+        return {first_of(agent) for name in gone for agent in self._ever_at.get(name, ())}
+
+    def entry_applied(self, ledger: Ledger) -> None:
+        """An entry was applied for the first time."""
+        for member in ledger.state.topology.members:
+            self._ever_at.setdefault(member.id, set()).update(member.agents)
+
+    def is_stranded(self, ledger: Ledger) -> bool:
+        """Whether a rollback needs an agent that had come to a host, which has left with it and is back without it.
+
+        Until the next epoch, that looks like a host that was lost. So the agent waits for ``takeover_after``, or for an operator.
+        """
+        cluster, history = self._cluster, self._cluster.oracles.history
+        live = [each for each in ledger.participants.all() if each.live]
+        back = (each for each in live if each.id in cluster.have_left)
+        stranded = {agent for each in back for agent in self._ever_at.get(each.id, ()) if agent not in each.declared}
+        if history.recoverable:
+            held = [agent for agents in history.started[history.recoverable].agents.values() for agent in agents]
+            stranded &= {*held, *(cluster.workload.names.now(first_of(agent)) for agent in held)}
+        return bool(stranded.difference(*(each.agents for each in live)))
 
     def rolled_back(self, ledger: Ledger, command: dict[str, Any], before: int) -> None:
         """The entry that begins an incarnation was applied.

@@ -209,9 +209,9 @@ class Rollbacks:
                 raise Violation(
                     "I26", f"{life.name}: {host.id} has {len(host.timers)} timers of {len(cut.timers[was])}"
                 )
-            if not renames and all(self._age_is_known(cluster, each) for each in (order.epoch, *order.ages)):
-                # New names are in the messages, too.
-                check_due(f"{life.name}, {host.id}", timers_of(host), cut.timers[was])
+            if all(self._age_is_known(cluster, each) for each in (order.epoch, *order.ages)):
+                before = {renamed(data, renames): due for data, due in cut.timers[was].items()}
+                check_due(f"{life.name}, {host.id}", timers_of(host), before)
 
     @staticmethod
     def _age_is_known(cluster: SimulatedCluster, epoch: int) -> bool:

@@ -147,6 +147,9 @@ class Turns:
         """Participants that justify a rollback."""
         self._claimed: dict[str, GhostLife] = {}
         """Participant -> the process that has taken over its log, until a line begins there."""
+        self._overtaken: dict[GhostLife, int | None] = {}
+        """Process that went on after a later one -> the last record of its first group since; None: there is none yet."""
+        self._flushed: dict[GhostLife, int] = {}
         self.events: dict[int, int] = {}
         """Line -> number of its events in the ghost log."""
 
@@ -167,6 +170,9 @@ class Turns:
 
     def flushed(self, life: GhostLife, number: int) -> None:
         """The log up to this number has everything that has happened so far."""
+        if self._overtaken.get(life, 0) is None and number > self._flushed.get(life, 0):
+            self._overtaken[life] = number
+        self._flushed[life] = number
         line = self._lines.get(_key(life))
         if line is None or line.life is not life or line.over or life.superseded:
             return
@@ -176,6 +182,18 @@ class Turns:
             line.moments.append(self.moment(life, number))
             newest = self.cluster.participant(life.name)
             line.raced = None if newest is None or newest.ghost is life else newest.ghost
+
+    def synced(self, life: GhostLife, number: int) -> None:
+        """A process takes its log for durable up to this number, and lets out what rests on that.
+
+        Raises:
+            Violation: I22.
+        """
+        first = self._overtaken.get(life)
+        if first is not None and number >= first:
+            raise Violation(
+                "I22", f"{life.name}, session {life.session}, was overtaken, and its log takes record {first}"
+            )
 
     def cut(self, life: GhostLife, epoch: int, number: int) -> None:
         """Its local state was recorded behind this number of the log."""
@@ -259,6 +277,7 @@ class Turns:
         An earlier process that was frozen may still have the session and become a member. It begins turns, and the log refuses them.
         """
         self._claimed[life.name] = life
+        self._flushed[life] = max(number, self._flushed.get(life, 0))
         key, _ = self._came_back.get(life.name, (None, 0))
         line = None if key is None else self._lines[key]
         if line is not None and line.life is not life:
@@ -387,8 +406,10 @@ class Turns:
         overtaken = line.moments[0].number > number or line.life.session > life.session
         if self._claimed.get(life.name, life) is not life and overtaken:
             # It was frozen while another process continued from its log. That one has a later session, or its epochs have
-            # committed, so nothing that this one does counts.
-            life.superseded = True
+            # committed. This one cannot know yet, and may run turns. They do not count only because its log takes none of
+            # them, so that nothing of them leaves; `synced` holds it to that.
+            self.cluster.probes.hit("turns.overtaken")
+            life.superseded, self._overtaken[life] = True, None
             return
         if line.life is not life:
             # Another process may have continued from the same log meanwhile. Nobody may have seen anything of its work.

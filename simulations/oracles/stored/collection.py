@@ -61,7 +61,9 @@ class CollectionOracle:
                     raise Violation("I14", f"epoch {epoch} is kept, but {finding.kind} {finding.key}: {finding.detail}")
         retired, end = set(self.retired), cluster.world.now + 120 * SECOND
         # A damaged epoch holds the collector up for as long as it is kept.
-        while not cluster.store.spoiled.meant and (left := retired & set(map(epoch_of_key, cluster.store.keys()))):
+        while not cluster.store.spoiled.of_epochs() and (
+            left := retired & set(map(epoch_of_key, cluster.store.keys()))
+        ):
             if cluster.world.now > end:
                 raise LivenessViolation("L6", f"epoch {min(left)} is retired, and stays in the store")
             cluster.world.run(cluster.world.now + SECOND // 4)

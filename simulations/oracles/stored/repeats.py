@@ -54,7 +54,7 @@ class Repeats:
         states = self._cluster.oracles.history.states
         # A participant may write anew after an epoch that failed, after damage, when clocks differ, and when it leaves.
         failed = any(states.get(number) == "aborted" for number in range(epoch - CONCURRENT_EPOCHS_MAX, epoch))
-        failed = failed or bool(self._cluster.store.spoiled.meant or self._cluster.store.spoiled.misread)
+        failed = failed or self._cluster.store.spoiled.of_epochs() or bool(self._cluster.store.spoiled.misread)
         if failed or snapshot.format != LAYERED or any(cut.timers.values()) or snapshot.started_at:
             return False
         return (

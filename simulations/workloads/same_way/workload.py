@@ -206,9 +206,10 @@ class SameWay(WorkloadWithoutTotal):
             Violation: P11.
         """
         job = self.changing.get(turn.message.id)
-        # If a power cut has taken the old step's end, the new code finds that step in doubt.
-        may_doubt = turn.cause == "in-doubt" and self.options.turns and life.cluster.disk_of(life.name).stops > 0
-        if job is None or not (turn.cause == "diverged" or may_doubt):
+        # If the old step's end never became durable, the new code finds that step in doubt.
+        if job is None or not (
+            turn.cause == "diverged" or (turn.cause == "in-doubt" and self.judged.may_have_lost(job))
+        ):
             raise Violation("P11", f"with the same code, somebody has to settle a turn: {turn.reason}")
         life.cluster.probes.hit("way.diverged")
         self.put_back.add(job)

@@ -5,6 +5,7 @@ import json
 import os
 import re
 import sys
+import threading
 import time
 from contextlib import suppress
 from dataclasses import dataclass
@@ -33,7 +34,7 @@ from participant import (
 from participant.runtime import history as recording
 from participant.runtime.epochs import writer
 from participant.testing import Cluster
-from protocol.errors import StoreError
+from protocol.errors import ObjectConflict, StoreError
 from protocol.history.names import segments_in
 from protocol.history.segments import Segment
 from protocol.offline.history import Lookup
@@ -225,7 +226,8 @@ async def test_an_answered_call_is_in_the_history_once_after_a_kill(folder, note
         f"    async with Participant(Desk('a'), folder={str(folder)!r}) as team:\n"
         "        await team.call('desk/a', Note('stored'))\n"
         "        history = team._running().history\n"
-        "        await history._write(history._sealed())\n"
+        "        history._write_soon()\n"
+        "        await history._writer\n"
         "        await team.call('desk/a', Note('logged'))\n"
         "        os._exit(9)\n"
         "asyncio.run(main())"
@@ -534,13 +536,18 @@ async def test_on_a_bucket_the_history_goes_beside_the_epoch_and_at_rest_nothing
         await until(lambda: len(turns()) == 2, "records do not wait long for an epoch")
 
 
-async def test_no_epoch_commits_without_its_history_and_memory_is_bounded_meanwhile(monkeypatch, caplog):
-    monkeypatch.setattr(writer, "UPLOAD_RETRY_NS", 0)
+def alerts(cluster):
+    found = cluster.participant_of("desk/a")._running().alerts.collect().listed
+    return "".join(each.detail for each in found if each.kind == "incomplete-history")
+
+
+async def test_an_epoch_waits_for_a_history_that_the_store_refuses_for_a_moment():
     cluster, turns = on_a_bucket()
+    refusals = [StoreError("put", "history", "busy")] * 2
 
     def refuse(operation, key):
-        if key.startswith("history/"):
-            raise StoreError(operation, key, "full")
+        if operation == "put" and key.startswith("history/") and refusals:
+            raise refusals.pop()
 
     async with cluster:
         cluster.coordinator.configure(keep_history_ns=10**15)
@@ -548,17 +555,82 @@ async def test_no_epoch_commits_without_its_history_and_memory_is_bounded_meanwh
         cluster.store.before_operation = refuse
         await cluster.send("desk/a", Note("one"))
         await cluster.idle()
+        await cluster.epoch()
+        assert (len(turns()), refusals, alerts(cluster)) == (1, [], "")
+
+
+@pytest.mark.parametrize(
+    ("error", "words"),
+    [
+        (StoreError("put", "history", "no room", errno_name="ENOSPC"), "no room"),
+        (ObjectConflict("put", "history", "other bytes"), "other bytes"),
+        (RuntimeError("a bug of the store"), "a bug of the store"),
+        (None, "has not answered"),
+    ],
+    ids=["full", "taken", "broken", "hanging"],
+)
+async def test_epochs_commit_while_the_store_never_takes_the_history_and_an_alert_says_so(monkeypatch, error, words):
+    monkeypatch.setattr(writer, "UPLOAD_RETRY_NS", 50_000_000)
+    monkeypatch.setattr(recording, "PUT_SECONDS", 0.1)
+    cluster, turns = on_a_bucket()
+    over = threading.Event()
+
+    def refuse(operation, key):
+        if operation in {"put", "replace"} and key.startswith("history/"):
+            if error is None:
+                over.wait(60)
+            raise error or StoreError(operation, key, "too late")
+
+    async with cluster:
+        cluster.coordinator.configure(keep_history_ns=10**15)
         await commit(cluster)
-        assert cluster.coordinator.ledger.state.committed == 1
+        cluster.store.before_operation = refuse
+        for number in range(3):
+            await cluster.send("desk/a", Note(str(number)))
+            await cluster.idle()
+            await cluster.epoch()
+            await until(lambda: words in alerts(cluster))
+            monkeypatch.setattr(writer, "UPLOAD_RETRY_NS", 10**12)  # only the first epoch waits
+        assert not turns()
         cluster.store.before_operation = None
+        await until(lambda: not alerts(cluster))
+        over.set()
+        assert len(turns()) == 3
+
+
+async def test_records_that_find_no_room_in_memory_are_counted_and_an_alert_says_so_for_a_day(monkeypatch, caplog):
+    monkeypatch.setattr(recording, "WAITING_BYTES_MAX", 1)
+    cluster, _ = on_a_bucket()
+    async with cluster:
+        cluster.coordinator.configure(keep_history_ns=10**15)
         await commit(cluster)
-        assert len(turns()) == 1
-        monkeypatch.setattr(recording, "WAITING_BYTES_MAX", 1)
         for _ in range(300):
             cluster.participant_of("desk/a").ingest_nowait("desk/a", Note("many"))
         await cluster.idle()
         assert cluster.statistics()["history_dropped_bytes"] > 0
         assert "are lost" in caplog.text
+        await cluster.epoch()
+        assert "are lost" in alerts(cluster)
+        await cluster.advance(86_401)
+        assert not alerts(cluster)
+
+
+async def test_a_folder_whose_history_cannot_be_written_answers_calls_and_says_what_it_loses(
+    folder, capsys, monkeypatch, caplog
+):
+    monkeypatch.setattr(writer, "UPLOAD_RETRY_NS", 50_000_000)
+    async with Participant(Desk("a"), folder=folder, durability="epoch") as team:
+        await team.call("desk/a", Note("stored"))
+        (folder / "store/shop/history/turns").rename(folder / "aside")
+        (folder / "store/shop/history/turns").write_text("a file is in the way")
+        assert await team.call("desk/a", Note("lost")) == "lost"
+
+        async def told():
+            await asyncio.to_thread(run, ["status", "--dir", str(folder)])
+            return "history is incomplete" in capsys.readouterr().out
+
+        await until(told)
+    assert "ends before the store has taken its history" in caplog.text
 
 
 @pytest.mark.parametrize("wrong", [{"cost": float("nan")}, {"input_tokens": -1}, {"output_tokens": 1 << 70}])

@@ -4,6 +4,7 @@ import asyncio
 import json
 import subprocess
 import sys
+import threading
 from dataclasses import dataclass
 
 import pytest
@@ -273,3 +274,31 @@ def test_a_turn_goes_on_in_its_trace_after_a_kill(tmp_path):
         ("Shop.on_go", True, None),
     ]
     assert len({each["context"]["trace_id"] for each in found}) == 1
+
+
+@pytest.mark.parametrize("trouble", ["raises", "hangs"])
+async def test_an_exporter_that_fails_stops_no_epoch(trouble, caplog):
+    from opentelemetry.sdk.trace import TracerProvider
+    from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter
+
+    from cleancut.opentelemetry import Tracing
+
+    asked, over = threading.Event(), threading.Event()
+
+    class Broken(SpanExporter):
+        def export(self, spans):
+            asked.set()
+            if trouble == "hangs":
+                over.wait(60)
+            raise OSError("the disk is full")
+
+    provider = TracerProvider(shutdown_on_exit=False)
+    provider.add_span_processor(BatchSpanProcessor(Broken(), max_queue_size=1, max_export_batch_size=1))
+    async with Cluster([Shop("main")], hooks=[Tracing(provider)]) as cluster:
+        for _ in range(4):
+            assert await cluster.call("shop/main", Price()) == 5
+            await until(asked.is_set)
+            await cluster.epoch()
+        await until(lambda: any(each.name.startswith("opentelemetry") for each in caplog.records))
+    over.set()
+    provider.shutdown()

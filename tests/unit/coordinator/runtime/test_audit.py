@@ -1,5 +1,6 @@
 """The audit in a store: pages, retention, forgeries, and a store that fails."""
 
+import threading
 from contextlib import aclosing
 
 from coordinator.runtime.http import audit as module
@@ -77,6 +78,39 @@ async def test_a_store_that_fails_stops_no_order_and_loses_no_entry(monkeypatch,
         store.fails = False
         await until(lambda: len(read(store).entries) == 3 and not audit.trouble)
     assert caplog.text.count("the audit waits for the store") == 1
+
+
+async def test_an_object_that_the_store_refuses_for_ever_holds_up_no_other(monkeypatch, caplog):
+    monkeypatch.setattr(module, "RETRY_SECONDS", 0.01)
+    store, first = MemoryStore("shop"), []
+
+    def refuse(operation, key):
+        first[:] = first or [key]
+        if key in first:
+            raise RuntimeError("never")
+
+    store.before_operation = refuse
+    async with aclosing(Closing(store, KEYS)) as audit:
+        for what in ("refused", "taken"):
+            await audit.order(Entry(kind="order", at_ms=now_ms(), what=what))
+        await until(lambda: [each.what for each in read(store).entries] == ["taken"])
+        await until(lambda: audit.trouble == "never")
+    assert "1 objects of the audit are lost" in caplog.text
+
+
+async def test_a_store_that_hangs_stops_no_order_and_what_finds_no_room_is_counted(monkeypatch, caplog):
+    monkeypatch.setattr(module, "WAIT_SECONDS_MAX", 0.01)
+    monkeypatch.setattr(module, "UNWRITTEN_MAX", 2)
+    store, over = MemoryStore("shop"), threading.Event()
+    store.before_operation = lambda *_: over.wait(60)
+    async with aclosing(Closing(store, KEYS)) as audit:
+        for _ in range(5):
+            entry = Entry(kind="order", at_ms=now_ms())
+            await audit.order(entry, await audit.order(entry))
+        assert (audit.trouble, audit.lost) == ("the store is slow", 3)
+        over.set()
+        await until(lambda: not audit._unwritten)
+    assert (audit.lost, caplog.text.count("the audit loses entries: the store is slow")) == (3, 1)
 
 
 def test_a_participant_that_reports_many_callers_uses_up_only_its_own_rows():

@@ -8,6 +8,7 @@ import threading
 import pytest
 
 from coordinator.leader.assembler import AssemblyRequest
+from coordinator.leader.collector_jobs import Listed, ListStore
 from coordinator.leader.events import (
     Answer,
     AssembleCut,
@@ -43,6 +44,8 @@ from protocol.epochs.digests import digest, manifest_key
 from protocol.epochs.documents import sign_manifest
 from protocol.epochs.tombstones import decode_tombstone
 from protocol.errors import Refused, StoreError, Unreachable
+from protocol.history.tidy import Tidy
+from protocol.limits import COLLECTOR_JOBS_MAX
 from protocol.storage import MemoryStore
 from tests.epochs import KEYS, plain_manifest
 
@@ -310,6 +313,19 @@ async def test_a_store_that_hangs_gathers_no_work(monkeypatch):
     assert await made.driver.in_thread(lambda: "next", 5) == "next"
     assert ran == []
     await made.driver.close()
+
+
+async def test_a_history_that_hangs_does_not_keep_the_collector_from_old_epochs(made, monkeypatch):
+    release = threading.Event()
+    made.store.before_operation = lambda _, key: key.startswith("history/") and release.wait(10)
+    job = Tidy(now_us=0, keep_us=1, links={}, epoch=1)
+    with monkeypatch.context() as patch:
+        patch.setattr(driver_module, "STORE_SECONDS_MAX", 0.05)
+        outcomes = await asyncio.gather(*(made.driver.collecting.run(job) for _ in range(COLLECTOR_JOBS_MAX)))
+    assert {each.cause for each in outcomes} == {"the store does not answer"}
+    async with asyncio.timeout(5):
+        assert await made.driver.collecting.run(ListStore()) == Listed({})
+    release.set()
 
 
 async def test_reads_that_keep_every_thread_do_not_keep_the_leader_from_the_store(made):

@@ -12,7 +12,7 @@ from protocol.history import tidy as tidying
 from protocol.history.names import TOMBSTONES, TURNS
 from protocol.history.reader import HistoryReader
 from protocol.history.records import COMMITTED, FORGOTTEN, Line, Turn, encode_turn
-from protocol.history.segments import OpenBlock, encode_segment
+from protocol.history.segments import OpenBlock, encode_segment, put_segment
 from protocol.history.tidy import Tidy, tidy
 from protocol.offline.history import Lookup
 from protocol.restore.ancestry import Ancestry
@@ -172,3 +172,20 @@ def test_a_damaged_segment_is_named_and_keeps_no_other_from_being_read_or_merged
     assert len(list(store.list(TURNS))) == 2
     found = Lookup(store, list_sizes, {}).agent("order/1", "", before=0, limit=50)
     assert (len(found.turns), [each.participant for each in found.unanswered]) == (8, [key])
+
+
+def test_a_damaged_segment_is_replaced_when_it_is_put_again(store):
+    key = write(store, [turn(1)])
+    data = store.get(key, size_max=1 << 20)
+    store.replace(key, data[:-1])
+    put_segment(store, key, data)
+    assert numbers(store) == [1]
+
+
+def test_a_large_segment_with_the_bytes_of_another_one_is_named_as_damaged(store, monkeypatch):
+    monkeypatch.setattr("protocol.history.segments._READ_AT_ONCE", 64)
+    older, newer = write(store, [turn(1)]), write(store, [turn(2)])
+    store.replace(newer, store.get(older, size_max=1 << 20))
+    reader = HistoryReader(store, list_sizes, {})
+    reader.of_agent("order/1", before=0, limit=10)
+    assert list(reader.damaged) == [newer]

@@ -1,0 +1,184 @@
+"""What an oracle excuses is as narrow as its reason. The runs that need each exemption are in `regress/`."""
+
+import asyncio
+from contextlib import nullcontext
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from coordinator.leader import rollbacks
+from participant.machine.events import LogSynced
+from participant.runtime import history as recording
+from participant.runtime.disk.folder import Life
+from participant.runtime.turn_log.checkpoint_files import FOLDER_NAME
+from protocol.system.folder import LOG_NAME
+from simulations.options import PATIENT_NS, decode_run
+from simulations.oracles.delivery.same_way import SameWayJudge
+from simulations.oracles.liveness import _comes, demand_all_members, demand_commits
+from simulations.oracles.recovery.turns import Turns
+from simulations.run import run
+from simulations.storage.local_disk import LocalDisk, SimulatedFolder
+from simulations.world.event_queue import MS, SECOND, World
+from simulations.world.prng import stream
+from simulations.world.probes import Probes
+from simulations.world.trace import Trace
+from simulations.world.violations import Violation
+from tests.simulation.regress.test_false_alarms import running
+
+pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
+
+
+def replay(name):
+    return run(decode_run((Path(__file__).parent / "regress" / f"{name}.json").read_bytes()))
+
+
+# --- liveness ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("files", [LOG_NAME, FOLDER_NAME])
+def test_a_disk_that_fails_early_in_a_wait_does_not_give_the_whole_time_again(files):
+    with running(recovery=True, turns=True, checkpoint_bytes=300) as cluster:
+        disk, start = cluster.disk_of("p1").files(files), cluster.world.now
+        disk.fail_next_sync = 5
+        assert not _comes(cluster, 2 * SECOND, lambda: cluster.world.now > start + 3 * SECOND)
+        assert not disk.fail_next_sync, "the fault has fired"
+
+
+def test_no_operator_ends_a_wait_for_agents_whose_own_host_is_back(monkeypatch):
+    place = rollbacks.place
+
+    def waits_for_nothing(*arguments, anybody, **more):
+        placement = place(*arguments, anybody=anybody, **more)
+        return placement if anybody else placement._replace(missing={"p2": ("account/p2-0",)})
+
+    with running(recovery=True, elsewhere=True, takeover_ns=PATIENT_NS) as cluster:
+        demand_commits(cluster, 1)
+        cluster.heal()
+        cluster.have_left["p2"] = None
+        monkeypatch.setattr(rollbacks, "place", waits_for_nothing)
+        assert cluster.crash_participant("p2", 100 * MS)
+        with pytest.raises(Violation, match="not all are members"):
+            demand_all_members(cluster)
+
+
+def test_a_participant_that_has_left_excuses_only_its_own_agents():
+    with running(recovery=True, elsewhere=True) as cluster:
+        cluster.have_left["p2"] = None
+        cluster.lives["p2"].hosts = []
+        demand_all_members(cluster)
+        cluster.lives["p1"].hosts = []
+        with pytest.raises(Violation, match="account/p1-0 runs nowhere"):
+            demand_all_members(cluster)
+
+
+# --- results of steps -------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("events", "may_change"),
+    [
+        ("write see power", True),
+        ("write replace see", True),
+        ("write see", False),
+        ("write see replace", False),
+        ("write sync see power", False),
+        ("write see sync power", False),
+        ("write see call power", False),
+        ("write replace see call", False),
+        ("share write see power", False),
+    ],
+)
+def test_a_result_may_change_only_if_it_never_became_durable_and_nothing_outside_rests_on_it(events, may_change):
+    trace, disk = Trace(), LocalDisk("p1", stream(0, "disk"), lambda *_: None)
+    options = SimpleNamespace(seed=0, turns=True, elsewhere=False)
+    world, folder, log = World(trace, steps_max=100), SimulatedFolder(disk), disk.files(LOG_NAME)
+    cluster = SimpleNamespace(world=world, trace=trace, probes=Probes(), options=options, disk_of=lambda _: disk)
+    life = SimpleNamespace(cluster=cluster, name="p1", now=0, alive=True, folder=folder)
+    folder.take_over(Life(1, 1))
+    log.create("segment", b"header")
+    judge = SameWayJudge(cluster)
+    first, second = (judge.begins(life, SimpleNamespace(closed=False), "job", "a step") for _ in range(2))
+    happen = {
+        "write": lambda: log.append("segment", b"result", 6),
+        "sync": lambda: log.sync("segment"),
+        "see": lambda: first.saw("a", "a", "a #1"),
+        "call": lambda: judge.reached_outside(first.so_far()),
+        "power": disk.machine_stopped,
+        "replace": lambda: SimulatedFolder(disk).take_over(Life(1, 2)),
+        "share": lambda: setattr(options, "elsewhere", True),
+    }
+    for event in events.split():
+        happen[event]()
+    second.saw("a", "a", "a #2")
+    if may_change:
+        world.run(1)
+    else:
+        with pytest.raises(Violation, match="an earlier run got 'a #1'"):
+            world.run(1)
+
+
+# --- a process that was overtaken -------------------------------------------------------------------------------------
+
+
+def test_the_log_of_a_process_that_was_overtaken_must_take_nothing(monkeypatch):
+    goes_on = Turns.goes_on
+
+    def and_is_not_fenced(turns, ghost):
+        goes_on(turns, ghost)
+        if ghost.superseded:
+            ghost._life.observer.log_flushed(1_000)
+            ghost._life.observer.event_arrives(LogSynced(1_000))
+
+    monkeypatch.setattr(Turns, "goes_on", and_is_not_fenced)
+    outcome = replay("twin-that-goes-on-after-its-successor")
+    assert (outcome.invariant, "was overtaken" in outcome.text) == ("I22", True), outcome.text
+
+
+# --- the history ------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("damaged", ["disk", "segment"])
+def test_a_damaged_disk_or_segment_excuses_only_the_records_that_were_in_it(monkeypatch, damaged):
+    keep = recording.Recorder._keep
+    with running(recovery=True, turns=True, history=True, checkpoint_bytes=300) as cluster:
+        demand_commits(cluster, 1)
+        if damaged == "disk":
+            assert cluster.crash_participant("p1", 100 * MS)
+            assert cluster.disk_of("p1").lose_all()
+            demand_all_members(cluster)
+        else:
+            assert cluster.store.spoil(next(cluster.store.now.list("history/")))
+        demand_commits(cluster, 1)
+        cluster.oracles.turns.judge_end()
+        monkeypatch.setattr(recording.Recorder, "_keep", lambda self, *turn: self._core.id == "p1" or keep(self, *turn))
+        demand_commits(cluster, 2)
+        with pytest.raises(Violation, match="the history of account/p1-0 lacks the standing turn"):
+            cluster.oracles.turns.judge_end()
+
+
+@pytest.mark.parametrize("waits", [True, False])
+def test_a_crash_may_take_records_only_if_their_epoch_has_waited_for_the_store(monkeypatch, waits):
+    if not waits:
+        monkeypatch.setattr(recording.Recorder, "wait_stored", lambda *_: asyncio.sleep(0))
+    with running(recovery=True, history=True, history_refused=True) as cluster:
+        demand_commits(cluster, 1)
+        cluster.options.history_refused = False
+        assert cluster.crash_participant("p1", 100 * MS)
+        demand_all_members(cluster)
+        monkeypatch.undo()
+        demand_commits(cluster, 1)
+        with nullcontext() if waits else pytest.raises(Violation, match="account/p1-0 lacks the standing turn"):
+            cluster.oracles.turns.judge_end()
+
+
+def test_records_that_a_damaged_log_has_lost_are_an_alert(monkeypatch):
+    alerts, told = recording.Recorder.alerts, set()
+
+    def noted(recorder):
+        told.update((recorder._core.id, each.detail.partition(",")[0]) for each in alerts(recorder))
+        return alerts(recorder)
+
+    monkeypatch.setattr(recording.Recorder, "alerts", noted)
+    assert replay("history-behind-an-own-checkpoint").ok
+    assert told == {("p1", "its log was damaged")}
