@@ -147,8 +147,6 @@ def _look_into(
     """The folder, its log, and the highest incarnation that an earlier process entered. Blocks."""
     if config.log:
         return _look_into_database(config, fork)
-    if (home := getattr(folder, "home", None)) is not None:  # a simulated database
-        return folder, Log(home), getattr(folder, "entered", 0)
     folder = folder or open_folder(config, fork)
     if folder is None:
         return None, None, 0
@@ -162,11 +160,13 @@ def _look_into(
 
 
 def _look_into_database(config: ParticipantConfig, fork: Fork | None) -> tuple[LocalFolder, Log, int]:
+    from participant.runtime.postgres.folder import DatabaseFolder
+
+    root = _root(config, fork)
     try:
-        from participant.runtime.postgres.folder import DatabaseFolder
+        folder = DatabaseFolder(config.log, root, cluster=config.cluster, participant=config.participant_id)
     except ImportError as error:
         raise ConfigError("log", f"needs psycopg: pip install 'cleancut[postgres]' ({error})") from None
-    folder = DatabaseFolder(config.log, _root(config, fork), cluster=config.cluster, participant=config.participant_id)
     return folder, Log(folder.home), folder.entered
 
 

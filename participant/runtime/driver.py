@@ -292,6 +292,7 @@ class Driver:
                 lease=self.lease,
                 input_durable=self.log.inputs.wait_durable if self.log is not None and waits else None,
             )
+            self.steps.extras.follow(lambda: self.machine.topology is not None)
         self.output_delivery = OutputDelivery(
             resources.sinks,
             self.roster,

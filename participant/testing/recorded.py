@@ -51,12 +51,13 @@ def at_server(url: str, cluster: str, identity: str) -> Lookup:
 
 
 def _in_postgres(url: str, cluster: str, identity: str) -> Lookup:
+    from participant.runtime.postgres.database import Database
+    from participant.runtime.postgres.step_rows import StepRows
+
     try:
-        from participant.runtime.postgres.database import Database
-        from participant.runtime.postgres.step_rows import StepRows
+        database = Database(url, cluster, reads_only=True)
     except ImportError as error:
         raise ConfigError("effects", f"needs psycopg: pip install 'cleancut[postgres]' ({error})") from None
-    database = Database(url, cluster, reads_only=True)
     rows = StepRows(database, identity)
     close = weakref.finalize(rows, database.close)
     try:

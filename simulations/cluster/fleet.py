@@ -7,14 +7,14 @@ processes of one name may live at once. `SimulatedCluster.lives` has the one wit
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, cast
 
 from participant.runtime.build import open_resources
 from participant.runtime.stand_in import StandIns, stand_in
 from protocol.errors import SnapshotError, StoreError
+from simulations.cluster.connections import Server
 from simulations.cluster.participant import ParticipantLife
-from simulations.storage.database import DatabaseOfLife
-from simulations.world.event_queue import MS, SECOND
+from simulations.oracles.recovery.refusals import check_not_refused
 from simulations.world.prng import stream
 
 if TYPE_CHECKING:
@@ -26,12 +26,8 @@ if TYPE_CHECKING:
     from protocol.control.messages import StandIn
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.oracles.ghost import GhostLife
-    from simulations.world.event_queue import Process
 
 # ruff: noqa: SLF001 - a stand-in has no `Participant` of its own, so this fills in the one that its life has made
-
-_UNHEARD_NS: Final = SECOND
-"""A commit whose answer was lost is confirmed within this time."""
 
 
 class StandInLife(ParticipantLife):
@@ -49,8 +45,6 @@ class StandInLife(ParticipantLife):
     async def _run(self) -> str:
         made, order = self.participant, self.order
         try:
-            if self.cluster.fleet.is_down(self):
-                raise StoreError("open", "the database", "no answer")
             made._program = made._program.standing_in(self.place, order.agents, order.hosts)
             resources = await open_resources(
                 made.config,
@@ -58,7 +52,6 @@ class StandInLife(ParticipantLife):
                 control=made._control,
                 wire=made._wire,
                 clock=made._clock,
-                folder=made._folder,
                 identity=lambda: self.cluster.identity,
             )
             await stand_in(order, made.config, made._program, resources, boot_id=self.boot_id, observer=self.observer)
@@ -96,18 +89,14 @@ class Fleet:
         self.vanished: list[str] = []
         self.cut_off: list[str] = []
         """Machines whose frames are lost."""
-        self.down: list[str] = []
-        """Machines that do not reach the database; "": all."""
-        self.parked: list[Callable[[], None]] = []
-        """Statements that wait for it."""
-        self.unheard = 0
-        """Chances in 1,000 that the answer to a statement is lost."""
+        self.server = Server(cluster)
         self.next_stand_in: list[Callable[[StandInLife], None]] = []
         self.next_arrival: list[Callable[[ParticipantLife], None]] = []
         """Each of these is called once."""
 
     def apply(self, stack: ExitStack) -> None:
-        """Let stand-ins have simulated resources."""
+        """Let participants reach the database in memory, and stand-ins have simulated resources."""
+        self.server.apply(stack)
         stack.callback(setattr, StandIns, "run", StandIns.run)
         StandIns.run = lambda _, order: self._stand_in(order)  # type: ignore[assignment, method-assign]
 
@@ -130,7 +119,8 @@ class Fleet:
             cluster.lives[life.name] = cluster.network.lives[life.name] = life
 
     def died(self, life: ParticipantLife) -> None:
-        """A process has ended, and its stand-ins with it."""
+        """A process has ended, and its stand-ins with it. Raises `Violation`."""
+        check_not_refused(life)
         if life in self.beside:
             self.beside.remove(life)
         if isinstance(life, StandInLife) and life in self.stand_ins:
@@ -157,32 +147,14 @@ class Fleet:
             return False
         return bool(self.stand_ins or self.beside) or any(each.log_waits for each in state.participants.values())
 
-    # --- the database -------------------------------------------------------------------------------------------------
-
-    def is_down(self, process: Process) -> bool:
-        """Whether this process does not reach it."""
-        return "" in self.down or process.place in self.down
-
     def has_lost_log(self, ghost: GhostLife) -> bool:
         """Whether that process was the writer of its log, and another one is now."""
-        lives = (self._cluster.participant(ghost.name), *self.beside)
-        folders = (life.folder for life in lives if life is not None and life.ghost is ghost)
-        return any(isinstance(folder, DatabaseOfLife) and folder.is_replaced() for folder in folders)
-
-    def answer_delay(self) -> int:
-        """How long after a statement its process learns the outcome."""
-        lost = self.unheard and self.random.chance(self.unheard, 1000)
-        return self.random.below(_UNHEARD_NS) if lost else 0
-
-    def go_on(self) -> None:
-        """An outage has ended."""
-        parked, self.parked = self.parked, []
-        for statement in parked:
-            self._cluster.world.after(self.random.below(200 * MS), self.random, statement)
+        writers = self.server.writers.get(ghost.name, [])
+        return any(life.ghost is ghost for life in writers[:-1])
 
     def heal(self) -> None:
         """End all faults."""
-        self.cut_off, self.down, self.unheard = [], [], 0
-        self.go_on()
+        self.cut_off = []
+        self.server.heal()
         for life in self.beside:
             life.resume()

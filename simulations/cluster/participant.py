@@ -18,6 +18,7 @@ from participant.runtime.participant import Participant
 from protocol.control.messages import Consult, StartEpoch
 from protocol.errors import Overloaded, Refused, SnapshotError
 from protocol.ids import Instant, ParticipantId
+from simulations.cluster.connections import URL
 from simulations.cluster.lines import SimulatedDialer
 from simulations.cluster.loop import DriverLoop, Killed
 from simulations.cluster.observer import ParticipantObserver
@@ -26,7 +27,6 @@ from simulations.cluster.straight import give_straight
 from simulations.cluster.threads import SimulatedThreads
 from simulations.cluster.transport import SimulatedTransport
 from simulations.oracles.recovery.parked import EarlyFrames
-from simulations.storage.database import DatabaseOfLife
 from simulations.storage.local_disk import ROOT, FolderOfLife, SimulatedFolder
 from simulations.world.event_queue import Process
 from simulations.world.prng import stream
@@ -155,7 +155,7 @@ class ParticipantLife(Process):
         control = client(coordinators=[f"{each}:1" for each in names], token="", dialer=dialer)
         self.takes = cluster.workload.kinds if options.takeover_ns else ()
         needed = options.recovery or cluster.workload.outside_world
-        kind = DatabaseOfLife if options.database else FolderOfLife if options.turns else SimulatedFolder
+        kind = FolderOfLife if options.turns else SimulatedFolder
         self.folder: SimulatedFolder | None = kind(cluster.disk_of(name)) if needed else None
         if self.folder is not None and cluster.forked is not None and cluster.forked.fork.dry_run:
             self.folder.path = None  # outputs of a dry run are kept in memory
@@ -183,7 +183,8 @@ class ParticipantLife(Process):
             local=None if self.folder is None else str(ROOT),
             folder=cast("LocalFolder | None", self.folder),
             sinks=sinks,
-            effects=cluster.workload.effect_ledger(self) or "",
+            log=URL if options.database else "",  # then only oracles look into `folder`
+            effects="" if options.database else cluster.workload.effect_ledger(self) or "",
             clock=ProcessClock(self),
             boot_id=self.boot_id,
             observer=self.observer,

@@ -16,7 +16,6 @@ from participant.runtime.turn_log.base import write_base
 from participant.runtime.turn_log.checkpoint_files import CheckpointFiles
 from protocol.errors import StoreError
 from simulations.cluster.loop import Killed
-from simulations.storage.database import Rows
 from simulations.storage.local_disk import SimulatedFolder
 from simulations.storage.log_disk import ProcessDied
 from simulations.world.event_queue import MS, SECOND
@@ -62,14 +61,14 @@ class SimulatedThreads(Executor):
             if future.set_running_or_notify_cancel():
                 self._free -= 1
                 at = self._process.now + self._cluster.store.delay()
-                in_database = self._cluster.options.database and _on_disk(work)
-                if in_database or (self._cluster.options.turns and _on_disk(work)):
+                on_disk = not self._cluster.options.database and _on_disk(work)
+                if on_disk and self._cluster.options.turns:
                     self._number += 1
                     self._writing[self._number] = work
                     work = partial(self._written, self._number)
-                elif _on_disk(work):
+                elif on_disk:
                     work = partial(self._unless_too_late, self._cluster.disk_of(self._process.name).stops, work)
-                self._cluster.world.at(at, self._random, self.due, future, work, in_database)
+                self._cluster.world.at(at, self._random, self.due, future, work)
         if self._waiting:
             self._cluster.probes.hit("driver.threads_all_busy")
 
@@ -100,27 +99,32 @@ class SimulatedThreads(Executor):
             for files in disk.logs.values():
                 files.die_at = None
 
-    def due(self, future: Future[Any], work: Callable[[], Any], in_database: bool) -> None:  # noqa: FBT001 - an event
+    def due(self, future: Future[Any], work: Callable[[], Any]) -> None:
         """The request reaches the store, unless the store hangs."""
         cluster, process = self._cluster, self._process
         if cluster.hangs(process.name):
             cluster.probes.hit("store.hung")
-            cluster.park(process.name, partial(self.due, future, work, in_database))
-        elif process.alive and in_database and cluster.fleet.is_down(process):
-            cluster.fleet.parked.append(partial(self.due, future, work, in_database))
+            cluster.park(process.name, partial(self.due, future, work))
         elif process.alive:
-            process.enter(self._run, future, work, in_database)
+            process.enter(self._run, future, work)
         elif not cluster.options.disk and self._random.chance(1, 2):
             # A request to a remote store is already on its way, even if the process dies.
             cluster.probes.hit("store.put_of_the_dead")
             self._outcome(work)
 
-    def _run(self, future: Future[Any], work: Callable[[], Any], in_database: bool) -> None:  # noqa: FBT001 - an event
-        with self._cluster.acts(self._process):
-            result, error = self._outcome(work)
+    def _run(self, future: Future[Any], work: Callable[[], Any]) -> None:
+        cluster, process = self._cluster, self._process
+        with cluster.acts(process):
+            if cluster.options.database and cluster.fleet.server.lets_wait(process):
+                cluster.fleet.server.run(process, partial(self._outcome, work), partial(self._ran, future))
+                return
+            outcome = self._outcome(work)
+        self._ran(future, outcome)
+
+    def _ran(self, future: Future[Any], outcome: tuple[Any, BaseException | None]) -> None:
         if self._process.is_gone():
             return
-        late = self._cluster.fleet.answer_delay() if in_database else 0
+        (result, error), late = outcome, 0
         if isinstance(error, StoreError) and error.errno_name == "ETIMEDOUT":
             late = SECOND + self._random.below(500 * MS)
         self._cluster.world.at(
@@ -152,5 +156,5 @@ def _on_disk(work: Callable[[], Any]) -> bool:
         # `asyncio.to_thread` wraps what it is given into a context.
         called = called.args[0] if called.args and callable(called.args[0]) else called.func
     return called is write_base or isinstance(
-        getattr(called, "__self__", None), LogFiles | Rows | SimulatedFolder | CheckpointFiles
+        getattr(called, "__self__", None), LogFiles | SimulatedFolder | CheckpointFiles
     )

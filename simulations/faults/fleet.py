@@ -56,13 +56,18 @@ def draw_fleet(seed: int) -> Run:
     if random.chance(1, 4):
         add("database-down", random.below(options.faults_ns), random.pick(("", *names)))
     if random.chance(1, 4):
-        add("database-unheard", random.below(options.faults_ns), rate=log_uniform(random, 20, 300))
+        start, rate = random.below(options.faults_ns) // 2, log_uniform(random, 30, 400)
+        add("database-unheard", start, rate=rate, least_ns=2 * SECOND)
     if random.chance(1, 4):
         add("vanish-arriving", random.below(at + 1), rate=random.below(2))
     if workload == "customers" and options.spares:
         late = stream(seed, "fleet joiners")
         rate, for_ns = log_uniform(late, 1, 200), log_uniform(late, SECOND, 4 * SECOND)
         faults.append(Fault(kind="vanish-joining", at_ns=0, for_ns=for_ns, rate=rate, nth=late.pick((1, 1, 2))))
+    in_step = stream(seed, "fleet restores")
+    if workload != "calls" and in_step.chance(1, 3):
+        at_ns, for_ns = in_step.below(options.faults_ns // 2), in_step.between(50 * MS, 700 * MS)
+        faults.append(Fault(kind="restore-in-step", at_ns=at_ns, for_ns=for_ns))
     run = Run(options=options, faults=faults)
     if turns and random.chance(1, 4):
         add_checkpoints(run)

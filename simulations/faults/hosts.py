@@ -6,11 +6,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
+from coordinator.leader.events import RestoreRequested
+from simulations.faults.operators.operator import REASON
 from simulations.world.event_queue import MS
 
 if TYPE_CHECKING:
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.fleet import StandInLife
+    from simulations.faults.injection import Injector
     from simulations.options import Fault
 
 
@@ -88,6 +91,34 @@ def _vanish_joining(cluster: SimulatedCluster, fault: Fault, _injector: object) 
     return True
 
 
+def _restore_in_step(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
+    """An operator asks for a rollback just when a step begins. The other hosts get their orders late, by the fault's time."""
+
+    def wait() -> None:
+        cluster.probes.arm("effect.claimed", 1, lambda who: cluster.world.after(0, cluster.fleet.random, strike, who))
+
+    def strike(who: str) -> None:
+        leader = cluster.log.leader
+        if cluster.healing:
+            return
+        if leader is None or not leader.alive or not leader.machine.leading or not cluster.oracles.history.recoverable:
+            wait()
+            return
+        others = [name for name in cluster.participants if name != who]
+        for name in others:
+            cluster.block_control(name, "")
+        cluster.world.after(fault.for_ns, cluster.fleet.random, end, others)
+        leader.enter(leader.feed, RestoreRequested(request=f"restore-in-step-{fault.at_ns}", epoch=None, reason=REASON))
+        injector.count(fault.kind)
+
+    def end(others: list[str]) -> None:
+        for name in () if cluster.healing else others:
+            cluster.unblock_control(name, "")
+
+    wait()
+    return False
+
+
 def _cut_off(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
     """A host reaches neither peers nor coordinators. It still reaches the database, the store and the bank."""
     cluster.fleet.cut_off.append(fault.who)
@@ -101,22 +132,22 @@ def _end_cut_off(cluster: SimulatedCluster, fault: Fault) -> None:
 
 
 def _down(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
-    cluster.fleet.down.append(fault.who)
+    cluster.fleet.server.down.append(fault.who)
     return True
 
 
 def _end_down(cluster: SimulatedCluster, fault: Fault) -> None:
-    cluster.fleet.down.remove(fault.who)
-    cluster.fleet.go_on()
+    cluster.fleet.server.down.remove(fault.who)
+    cluster.fleet.server.go_on()
 
 
 def _unheard(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
-    cluster.fleet.unheard = fault.rate
+    cluster.fleet.server.unheard = fault.rate
     return True
 
 
 def _end_unheard(cluster: SimulatedCluster, _fault: Fault) -> None:
-    cluster.fleet.unheard = 0
+    cluster.fleet.server.unheard = 0
 
 
 FLEET_KINDS: Final[dict[str, tuple[Any, Any]]] = {
@@ -124,6 +155,7 @@ FLEET_KINDS: Final[dict[str, tuple[Any, Any]]] = {
     "vanish-standing-in": (_vanish_standing_in, None),
     "vanish-arriving": (_vanish_arriving, None),
     "vanish-joining": (_vanish_joining, None),
+    "restore-in-step": (_restore_in_step, None),
     "cut-off": (_cut_off, _end_cut_off),
     "database-down": (_down, _end_down),
     "database-unheard": (_unheard, _end_unheard),

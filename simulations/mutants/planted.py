@@ -1669,7 +1669,28 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="no host goes on from the log of a lost one", patch=at_stand_ins.never_ordered, **_FLEET
     ),
     "writer-unchecked": Mutant(
-        what="the database takes the commits of a host that was replaced", patch=at_stand_ins.writer_unchecked, **_FLEET
+        what="a host that was replaced takes a refused commit for made",
+        patch=at_stand_ins.writer_unchecked,
+        faults=at_stand_ins.CUT_OFF,
+        **_FLEET,
+    ),
+    "broken-commit-believed": Mutant(
+        what="a commit whose connection has broken is not sent again",
+        patch=at_stand_ins.broken_commit_believed,
+        faults=at_stand_ins.BREAKS,
+        **_FLEET,
+    ),
+    "other-row-ignored": Mutant(
+        what="a claim counts although the database has an earlier one",
+        patch=at_stand_ins.other_row_ignored,
+        faults=at_stand_ins.RESTORES,
+        **_FLEET,
+    ),
+    "fence-raised-early": Mutant(
+        what="the first host that gets its restore order raises the fence of steps",
+        patch=at_stand_ins.fence_raised_early,
+        faults=at_stand_ins.RESTORES,
+        **_FLEET,
     ),
     "arrival-forgotten": Mutant(
         what="a host that vanishes just when it gets agents costs a rollback",

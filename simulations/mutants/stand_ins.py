@@ -1,16 +1,26 @@
-"""Planted bugs in going on from a lost host's log. The workload `fleet` finds them."""
+"""Planted bugs in the log and the effect ledger in PostgreSQL, and in going on from a lost host's log. The workload `fleet` finds them."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.leader.stand_ins import StandIns
 from coordinator.ledger import registration
 from coordinator.ledger.records import ParticipantRecord
-from simulations.storage.local_disk import FolderOfLife
+from participant.runtime.postgres.database import Database
+from participant.runtime.steps.postgres_ledger import PostgresEffects
+from protocol.errors import FencedError
+from simulations.options import Fault
+from simulations.world.event_queue import MS, SECOND
 
 if TYPE_CHECKING:
     from simulations.mutants.planted import Patcher
+
+# ruff: noqa: ANN401 - patches take and touch what the patched functions do
+
+BREAKS: Final = (Fault(kind="database-unheard", at_ns=SECOND, for_ns=3 * SECOND, rate=200),)
+CUT_OFF: Final = (Fault(kind="cut-off", at_ns=SECOND, for_ns=4 * SECOND, who="p1"),)
+RESTORES: Final = tuple(Fault(kind="restore-in-step", at_ns=at * SECOND, for_ns=600 * MS) for at in (1, 3))
 
 
 def not_awaited(patcher: Patcher) -> None:
@@ -24,14 +34,61 @@ def never_ordered(patcher: Patcher) -> None:
 
 
 def writer_unchecked(patcher: Patcher) -> None:
-    """The database takes the commits of a host that was replaced."""
-    patcher.method(FolderOfLife, "check", lambda _: lambda self: self.look_alive())
+    """A host that was replaced takes a refused commit for made."""
+
+    def make(commit: Any) -> Any:
+        def unchecked(*arguments: Any) -> Any:
+            try:
+                return commit(*arguments)
+            except FencedError:
+                return [(None,)]
+
+        return unchecked
+
+    patcher.method(Database, "_commit", make)
+    patcher.method(Database, "check", lambda _: lambda self: None)
+
+
+def broken_commit_believed(patcher: Patcher) -> None:
+    """A commit whose connection has broken is not sent again."""
+
+    def make(attempt: Any) -> Any:
+        def believing(self: Database, statement: str, values: dict[str, object]) -> Any:
+            was_open = self._connection.is_open
+            try:
+                return attempt(self, statement, values)
+            except self._connection.error:
+                if not (was_open and "commits" in values):
+                    raise
+                return [(None,)]
+
+        return believing
+
+    patcher.method(Database, "_attempt", make)
+
+
+def other_row_ignored(patcher: Patcher) -> None:
+    """A claim counts although the server has answered with the row of an earlier one."""
+
+    def make(change: Any) -> Any:
+        async def deaf(*arguments: Any) -> Any:
+            outcome = await change(*arguments)
+            return [] if outcome[:1] == ["other"] else outcome
+
+        return deaf
+
+    patcher.method(PostgresEffects, "_change", make)
+
+
+def fence_raised_early(patcher: Patcher) -> None:
+    """The first host that gets its restore order raises the fence of steps."""
+    patcher.method(PostgresEffects, "follow", lambda _: lambda self, has_begun: None)
 
 
 def arrival_forgotten(patcher: Patcher) -> None:
     """A process cannot go on if agents were placed on it that its log lacks."""
 
-    def make(has: Any) -> Any:  # noqa: ANN401 - the patched function
+    def make(has: Any) -> Any:
         return lambda known, resumption: resumption.resumed == known.resumed and has(known, resumption)
 
     patcher.method(registration, "_has_its_agents", make)

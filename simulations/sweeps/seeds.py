@@ -103,6 +103,8 @@ def drawn(seed: int, mutant: str = "", *, workload: str = "") -> Run:
         draw = {"fleet": draw_fleet, "rules": draw_ruled}.get(workload)
         what = draw_same_way(seed, workload) if draw is None else draw(seed)
         what.options.mutant = mutant
+        if workload == "fleet" and planted is not None and planted.faults is not None:
+            what.faults = [each for each in planted.faults if not isinstance(each, str)]
         what.options.history = not mutant and bool(stream(seed, "history").chance(1, 4))
         return what
     if planted is None:

@@ -21,4 +21,6 @@ def test_nothing_is_lost_or_undone_in_any_kind_of_world():
         worlds |= {what.options.workload, what.options.turns}
     assert worlds == {"orders", "calls", "customers", True, False}
     assert reached["stand_in.left"] > 5
+    troubles = ("refused", "silent", "statement_lost", "statement_late", "answer_lost")
+    assert {f"database.{each}" for each in troubles} <= reached.keys()
     assert {"stand_in.lost_with_host", *(f"fault.{kind}" for kind in FLEET_KINDS)} <= reached.keys()

@@ -26,6 +26,7 @@ from participant.runtime.disk.folder import OWNER_NAME, Elsewhere, LocalFolder, 
 from participant.runtime.disk.log_files import LogFiles
 from participant.runtime.disk.old_logs import joined, take_over_old_logs
 from participant.runtime.operators.folder_reader import read_effects, whole_effects
+from participant.runtime.postgres import connection  # noqa: F401 - without psycopg, the command fails before it begins
 from participant.runtime.postgres.database import Database
 from participant.runtime.postgres.folder import MOVED_NAME, MOVING_NAME, DatabaseFolder
 from participant.runtime.postgres.step_rows import StepRows

@@ -11,14 +11,10 @@ Rules:
 from __future__ import annotations
 
 import logging
-import re
 import secrets
 import threading
 import time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
-
-import psycopg
-from psycopg.conninfo import conninfo_to_dict
 
 from participant.effects.reach import IN_DATABASE
 from participant.logs.parts import Life
@@ -29,6 +25,8 @@ from protocol.system.disk_space import SERVER_AWAY, DiskSpace
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from participant.runtime.postgres.connection import Connection
+
 log = logging.getLogger("cleancut.participant.log")
 
 # ruff: noqa: S608 - statements are made of constants
@@ -36,19 +34,6 @@ log = logging.getLogger("cleancut.participant.log")
 _RETRY_SECONDS: Final = 0.2
 SILENT_SECONDS: Final = 5.0
 """After so long without an answer the server counts as away. The statement goes on waiting."""
-_DEFAULTS: Final = {
-    "application_name": "cleancut",
-    "connect_timeout": "10",
-    # A server that has vanished is given up after about 15 s, and not after the system's hours.
-    "keepalives_idle": "5",
-    "keepalives_interval": "2",
-    "keepalives_count": "5",
-    "tcp_user_timeout": "15000",
-}
-_WRONG_SETTING: Final = re.compile(
-    "authentication|password|does not exist|no such (user|database)|pg_hba|permission denied|not permitted|certificate|"
-    "not support SSL|invalid .*value|invalid command-line|unrecognized|unsupported startup"
-)
 _LAGS: Final = """
 SELECT FROM pg_stat_replication WHERE pid NOT IN (SELECT active_pid FROM pg_replication_slots WHERE active AND slot_type = 'logical')
 AND (current_setting('synchronous_standby_names') = '' OR current_setting('synchronous_commit') = 'local') LIMIT 1"""
@@ -83,9 +68,8 @@ class _Head(NamedTuple):
     commits: int
 
 
-class _Standby(psycopg.OperationalError):
-    def __init__(self) -> None:
-        super().__init__("it is a standby, which may lack commits: name the primary")
+class _Standby(Exception):
+    """The server only reads."""
 
 
 class Outage(DiskSpace):
@@ -125,19 +109,18 @@ class Database:
     Raises:
         ConfigError: The URL is wrong, or the server would lose commits.
         StoreError: The server cannot be reached, or refuses us.
+        ImportError: psycopg is not installed.
     """
 
     def __init__(self, url: str, name: str, *, reads_only: bool = False) -> None:
-        self._options = _options_of(url)
-        host, port, database = (self._options.get(each, "") for each in ("host", "port", "dbname"))
-        self.where = f"postgresql://{host}{':' if port else ''}{port}/{database}#{name}"
+        self._connection = connection_to(url)
+        self.where = f"{self._connection.where}#{name}"
         """For messages; it has no password."""
         self.outage = Outage()
         self.lock = threading.RLock()
         """Held during each statement."""
         self._name = name
         self._writer = secrets.token_hex(16)
-        self._connection: psycopg.Connection[tuple[Any, ...]] | None = None
         self._life: Life | None = None
         self._commits = 0
         self._failure: StoreError | FencedError | None = None
@@ -173,15 +156,15 @@ class Database:
                 raise StoreError("open", self.where, "the log is closed")
             try:
                 while True:
-                    was_open, self.outage.asked = self._connection is not None, (self.where, time.monotonic())
+                    was_open, self.outage.asked = self._connection.is_open, (self.where, time.monotonic())
                     try:
                         rows = self._attempt(statement, {"log": self._name, **values})
-                    except psycopg.Error as error:
-                        self._disconnect()
-                        reason = self._without_password(error)
+                    except (self._connection.error, _Standby) as error:
+                        self._connection.close()
+                        reason, may_pass, is_away = self._explain(error)
                         # A server or pooler may have closed an idle connection. That is no outage.
-                        if not (_may_pass(error) and (was_open or self.outage.wait(self.where, reason))):
-                            name = SERVER_AWAY if _is_away(error) else None
+                        if not (may_pass and (was_open or self.outage.wait(self.where, reason))):
+                            name = SERVER_AWAY if is_away else None
                             raise StoreError("open", self.where, reason, errno_name=name, definite=False) from None
                     else:
                         if self.outage.reason:
@@ -191,19 +174,19 @@ class Database:
                 self.outage.reason, self.outage.asked = "", None
 
     def _attempt(self, statement: str, values: dict[str, object]) -> list[tuple[Any, ...]]:
-        if self._connection is None:
-            self._connection = psycopg.connect(autocommit=True, prepare_threshold=None, **self._options)
-            if not self._reads_only and self._connection.execute("SELECT pg_is_in_recovery()").fetchall()[0][0]:
+        if not self._connection.is_open:
+            self._connection.open()
+            if not self._reads_only and self._connection.execute("SELECT pg_is_in_recovery()", {})[0][0]:
                 raise _Standby
-        cursor = self._connection.execute(statement.encode(), values, binary=True)
-        rows = [] if cursor.description is None else cursor.fetchall()
+        rows = self._connection.execute(statement, values)
         if statement is _HEAD and rows[0][0]:
             raise _Standby  # a pooler has changed the server behind this connection
         return rows
 
-    def _without_password(self, error: psycopg.Error) -> str:
-        text, password = str(error), self._options.get("password")
-        return " ".join((text.replace(password, "***") if password else text).split())
+    def _explain(self, error: Exception) -> tuple[str, bool, bool]:
+        if isinstance(error, _Standby):
+            return "it is a standby, which may lack commits: name the primary", True, False
+        return self._connection.explain(error)
 
     def _head(self) -> _Head:
         _, unsafe, version, writer, incarnation, session, commits = self.run(_HEAD)[0]
@@ -253,6 +236,11 @@ class Database:
     def taken_over(self) -> bool:
         """Whether this process is the writer, or was."""
         return self._life is not None
+
+    @property
+    def entered(self) -> int:
+        """The highest incarnation in which this process has become the writer; 0: none."""
+        return 0 if self._life is None else self._life.incarnation
 
     def highest(self) -> Life | None:
         """The newest process that has been the writer; None: there was none."""
@@ -319,44 +307,19 @@ class Database:
         self._commits += 1
         return rows if statement is first else None
 
-    def _disconnect(self) -> None:
-        connection, self._connection = self._connection, None
-        if connection is not None:
-            connection.close()
-
     def close(self) -> None:
         """Close the connection. The log stays ours until somebody else takes it over."""
         self.outage.may_wait = False
         with self.lock:
             self._closed = True
-            self._disconnect()
+            self._connection.close()
 
 
-def _options_of(url: str) -> dict[str, Any]:
-    try:
-        options: dict[str, Any] = conninfo_to_dict(url)
-    except (psycopg.Error, UnicodeError):
-        options = {}  # the error would quote the URL
-    # With a plain @ or / in the password, a piece of it is taken for the host, the port or the database.
-    host, port, database = (options.get(each, "") for each in ("host", "port", "dbname"))
-    if not options or "@" in host + database or port.strip("0123456789,"):
-        raise ConfigError(
-            "log",
-            "is no postgresql://user:password@host:port/database with options that libpq knows; "
-            "in a password, write @ as %40, / as %2F and % as %25",
-        )
-    return _DEFAULTS | ({"target_session_attrs": "read-write"} if "," in host else {}) | options
+def connection_to(url: str) -> Connection:
+    """A connection that is not open yet. psycopg is imported here, so that the simulator runs all the rest without it."""
+    from participant.runtime.postgres.connection import Connection
 
-
-def _may_pass(error: psycopg.Error) -> bool:
-    if isinstance(error, psycopg.errors.ProgramLimitExceeded):
-        return False
-    return isinstance(error, psycopg.OperationalError | psycopg.errors.ReadOnlySqlTransaction)
-
-
-def _is_away(error: psycopg.Error) -> bool:
-    """Whether a start should wait. An error of a connection has no code; one in another language is waited for, and logged."""
-    return _may_pass(error) and not isinstance(error, _Standby) and _WRONG_SETTING.search(str(error)) is None
+    return Connection(url)
 
 
 def _loses_commits(setting: str) -> str:

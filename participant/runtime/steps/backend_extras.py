@@ -24,6 +24,8 @@ class BackendExtras:
         self.came_late: Callable[[], None] = getattr(backend, "came_late", _nothing)
         self.is_a_copy: Callable[[], None] = getattr(backend, "is_a_copy", _nothing)
         self.covers: Callable[[str], bool] = getattr(backend, "covers", lambda _ledger: True)
+        self.follow: Callable[[Callable[[], bool]], None] = getattr(backend, "follow", lambda _has_begun: None)
+        """Only the ledger in PostgreSQL needs to know whether the participant's incarnation has begun."""
         self.archived_view: Callable[[], LedgerView | None] = getattr(backend, "archived_view", _nothing)
         self.perhaps_undone: Callable[..., Coroutine[None, None, list[Entry]]] | None
         self.perhaps_undone = getattr(backend, "perhaps_undone", None)

@@ -6,6 +6,9 @@ still the one that the rules have seen. Otherwise it sends its own, and the rule
 Changes go through the participant's log, in place of its records of steps. So they keep their order with input and turns, share
 their commits, and are fenced with them. If turns are logged, a handler does not wait for the end of a short step: nothing that rests
 on it leaves the process before the commit that has it, and that commit fails as a whole if the claim has changed.
+
+The server's fence rises only once an incarnation has begun, when all of its members have entered it. If the first one that gets its
+restore order raised it, the server would refuse healthy hosts whose orders are still on their way.
 """
 
 from __future__ import annotations
@@ -77,6 +80,9 @@ class PostgresEffects:
         self._names = [""]
         self._untouched = self._late = False
         self._fence = FenceState()
+        self._raised = 0
+        """The incarnation to which this process has raised the server's fence."""
+        self._has_begun: Callable[[], bool] = lambda: True
         self._reading = asyncio.Lock()
         """While the server is away, only one thread of the event loop's pool waits for it."""
         self._held: dict[str, tuple[Row, float]] = {}
@@ -110,6 +116,10 @@ class PostgresEffects:
         """See `EffectBackend`. The steps of all participants are in the same older database. Blocks."""
         self._database.note_gap()
 
+    def follow(self, has_begun: Callable[[], bool]) -> None:
+        """Take a function that says whether the participant's incarnation has begun."""
+        self._has_begun = has_begun
+
     @property
     def durable_in_folder(self) -> int:
         """Number of the last change that is durable."""
@@ -123,7 +133,9 @@ class PostgresEffects:
         self._held.clear()
         self._folder.home.carry_steps = self._carry
         await self._log.log.begin(Life(fence.incarnation, fence.session))
-        await self._change(Change("open", fence.incarnation), fence)
+        if self._has_begun():
+            self._raised = max(self._raised, fence.incarnation)
+            await self._change(Change("open", fence.incarnation), fence)
 
     async def claim(self, entry: Entry, fence: FencingToken) -> Claimed | Known:
         """See `EffectBackend.claim`."""
@@ -281,9 +293,9 @@ class PostgresEffects:
             return await asyncio.to_thread(read, self._rows())
 
     def _admit(self, fence: FencingToken) -> None:
-        newer = fence.incarnation > self._fence.incarnation
         self._fence.admit(fence, "the effect ledger")
-        if newer:
+        if fence.incarnation > self._raised and self._has_begun():
+            self._raised = fence.incarnation
             self._log.append(_encode(Change("open", fence.incarnation)), start=False)
 
     async def _change(self, change: Change, fence: FencingToken) -> Sequence[Any]:
@@ -296,7 +308,7 @@ class PostgresEffects:
             finally:
                 del self._outcomes[number]
             if outcome[:1] == ["fenced"]:
-                if fence.incarnation < self._fence.incarnation:
+                if fence.incarnation < max(self._fence.incarnation, self._database.entered):
                     raise Unreachable("a rollback has come between")  # the caller asks again, with its new token
                 raise FencedError(
                     f"the effect ledger refuses {fence.participant}: it is of incarnation {fence.incarnation}, and "
@@ -311,6 +323,9 @@ class PostgresEffects:
         alone = any(each.what in {"open", "reopen"} for each in changes)
         entries = bytearray()
         for each in changes:
+            if each.what == "end" and each.incarnation < self._database.entered:
+                # A rollback here has undone its turn, so nothing rests on it. Its result is still worth keeping.
+                each.what, each.incarnation = "put", self._database.entered
             if each.data is not None:
                 each.at, each.size = len(entries) + 1, len(each.data)
                 entries += each.data

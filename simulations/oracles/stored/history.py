@@ -126,6 +126,8 @@ class TurnHistory:
 
     def replayed(self, life: ParticipantLife, number: int, recovered: Recovered | None) -> None:
         """A process has found its log up to this record. It may end early, and leave others under the next numbers."""
+        if self._cluster.fleet.has_lost_log(life.ghost):
+            return  # the process that has taken it may have begun already, and this one writes nothing more
         self._replayed[life.name] = min(number, self._replayed.get(life.name, number))
         base = None if recovered is None else recovered.base
         line = None if base is None else self._lines.get((base.incarnation, base.line))

@@ -12,7 +12,7 @@ from participant.effects.entries import Kind, State, effect_token
 from participant.effects.ledger import Claimed, Known
 from participant.effects.shown import cursor
 from participant.logs.inputs import process_message_ids
-from participant.logs.parts import Extent
+from participant.logs.parts import Extent, Life
 from participant.runtime.disk.log import Log
 from participant.runtime.postgres import database, step_rows
 from participant.runtime.steps import postgres_ledger
@@ -93,6 +93,20 @@ async def test_a_call_that_a_rollback_here_overtakes_is_made_again(effects):
         await effects.open(FencingToken("p1", 2, 3))
     with pytest.raises(Unreachable):
         await settling
+
+
+async def test_what_waits_in_the_log_while_its_host_enters_a_rollback_ends_no_process(reopen):
+    effects, token = await reopen(FENCE, turns=True), entry().token
+    await effects.claim(entry(), FENCE)
+    effects._log.hold()
+    await effects.end(token, FENCE, b"one", State.DONE, result=b"mine")
+    claiming = asyncio.ensure_future(effects.claim(entry(1), FENCE))
+    await effects._log.log.begin(Life(2, 3))
+    other = await reopen(NEWER)
+    effects._log.release()
+    with pytest.raises(Unreachable):
+        await claiming
+    assert (await other.entry(token)).result == b"mine"
 
 
 @pytest.mark.parametrize("short", [True, False])

@@ -1,0 +1,267 @@
+"""The connections of simulated participants to their database (`Options.database`). All above them is the product's code.
+
+That code blocks: it holds a lock, waits for an answer, and pauses between attempts. So where a statement may have to wait, its work
+runs in a real thread, but only while the world waits for that thread. Other work runs in one event, which costs much less. Calls from
+the event loop itself cannot wait, so they meet no fault.
+"""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import Future
+from contextlib import ExitStack
+from random import Random
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from participant.effects import backend
+from participant.logs.parts import Life
+from participant.runtime.postgres import database, folder
+from participant.runtime.steps import ledger_client, postgres_ledger
+from simulations.cluster.lockstep import Lockstep
+from simulations.storage.local_disk import ROOT
+from simulations.storage.log_disk import ProcessDied
+from simulations.storage.step_tables import Failed
+from simulations.storage.tables import Tables, UnknownStatement
+from simulations.world.event_queue import MS, SECOND, US
+from simulations.world.prng import log_uniform, stream
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
+    from simulations.storage.database import DatabaseLog
+    from simulations.storage.step_tables import Rows, Values
+    from simulations.world.event_queue import Process
+
+URL: Final = "postgresql://simulated/fleet"
+_SLOW: Final = 16
+"""One in so many pieces of work is slow without a fault, so that other events come between its statements."""
+_SLOW_NS: Final = 30 * MS
+_BROKEN_NS: Final = SECOND
+"""Within this time a process learns that its connection is broken, and the server gets what was on its way."""
+
+
+class Broken(Failed):
+    """The server cannot be reached, or the connection has broken."""
+
+
+class Server:
+    """The database of one cluster, and its faults."""
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self.cluster = cluster
+        self.random = stream(cluster.options.seed, "database")
+        self.tables = Tables()
+        self.writers: dict[str, list[ParticipantLife]] = {}
+        """Participant -> the processes that have become the writer of its log, in order."""
+        self.down: list[str] = []
+        """Machines that do not reach it; "": all."""
+        self.unheard = 0
+        """Chances in 1,000 that a connection breaks during a statement."""
+        self.hanging: list[Future[None]] = []
+        """For the statements that wait for the end of an outage."""
+        self._threads: list[_Thread] = []
+        """Those that have not ended."""
+
+    def apply(self, stack: ExitStack) -> None:
+        """Give the product these connections, virtual time, and names that follow from the seed."""
+        cluster = self.cluster
+        random = Random(f"{cluster.options.seed} {cluster.name}")  # noqa: S311 - not a secret
+        chance = SimpleNamespace(
+            token_hex=lambda size: random.randbytes(size).hex(), randbits=random.getrandbits, urandom=random.randbytes
+        )
+
+        def wall() -> int:
+            return cluster.wall("" if cluster.acting is None else cluster.acting.place)
+
+        for module, name, value in (
+            (database, "connection_to", self._connect),
+            (database, "threading", SimpleNamespace(RLock=_Lock)),
+            (database, "time", SimpleNamespace(monotonic=lambda: cluster.world.now / SECOND, sleep=self._sleep)),
+            (folder, "_refuse_own_log", lambda _: None),
+            (folder.DatabaseFolder, "_make", _without_local_files),
+            (database, "secrets", chance),
+            (postgres_ledger, "secrets", chance),
+            (ledger_client, "os", chance),
+            *((each, "time_ns", wall) for each in (backend, ledger_client, postgres_ledger)),
+        ):
+            stack.callback(setattr, module, name, getattr(module, name))
+            setattr(module, name, value)
+        stack.callback(self._drop_threads)
+
+    def _connect(self, _url: str) -> Connection:
+        life = cast("ParticipantLife | None", self.cluster.acting)
+        if life is None:
+            raise ProcessDied
+        log = cast("DatabaseLog", self.cluster.disk_of(life.name))
+        self.tables.logs[f"{self.cluster.name}/{life.name}"] = log.rows
+        return Connection(self, life, log)
+
+    def is_down(self, process: Process) -> bool:
+        """Whether this process does not reach it."""
+        return "" in self.down or process.place in self.down
+
+    def go_on(self) -> None:
+        """An outage has ended."""
+        hanging, self.hanging = self.hanging, []
+        for each in hanging:
+            self.cluster.world.after(self.random.below(200 * MS), self.random, each.set_result, None)
+
+    def heal(self) -> None:
+        """End all faults."""
+        self.down, self.unheard = [], 0
+        self.go_on()
+
+    # --- threads ------------------------------------------------------------------------------------------------------
+
+    def lets_wait(self, process: Process) -> bool:
+        """Whether the next work of a process needs a thread that can wait. Another such thread may hold the lock."""
+        if process.name not in self.cluster.participants:
+            return False
+        self._threads = [each for each in self._threads if not each.ended]
+        if self.is_down(process) or self.unheard or any(each.life is process for each in self._threads):
+            return True
+        return not self.cluster.healing and self.random.chance(1, _SLOW)
+
+    def run(self, process: Process, work: Callable[[], Any], then: Callable[[Any], None]) -> None:
+        """Begin work in such a thread. `then` gets its result, unless the process dies first."""
+        thread = _Thread(cast("ParticipantLife", process), work)
+        self._threads.append(thread)
+        thread.future.add_done_callback(lambda ended: then(ended.result()))
+        thread.advance()
+
+    def _sleep(self, seconds: float) -> None:
+        over: Future[None] = Future()
+        self.cluster.world.after(round(seconds * SECOND), self.random, over.set_result, None)
+        _wait_for(over)
+
+    def _drop_threads(self) -> None:
+        while self._threads:
+            self._threads.pop().drop()
+
+
+class Connection:
+    """In place of `participant.runtime.postgres.connection.Connection`."""
+
+    error = Failed
+    where = URL
+
+    def __init__(self, server: Server, life: ParticipantLife, log: DatabaseLog) -> None:
+        self._server, self._life, self._log = server, life, log
+        self.is_open = False
+
+    def open(self) -> None:
+        """Connect, unless there is an outage."""
+        if _may_wait() and self._server.is_down(self._life):
+            self._server.cluster.probes.hit("database.refused")
+            raise Broken("connection refused")
+        self.is_open = True
+
+    def close(self) -> None:
+        """Disconnect. A statement that is on its way may still arrive."""
+        self.is_open = False
+
+    def explain(self, error: Exception) -> tuple[str, bool, bool]:
+        """An error's text, whether it may pass, and whether a start should wait for that."""
+        return str(error), isinstance(error, Broken), isinstance(error, Broken)
+
+    def execute(self, statement: str, values: Values) -> Rows:
+        """Send a statement. Once it is sent, it arrives whatever becomes of its process."""
+        server, world, random = self._server, self._life.world, self._server.random
+        if not self._life.alive:
+            raise ProcessDied
+        if not _may_wait():
+            return self._arrives(statement, values)
+        while server.is_down(self._life):
+            if random.chance(1, 2):
+                raise Broken("the server has closed the connection")
+            server.cluster.probes.hit("database.silent")
+            server.hanging.append(Future())
+            _wait_for(server.hanging[-1])
+        answer: Future[Rows] = Future()
+        if not random.chance(server.unheard, 1000):
+            world.after(log_uniform(random, 100 * US, _SLOW_NS), random, self._answer, answer, statement, values)
+            return cast("Rows", _wait_for(answer))
+        breaks, arrives = (log_uniform(random, MS, _BROKEN_NS) for _ in range(2))
+        if random.chance(1, 4):
+            server.cluster.probes.hit("database.statement_lost")
+        else:
+            server.cluster.probes.hit("database.answer_lost" if arrives < breaks else "database.statement_late")
+            world.after(arrives, random, self._answer, Future(), statement, values)
+        world.after(breaks, random, answer.set_exception, Broken("the connection is lost"))
+        return cast("Rows", _wait_for(answer))
+
+    def _answer(self, answer: Future[Rows], statement: str, values: Values) -> None:
+        try:
+            answer.set_result(self._arrives(statement, values))
+        except Failed as error:
+            answer.set_exception(error)
+
+    def _arrives(self, statement: str, values: Values) -> Rows:
+        server, log = self._server, self._log
+        before = log.rows.head
+        try:
+            rows = server.tables.execute(statement, values)
+        except Failed:
+            server.cluster.probes.hit("database.end_refused")
+            raise
+        except UnknownStatement as error:
+            self._life.loop.fail(error)  # the product would only end this process
+            raise
+        if (head := log.rows.head) is not None and head.writer and head is not before:
+            if before is None or before.writer != head.writer:
+                server.writers.setdefault(log.participant, []).append(self._life)
+            if log.owner != (owner := Life(head.incarnation, head.session)):
+                log.take(owner)
+        return rows
+
+
+class _Thread(Lockstep):
+    def __init__(self, life: ParticipantLife, work: Callable[[], Any]) -> None:
+        self.life = life
+        super().__init__(life.loop, work, 0)
+
+    def advance(self) -> None:
+        """The thread may kill its process at a failpoint, and that reaches the loops of a stand-in and its host."""
+        with ExitStack() as stack:
+            for stand_in in self.life.cluster.fleet.stand_ins:
+                for each in (stand_in, cast("ParticipantLife", stand_in.host)):
+                    if each is not self.life:
+                        stack.enter_context(each.loop.lent_to(self))
+            super().advance()
+
+
+class _Lock:
+    """A reentrant lock for those threads. A call from the event loop only reads, and does not wait for it."""
+
+    def __init__(self) -> None:
+        self._holders: list[threading.Thread] = []
+        self._waiting: list[Future[None]] = []
+
+    def __enter__(self) -> None:
+        if _may_wait():
+            while self._holders and self._holders[0] is not threading.current_thread():
+                self._waiting.append(Future())
+                _wait_for(self._waiting[-1])
+            self._holders.append(threading.current_thread())
+
+    def __exit__(self, *_: object) -> None:
+        if _may_wait():
+            self._holders.pop()
+            while self._waiting and not self._holders:
+                self._waiting.pop(0).set_result(None)
+
+
+def _may_wait() -> bool:
+    return isinstance(threading.current_thread(), _Thread)
+
+
+def _wait_for(answer: Future[Any]) -> Any:  # noqa: ANN401 - the future's own
+    return cast("_Thread", threading.current_thread()).wait_for(answer)
+
+
+def _without_local_files(made: folder.DatabaseFolder, _root: Path | None, participant: str) -> None:
+    made.path = ROOT / participant

@@ -1,0 +1,333 @@
+"""The product's log and effect ledger over the simulator's rows in memory, with drawn operations and connections that break.
+
+integration/with_servers/test_real_statements.py runs the same test with a real server beside those rows. There each answer and each
+row of the two must be equal.
+"""
+
+import ast
+import inspect
+from contextlib import ExitStack, closing
+from functools import cache
+from pathlib import Path
+from random import Random
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+import participant
+from participant.effects.entries import Kind, Place, State
+from participant.effects.ledger import EffectLedger
+from participant.logs.parts import Life, PartName, Run
+from participant.runtime.disk.log import Log
+from participant.runtime.postgres import database, log_rows, step_rows
+from participant.runtime.postgres.folder import DatabaseFolder
+from participant.runtime.steps import postgres_ledger
+from protocol.errors import FencedError, Refused, StoreError
+from protocol.outputs.output import FencingToken
+from simulations.cluster import connections
+from simulations.storage import step_tables, tables
+from tests.conformance.test_effect_backends import entry
+
+NOW = 77
+
+
+class Rig:
+    """Is the connection of all processes. `beside` gets each statement too, and compares."""
+
+    error, where, explain = step_tables.Failed, "postgresql://both", connections.Connection.explain
+
+    def __init__(self, seed, beside, stack):
+        self.random, self._breaks = Random(seed), Random(-seed - 1)
+        self.tables, self.beside, self.stack = tables.Tables(), beside, stack
+        self.is_open = self._has_broken = False
+        self.statements, self.lines = set(), set()
+
+    def open(self):
+        self.is_open = True
+
+    def close(self):
+        self.is_open = False
+
+    def note_callers(self):
+        frame = inspect.currentframe()
+        while (frame := frame.f_back) is not None:
+            self.lines.add((frame.f_code.co_filename, frame.f_lineno))
+
+    def execute(self, statement, values):
+        self.note_callers()
+        self.statements.add(statement)
+        # A new connection that breaks would be an outage, for which a process that starts does not wait.
+        may_break = not self._has_broken and bool(values)
+        breaks = self._breaks.choice(["before", "after", *[""] * 14]) if may_break else ""
+        self._has_broken = bool(breaks) or (self._has_broken and not values)
+        if breaks != "before":
+            rows = self.beside.execute(self.tables, statement, values)
+        if breaks:
+            raise connections.Broken("cut")
+        return rows
+
+    def folder(self, name):
+        made = DatabaseFolder("", None, cluster="shop", participant=name)
+        made.space.may_wait = True
+        return self.stack.enter_context(closing(made))
+
+
+class Alone:
+    """No server."""
+
+    def execute(self, rows, statement, values):
+        return rows.execute(statement, values)
+
+    def compare(self, rows):
+        pass
+
+
+@pytest.fixture
+def beside():
+    return Alone()
+
+
+@pytest.fixture(params=range(2))
+def rig(request, beside, monkeypatch):
+    with ExitStack() as stack:
+        made, search = Rig(request.param, beside, stack), step_rows.StepRows._search
+        monkeypatch.setattr(database, "connection_to", lambda _: made.open() or made)
+        monkeypatch.setattr(database, "_RETRY_SECONDS", 0)
+        monkeypatch.setattr(step_rows.StepRows, "_search", lambda *how, **by: made.note_callers() or search(*how, **by))
+        monkeypatch.setattr(step_rows, "PAGE_ROWS", 2)
+        monkeypatch.setattr(log_rows, "PAGE_ROWS", 3)
+        monkeypatch.setattr(log_rows, "_PAGE_BYTES", 5)
+        monkeypatch.setattr(postgres_ledger, "time_ns", lambda: NOW)
+        monkeypatch.setattr(postgres_ledger, "SHORT_STEP_SECONDS", 1e9)
+        yield made
+
+
+def change_a_file(random, folder, files):
+    name, data = random.choice(["a", "b/1", "b/2"]), random.randbytes(random.randrange(3))
+    match random.choice(["replace", "create", "remove"]):
+        case "replace":
+            folder.replace(name, data)
+            files[name] = data
+        case "create" if files.get(name, data) != data:
+            with pytest.raises(FileExistsError):
+                folder.create(name, data)
+        case "create":
+            folder.create(name, data)
+            files[name] = data
+        case "remove":
+            folder.remove([name, "none"])
+            files.pop(name, None)
+    assert folder.get(name) == files.get(name)
+    assert folder.names("b/") == sorted(each for each in files if each.startswith("b/"))
+
+
+def change_records(random, home, records):
+    """`records` has those of each part that must be there, by number."""
+    runs = {}
+    for part in random.sample(list(PartName), random.randint(1, 3)):
+        first, values = home.extent(part).next, [random.randrange(100) for _ in range(random.randint(1, 4))]
+        runs[part] = Run(first, len(values), bytes(values), anew=random.random() < 0.15)
+        records[part] = ({} if runs[part].anew else records[part]) | dict(enumerate(values, first))
+    home.write(runs, sync=True)
+    if random.random() < 0.3:
+        part = random.choice(list(runs))
+        before = random.choice(list(records[part]))
+        home.drop(part, before)
+        records[part] = {number: value for number, value in records[part].items() if number >= before}
+
+
+def draw_logs(rig):
+    random, life, files, records = rig.random, Life(1, 1), {}, {part: {} for part in PartName}
+    writer = rig.folder("log")
+    writer.home.begin(life)
+    for _ in range(12):
+        for _ in range(6):
+            change_records(random, writer.home, records)
+            change_a_file(random, writer, files)
+        old, writer = writer, rig.folder("log")
+        change_a_file(random, writer, files)
+        assert writer.highest() == life
+        with pytest.raises(FencedError):
+            writer.take_over(Life(life.incarnation, life.session - 1))
+        life = Life(life.incarnation + random.randrange(2), life.session + random.randrange(2))
+        writer.home.begin(life)
+        with pytest.raises(FencedError):
+            old.home.write({PartName.TURNS: Run(1, 1, b"\x01", anew=True)}, sync=True)
+        for part, wanted in records.items():
+            batches = writer.home.read(part, min(wanted, default=1) - 1)
+            found = [pair for each in batches for pair in enumerate(msgspec.msgpack.decode(each.body), each.first)]
+            assert found[len(found) - len(wanted) :] == list(wanted.items())
+            assert writer.home.extent(part) == old.home.extent(part)
+        rig.beside.compare(rig.tables)
+
+
+class Host:
+    """A process with an effect ledger."""
+
+    @classmethod
+    async def start(cls, rig, fence, **options):
+        self = cls()
+        self.fence, self.folder = fence, rig.folder(fence.participant)
+        self.log = Log(self.folder.home)
+        self.log.has_turns = rig.random.random() < 0.5
+        self.effects = postgres_ledger.PostgresEffects(self.folder, self.log, identity=lambda: "one", **options)
+        self.effects.prepare()
+        await self.effects.open(fence)
+        return self
+
+
+def drawn_entry(random, fence):
+    number = random.randrange(16)
+    made = entry(number, fence=fence, kind=Kind.QUESTION if number < 2 else Kind.STEP, claim_id=random.randbytes(4))
+    return replace(made, agent=f"buyer/{number % 2}", key=b"k" * (number % 3 == 0), claimed_at=random.randrange(9))
+
+
+async def change_a_step(random, host, model):
+    """Do the same to the ledger in the database and to the rules alone."""
+    fence, effects, new = host.fence, host.effects, drawn_entry(random, host.fence)
+    token, epoch, known = new.token, random.randrange(6), model.entries.get(new.token)
+    # Only the holder of a claim ends it here. `what_is_refused` has the other case.
+    held = known.claim_id if known and known.session == fence.session and known.state is State.CLAIMED else b""
+    tokens = [drawn_entry(random, fence).token for _ in range(6)]
+    places = (Place(token, new.agent, new.message_id, epoch, "p1", 1, 1),)
+    end = random.choice([State.DONE, State.FAILED, State.RELEASED])
+    name, rule, arguments, keywords = random.choice([
+        *[("claim", "claim", (new, fence), {})] * 8,
+        *[("end", "end", (token, fence, held, end), {"result": b"r"})] * 4,
+        *[("close_turn", "close", (tokens, epoch, fence), {})] * 3,
+        ("take", "take", (token, fence, new.claim_id), {"before": known.claim_id if known else b""}),
+        ("settle", "settle", (token, fence, State.DONE), {"result": b"s"}),
+        ("accept", "accept", (token, fence, b"other"), {}),
+        ("place", "place", (token, places, fence), {}),
+        ("spare", "spare", (tokens[:2], fence), {}),
+        ("prune", "prune", (epoch // 2, fence), {}),
+        ("expire", "expire", (epoch, fence), {"keys": random.random() < 0.5}),
+    ])  # fmt: skip
+    if name in {"end", "take", "settle"} and known and known.session != fence.session:
+        host.others.effects._held.pop(token, None)
+    try:
+        getattr(model, rule)(*arguments, **keywords, **({"at": NOW} if name in {"end", "take", "settle"} else {}))
+    except Refused:
+        with pytest.raises(Refused):
+            await getattr(effects, name)(*arguments, **keywords)
+    else:
+        await getattr(effects, name)(*arguments, **keywords)
+    await host.log.turns.wait_durable(host.log.turns.append(b"\x01"))
+
+
+def tokens_of(entries):
+    return sorted({each.token for each in entries})
+
+
+async def compare_searches(host, model):
+    def essence(entries):
+        return {each.token: replace(each, closed_in=0) for each in entries}
+
+    rows, entries = host.effects._rows(), list(model.entries.values())
+    assert essence(await host.effects.entries(tuple(State))) == essence(entries)
+    assert tokens_of(await host.effects.entries()) == tokens_of(x for x in entries if x.state is State.CLAIMED)
+    assert tokens_of(await host.effects.loose()) == tokens_of(model.loose())
+    closed = [each for each in entries if 1 <= each.closed_after <= 4]
+    assert tokens_of(rows.closed(1, 4)) == tokens_of(closed)
+    assert rows.count_steps(1, 4, ()) == sum(x.kind is Kind.STEP and x.state is not State.RELEASED for x in closed)
+    for agent in ("", "buyer/1"):
+        wanted = [(x.claimed_at, x.token) for x in entries if x.claimed_at <= 7 and agent in {"", x.agent}]
+        assert [(x.claimed_at, x.token) for x in rows.newest(7, agent)] == sorted(wanted, reverse=True)
+
+
+async def draw_steps(rig):
+    random, model = rig.random, EffectLedger()
+    for incarnation in range(1, 5):
+        hosts = [await Host.start(rig, FencingToken(f"p{n}", incarnation, 2 * incarnation + n)) for n in (1, 2)]
+        hosts[0].others, hosts[1].others = hosts[1], hosts[0]
+        base = random.randrange(4)
+        model.reopen(base, hosts[0].fence)
+        await hosts[0].effects.reopen(base, hosts[0].fence)
+        for _ in range(4):
+            for _ in range(15):
+                await change_a_step(random, random.choice(hosts), model)
+            await compare_searches(random.choice(hosts), model)
+            rig.beside.compare(rig.tables)
+        for host in hosts:
+            await host.log.close()
+
+
+async def what_is_refused(rig):
+    """The end of a step that was settled, and all of an older incarnation."""
+    settled, undone, other = [await Host.start(rig, FencingToken(f"p{n}", 9, 20 + n)) for n in (1, 2, 3)]
+    for number, host in enumerate((settled, undone), 100):
+        host.log.has_turns, step = True, entry(number, fence=host.fence)
+        await host.effects.claim(step, host.fence)
+        if host is settled:
+            await other.effects.settle(step.token, other.fence, State.RELEASED)
+        else:
+            newer = await Host.start(rig, FencingToken("p4", 10, 30))
+        await host.effects.end(step.token, host.fence, step.claim_id, State.DONE)
+        with pytest.raises(StoreError, match=step.token):
+            await host.log.turns.wait_durable(host.log.turns.append(b"\x01"))
+    with pytest.raises(FencedError):
+        await other.effects.claim(entry(102), other.fence)
+    for host in (settled, undone, other, newer):
+        await host.log.close()
+
+
+async def move_and_gap(rig):
+    """Steps come from another ledger, and then the database loses commits."""
+    random, host = rig.random, await Host.start(rig, fence := FencingToken("p1", 10, 31))
+    rows, server = host.effects._rows(), host.folder.database
+    for _ in range(4):
+        drawn = {(each := drawn_entry(random, fence)).token: each for _ in range(9)}.values()
+        moved = [
+            replace(each, state=random.choice(list(State)), closed_after=random.randint(-1, 2), closed_in=3)
+            for each in drawn
+        ]
+        assert rows.add(moved, lambda _: random.random() < 0.3) == len(moved)
+        rig.beside.compare(rig.tables)
+    server.stand_for("older")
+    assert server.ledger_names()[-1] == "older"
+    assert rows.was_opened()
+    assert not step_rows.StepRows(server, "another").was_opened()
+    for _ in range(2):
+        server.note_gap()
+    assert await host.effects.entry(entry(100).token) is None
+    doubt = (await host.effects.claim(entry(103), fence)).doubt
+    rig.beside.compare(rig.tables)
+    server.ledger_names(settled=[doubt[doubt.index("(") + 1 : -1]])
+    assert not hasattr(await host.effects.claim(entry(104), fence), "doubt")
+    await host.log.close()
+
+
+@cache
+def places_that_send():
+    """Each call in the product that is given the text of a statement, or of a part of one."""
+    found = []
+    for path in Path(participant.__file__).parent.rglob("*.py"):
+        text, inside = path.read_text(encoding="utf-8"), path.parent.name == "postgres"
+        for node in ast.walk(ast.parse(text)) if path.name != "connection.py" and "database" in text else ():
+            if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.args:
+                names = {"run", "commit", *(("execute", "_change", "_search") if inside else ())}
+                if node.func.attr in names and (inside or ast.unparse(node.func.value).endswith("database")):
+                    found.append((str(path), range(node.lineno, node.end_lineno + 1)))
+    return found
+
+
+async def test_each_statement_of_the_product_does_what_the_product_relies_on(rig):
+    draw_logs(rig)
+    await draw_steps(rig)
+    await what_is_refused(rig)
+    await move_and_gap(rig)
+    rig.beside.compare(rig.tables)
+    assert len(places_that_send()) > 30
+    left_out = [
+        (path, lines) for path, lines in places_that_send() if all((path, each) not in rig.lines for each in lines)
+    ]
+    assert not left_out, "these send statements that this test does not run"
+    known = (*tables._READS, *tables._WRITES, *tables._CHANGES, *step_tables.STATEMENTS)
+    assert not [text for text in known if not any(text in sent for sent in rig.statements)]
+
+
+def test_a_statement_that_the_rows_in_memory_do_not_know_is_named():
+    for unknown in ("SELECT 1", f"{database._COMMIT}, change0 AS (DELETE FROM x) SELECT commits FROM allowed"):
+        with pytest.raises(tables.UnknownStatement):
+            tables.Tables().execute(unknown, {})

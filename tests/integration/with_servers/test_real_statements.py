@@ -1,0 +1,58 @@
+"""The simulator's rows in memory against a real PostgreSQL: the same answer to each statement, and the same rows."""
+
+from contextlib import closing
+
+import psycopg
+import pytest
+
+from participant.runtime.postgres import folder, log_rows
+from participant.runtime.postgres.connection import Connection
+from simulations.storage.step_tables import Failed, Step
+from simulations.storage.tables import Head, Record
+from tests.conformance.test_statements import (  # noqa: F401 - a fixture, and the test with the `beside` below
+    rig,
+    test_each_statement_of_the_product_does_what_the_product_relies_on,
+)
+
+
+class Real:
+    def __init__(self, connection):
+        self._connection = connection
+
+    def execute(self, rows, statement, values):
+        try:
+            real = self._connection.execute(statement, values)
+        except psycopg.errors.RaiseException:
+            with pytest.raises(Failed) as raised:
+                rows.execute(statement, values)
+            raise raised.value from None
+        found = rows.execute(statement, values)
+        if statement is log_rows._EXTENTS:  # it leaves the order of parts with the same end open
+            assert [row[2] for row in found] == [row[2] for row in real]
+        ordered = sorted if statement in {folder._NAMES, log_rows._EXTENTS} else list
+        assert ordered(found) == ordered(real), statement
+        return real
+
+    def compare(self, rows):
+        logs, steps = rows.logs.items(), rows.steps
+        tables = {
+            ("logs", "log", *Head._fields): [(name, *log.head) for name, log in logs if log.head],
+            ("records", "log", "part", *Record._fields): [
+                (name, part, *row) for name, log in logs for part, records in log.records.items() for row in records
+            ],
+            ("files", "*"): [(name, *file) for name, log in logs for file in log.files.items()],
+            ("ledgers", "*"): [(name, each.names, each.fences, each.gap) for name, each in steps.ledgers.items()],
+            ("steps", "ledger", *Step._fields): [
+                (name, *row) for name, each in steps.rows.items() for row in each.values()
+            ],
+        }
+        for (table, *columns), wanted in tables.items():
+            real = self._connection.execute(f"SELECT {', '.join(columns)} FROM cleancut_{table}", {})
+            assert sorted(real) == sorted(wanted), table
+
+
+@pytest.fixture
+def beside(log_url):
+    with closing(Connection(log_url)) as connection:
+        connection.open()
+        yield Real(connection)
