@@ -188,6 +188,8 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """The cluster keeps a history of turns."""
     history_refused: bool = False
     """With `history`: the store refuses each of its objects, also in the healed world."""
+    refusals: bool = False
+    """Each refusal that an operator gets must be a listed one, and its condition must hold (I56)."""
     checkpoint_bytes: int = 0
     """With `turns`: the participants' ``own_checkpoints``."""
     markers: Literal["all", "in-use", "mixed"] = "all"
@@ -293,6 +295,7 @@ def check_run(run: Run) -> None:
     """
     from simulations.faults.checkpoints import CHECKPOINT_POINTS
     from simulations.faults.injection import KINDS, OUTSIDE_POINTS, POINTS, RECOVERY_POINTS, SEALED_POINTS, TURN_POINTS
+    from simulations.faults.operators.asking import ENTRY_POINTS
     from simulations.mutants.planted import MUTANTS
 
     options = run.options
@@ -307,7 +310,7 @@ def check_run(run: Run) -> None:
         _known(f"kind of {what}", fault.kind, tuple(KINDS))
         if fault.point or fault.kind == "crash-at":
             points = (*POINTS, *SEALED_POINTS, *RECOVERY_POINTS, *OUTSIDE_POINTS, *TURN_POINTS, *CHECKPOINT_POINTS)
-            _known(f"point of {what}", fault.point, points)
+            _known(f"point of {what}", fault.point, (*points, *ENTRY_POINTS) if fault.kind == "ask" else points)
         for name in ("at_ns", "for_ns"):
             _between(f"{name} of {what}", getattr(fault, name), 0, LENGTH_MAX_NS)
         _between(f"rate of {what}", fault.rate, 0, 1_000_000)

@@ -30,6 +30,7 @@ from simulations.oracles.liveness import (
     demand_quiet,
 )
 from simulations.oracles.policies import demand_no_epochs
+from simulations.oracles.refusals import demand_answers
 from simulations.oracles.stored.rot import check_rot
 from simulations.workloads.catalog import workload_of
 from simulations.world.event_queue import StepsExhausted
@@ -205,6 +206,7 @@ def _phases(cluster: SimulatedCluster, injector: Injector, what: Run) -> None:
         demand_commits(cluster, 1)
         if what.options.policy != "periodic":
             demand_no_epochs(cluster)
+    demand_answers(cluster)
     cluster.oracles.collection.judge_end()
     if what.options.history:
         cluster.oracles.turns.judge_end()

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from coordinator.leader.ages import Spacing
-    from coordinator.leader.events import Effect
+    from coordinator.leader.events import Effect, EpochTriggered, RestoreRequested
     from coordinator.leader.proposals import Slot
     from coordinator.ledger import Command, Ledger
     from protocol.control.messages import FromLeader
@@ -41,11 +41,21 @@ class LeaderContext:
         self.out.clear()
         return effects
 
-    def propose(self, slot: Slot, command: Command, *, request: str = "", spacing: Spacing | None = None) -> None:
+    def propose(
+        self,
+        slot: Slot,
+        command: Command,
+        *,
+        request: str = "",
+        spacing: Spacing | None = None,
+        again: EpochTriggered | RestoreRequested | None = None,
+    ) -> None:
         """Propose a command in this leader's term. Its slot must be free."""
         if isinstance(command, AbortCommand | MarkLostCommand | RollbackCommand):
             self.before_abort()
-        self.out.extend(self.proposals.put(slot, command, term=self.term, request=request, spacing=spacing))
+        self.out.extend(
+            self.proposals.put(slot, command, term=self.term, request=request, spacing=spacing, again=again)
+        )
 
     def send(self, session: int, message: FromLeader) -> None:
         """Send to a session, if it is connected. If not, it is told everything when it registers again."""

@@ -203,7 +203,7 @@ class EpochTriggered(Plain, frozen=True, kw_only=True):
     request: str
     reason: str = ""
     patience_ns: int = 0
-    """So long it waits for an open epoch and for the pause, before it is refused."""
+    """So long it waits for an open epoch, for the pause, and for participants that join or leave, before it is refused."""
 
 
 class AbortRequested(Plain, frozen=True, kw_only=True):

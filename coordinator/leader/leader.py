@@ -20,6 +20,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, assert_never
 
+from msgspec.structs import replace
+
 from coordinator.leader import blame
 from coordinator.leader.ages import Ages
 from coordinator.leader.collector import Collector, Pace
@@ -124,6 +126,19 @@ if TYPE_CHECKING:
 
 _MS: Final = 1_000_000
 _RETRY_PAUSE_NS: Final = 200 * _MS
+OVERTAKEN: Final = frozenset(
+    {
+        "epoch-committed",
+        "epoch-open",
+        "incarnation-changed",
+        "membership-changed",
+        "rollback-open",
+        "sealed-open",
+        "topology-changed",
+        "topology-stale",
+    }
+)
+"""The ledger's refusals of a start or a rollback that only say that another entry came first. No operator gets them from it."""
 
 
 class Leader:
@@ -445,6 +460,9 @@ class Leader:
             return
         if proposal is None:
             return
+        if proposal.again is not None and result.get("code") in OVERTAKEN:
+            self._take(proposal.again, now)
+            return
         if proposal.request:
             self._context.answer(proposal.request, **result)
         match proposal.slot:
@@ -594,19 +612,29 @@ class Leader:
     def _triggered(self, event: EpochTriggered, now: Instant) -> None:
         code, text = ("not-leader", "this coordinator does not lead") if not self._active else self._obstacle(now)
         self._trigger_refused = code == "not-ready"
-        if event.patience_ns and code in {"", "epoch-open", "too-soon"}:
+        if event.patience_ns and (code in {"", "epoch-open", "too-soon"} or (code == "not-ready" and self._settles())):
             self._triggers.append((event, Instant(now + event.patience_ns)))
         elif code:
             self._context.refuse(event.request, code, text)
         else:
-            self._start(event.reason or "manual", request=event.request)
+            self._start(event.reason or "manual", event)
+
+    def _settles(self) -> bool:
+        """Whether all participants are there, so that a join, a leave or a rollback ends without anybody's help."""
+        ledger = self._ledger
+        rollback = ledger.state.rollback
+        return (
+            (ledger.state.incarnation_begun or (rollback is not None and rollback.running))
+            and not ledger.participants.lost_members()
+            and all(lease.connection is not None for lease in self._context.leases.all())
+        )
 
     def _keep_triggers(self, now: Instant) -> None:
         waiting, self._triggers = self._triggers, []
         for trigger, until in waiting:
             code, text = self._obstacle(now)
             if not code:
-                self._start(trigger.reason or "manual", request=trigger.request)
+                self._start(trigger.reason or "manual", replace(trigger, patience_ns=max(0, until - now)))
             elif now >= until or code == "no-members":
                 self._context.refuse(trigger.request, code, text)
             else:
@@ -754,7 +782,7 @@ class Leader:
             return "too-soon", f"the minimum pause after the last epoch lasts another {(earliest - now) / 1e9:.2f} s"
         return "", ""
 
-    def _start(self, reason: str, *, request: str = "") -> None:
+    def _start(self, reason: str, trigger: EpochTriggered | None = None) -> None:
         self._requested, self._caller_waits = None, False
         self._context.propose(
             ("start",),
@@ -763,7 +791,8 @@ class Leader:
                 reason=sentence(reason),
                 deadline_ns=self._ledger.policy.deadline_ns,
             ),
-            request=request,
+            request="" if trigger is None else trigger.request,
+            again=trigger,
         )
 
     # --- time -------------------------------------------------------------------------------------------------------

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, TypeAlias
 import msgspec
 
 from coordinator.leader.ages import Spacing
-from coordinator.leader.events import Propose
+from coordinator.leader.events import EpochTriggered, Propose, RestoreRequested
 from coordinator.ledger import Command
 from protocol.ids import Instant
 from protocol.limits import LEDGER_RESULTS_REMEMBERED_MAX, PROPOSAL_RETRY_NS, PROPOSALS_IN_FLIGHT_MAX
@@ -42,6 +42,8 @@ class Proposal(msgspec.Struct, kw_only=True):
     request: str
     """The request to answer with the result; "" if there is none."""
     spacing: Spacing | None = None
+    again: EpochTriggered | RestoreRequested | None = None
+    """That request, if it is to be taken anew when another entry overtakes the command."""
     retry_at: Instant | None = None
     """None while an attempt is under way."""
 
@@ -68,7 +70,14 @@ class Proposals:
         return slot in self._slots
 
     def put(
-        self, slot: Slot, command: Command, *, term: int, request: str = "", spacing: Spacing | None = None
+        self,
+        slot: Slot,
+        command: Command,
+        *,
+        term: int,
+        request: str = "",
+        spacing: Spacing | None = None,
+        again: EpochTriggered | RestoreRequested | None = None,
     ) -> list[Propose]:
         """Fill in the command's head, and propose it unless it has to wait. Its slot must be free."""
         assert slot not in self._slots, slot
@@ -76,7 +85,9 @@ class Proposals:
         oldest = next(iter(self._by_number), self._number)  # numbers grow, so the first entry is the oldest
         # Nobody needs the results of commands before the oldest one that is on its way.
         command = msgspec.structs.replace(command, id=(self._client, self._number), done=oldest - 1, term=term)
-        self._by_number[self._number] = Proposal(slot=slot, command=command, request=request, spacing=spacing)
+        self._by_number[self._number] = Proposal(
+            slot=slot, command=command, request=request, spacing=spacing, again=again
+        )
         self._slots[slot] = self._number
         if self._number - oldest >= LEDGER_RESULTS_REMEMBERED_MAX:
             self._by_number[self._number].retry_at = Instant(0)

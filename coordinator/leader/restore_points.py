@@ -85,8 +85,6 @@ class RestorePoints:
                 self.spoil(record.epoch, record.failure)  # an earlier leader may have found it
         named = None if request is None else request.epoch
         wanted = ledger.lineage.recovery_epoch if named is None else named
-        if named and ((chosen := ledger.epochs.get(named)) is None or chosen.retired):
-            return f"epoch {named} has just been removed by retention"
         if wanted not in self._spoilt or (named is not None and not self._tried):
             return wanted
         if named is not None:

@@ -73,6 +73,8 @@ class Rollbacks:
         self.points = RestorePoints(context)
         self.restoring = Restoring(context, self.points)
         self._request: RestoreRequested | None = None
+        self._automatic = True
+        """Whether the rollback that was last proposed is the leader's own."""
         self._forget()
 
     def _forget(self) -> None:
@@ -111,13 +113,13 @@ class Rollbacks:
     def requested(self, event: RestoreRequested) -> None:
         """An operator wants to restore the cluster from an epoch."""
         context = self._context
-        number = event.epoch
-        record = None if not number else self._ledger.epochs.get(number)
-        if self._request is not None or context.proposals.busy("rollback"):
+        proposed = context.proposals.busy("rollback")
+        if self._request is not None or (proposed and not self._automatic):
             context.refuse(event.request, "busy", "another rollback is being prepared")
-        elif number and (record is None or not record.kept):
-            text = f"there is no epoch {number}" if record is None else f"epoch {number} is {record.fate}"
-            context.refuse(event.request, "unknown" if record is None else "not-committed", text)
+        elif proposed:
+            self._request = event  # `answered` looks at it: the leader's own rollback may be the one that it wants
+        elif gone := self._not_kept(event.epoch):
+            context.refuse(event.request, *gone)
         elif (running := self._ledger.state.rollback) is not None and self._is_under_way(running, event):
             # This rollback is running already: the answer to the first request was lost, or somebody else was faster.
             context.answer(
@@ -128,6 +130,15 @@ class Rollbacks:
         else:
             self._request = event
             self.points.asked()
+
+    def _not_kept(self, epoch: int | None) -> tuple[str, str] | None:
+        """Code and sentence, if a request names an epoch that nothing can go back to."""
+        if not epoch:
+            return None
+        record = self._ledger.epochs.get(epoch)
+        if record is None:
+            return "unknown", f"there is no epoch {epoch}"
+        return None if record.kept else ("not-committed", f"epoch {epoch} is {record.fate}")
 
     def _is_under_way(self, record: RollbackRecord, event: RestoreRequested) -> bool:
         wanted = self._ledger.lineage.recovery_epoch if event.epoch is None else event.epoch
@@ -166,6 +177,9 @@ class Rollbacks:
             self._need_since = None
             self._gone_since.clear()
             self.restoring.begun(now)
+        request, self._request = self._request, None
+        if request is not None:
+            self.requested(request)
 
     # --- the level ----------------------------------------------------------------------------------------------------
 
@@ -231,10 +245,9 @@ class Rollbacks:
         context, ledger = self._context, self._ledger
         if context.proposals.busy("rollback") or any(each.state == SEALED for each in ledger.epochs.open()):
             return
-        if self._request is not None and any(
-            context.proposals.busy("seal", str(each.epoch)) for each in ledger.epochs.open()
-        ):
-            return  # Behind that seal the ledger would refuse it, and only automatic rollbacks are prepared again.
+        if gone := self._not_kept(self.asked_for):
+            self._give_up(*gone)  # retention was faster
+            return
         if self._request is None and now < crash_loops.rollback_not_before(self._context):
             self.waiting = "a pause after the last rollbacks"
             return
@@ -456,6 +469,7 @@ class Rollbacks:
     ) -> None:
         context, state = self._context, self._ledger.state
         request, self._request = self._request, None
+        self._automatic = request is None
         wanted = self._ledger.lineage.recovery_epoch
         back = self.points.further_back(epoch, wanted)
         context.propose(
@@ -474,6 +488,7 @@ class Rollbacks:
             ),
             request="" if request is None else request.request,
             spacing=self._spacing(now) if request is None else None,
+            again=request,
         )
 
     def _spacing(self, now: Instant) -> Spacing:

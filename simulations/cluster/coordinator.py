@@ -15,16 +15,13 @@ from msgspec.structs import replace
 from coordinator.leader.ages import Ages
 from coordinator.leader.collector import Pace
 from coordinator.leader.events import (
-    AbortRequested,
     AssembleCut,
     CutAssembled,
-    EpochTriggered,
     ForsakeManifest,
     ManifestRefused,
     ManifestStored,
     ParticipantBusy,
     PolicyChanged,
-    RestoreRequested,
     SnapshotsUnreadable,
 )
 from coordinator.leader.fences import StoreFence
@@ -41,7 +38,9 @@ from simulations.cluster.loop import DriverLoop, Killed
 from simulations.cluster.sockets import ServerSocket
 from simulations.cluster.stores import ProcessStore
 from simulations.cluster.threads import SimulatedThreads
+from simulations.faults.operators.asking import pass_entry_points
 from simulations.mutants.planted import on
+from simulations.oracles.refusals import Refusals, Request
 from simulations.oracles.reports import HeardReports
 from simulations.oracles.stored.heads import HeadsRead
 from simulations.oracles.stored.rot import check_noticed
@@ -100,6 +99,9 @@ class WatchedLeader:
         if life.alive:
             life.cluster.trace.note(life.now, life.name, type(event).__name__, event, b"%d" % len(effects))
             self._reports.stepped(event, effects, now, leads=self._leader.leading)
+            if life.cluster.options.refusals:
+                life.refusals.stepped(event, effects)
+                pass_entry_points(life, event, effects)
             self._probe(event, effects)
         return effects
 
@@ -242,6 +244,7 @@ class CoordinatorLife(Process):
             collects=PACE if options.collects else None,
             effect_leases=options.leases,
         )
+        self.refusals = Refusals(self)
         self.lines: dict[int, ControlLine] = {}
         self.leads_in: int | None = None
         """Term of the leadership that the machine knows of."""
@@ -307,12 +310,12 @@ class CoordinatorLife(Process):
 
     def feed(self, event: Event) -> None:
         """An operator's request, as the API gives it to the driver."""
-        if isinstance(event, AbortRequested | EpochTriggered | PolicyChanged | RestoreRequested):
+        if isinstance(event, Request | PolicyChanged):
             self.loop.create_task(self._ask(event), name="request").add_done_callback(self._conversed)
         else:
             self.loop.call_soon(self.driver.feed, event)
 
-    async def _ask(self, event: AbortRequested | EpochTriggered | PolicyChanged | RestoreRequested) -> None:
+    async def _ask(self, event: Request | PolicyChanged) -> None:
         result = await self.driver.ask(lambda request: replace(event, request=request), REQUEST_SECONDS_MAX)
         self.cluster.answers[event.request] = result
         self.cluster.probes.hit(f"request.{result.get('code', 'done')}")

@@ -17,6 +17,7 @@ from simulations.faults.blocked_loops import block_loop
 from simulations.faults.deploys import deploy
 from simulations.faults.disks import lose_disk
 from simulations.faults.hosts import FLEET_KINDS
+from simulations.faults.operators.asking import ask
 from simulations.faults.operators.forking import take_fork
 from simulations.faults.operators.operator import REASON
 from simulations.faults.operators.requests import Wish
@@ -821,6 +822,7 @@ KINDS: Final[dict[str, tuple[_Begin, _End | None]]] = {
     "takeover": (_takeover, None),
     "abort": (_abort, None),
     "trigger": (_trigger, None),
+    "ask": (ask, None),
     "pause": (_pause, None),
     "block-loop": (_block_loop, None),
     "pause-coordinator": (_pause_coordinator, None),

@@ -324,7 +324,7 @@ def draw_faults(options: Options, kinds: Sequence[str] | None = None, *, force: 
     """
     chooser = stream(options.seed, "swarm")
     draw = chooser.below(100)
-    special = (*DRIVERS_ONLY, *ELSEWHERE_ONLY, *TURNS_ONLY, *LOSSES_ONLY, "block-loop", "fork")
+    special = (*DRIVERS_ONLY, *ELSEWHERE_ONLY, *TURNS_ONLY, *LOSSES_ONLY, "ask", "block-loop", "fork")
     every = [kind for kind in sorted(KINDS) if kind not in special and _exists(kind, options)]
     if kinds is not None:
         on = list(kinds)

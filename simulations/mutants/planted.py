@@ -31,6 +31,7 @@ from simulations.mutants import one_log as at_one_log
 from simulations.mutants import outside as at_outside
 from simulations.mutants import placement as at_elsewhere
 from simulations.mutants import policies as at_policies
+from simulations.mutants import refusals as at_refusals
 from simulations.mutants import reports as at_reports
 from simulations.mutants import retention as at_retention
 from simulations.mutants import rollbacks as at_recovery
@@ -120,6 +121,8 @@ class Mutant:
     """A bug that only worlds with `Options.collects` have."""
     checkpoints: bool = False
     """A bug in own checkpoints."""
+    asks: bool = False
+    """A bug that only an operator meets who asks at a point of the protocol."""
     cut_off: bool = False
     """A bug in effect leases, which only worlds with a host that is cut off show."""
     blocked: bool = False
@@ -1010,6 +1013,24 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a rollback goes further back although the policy refuses",
         patch=at_elsewhere.policy_ignored,
         **_ELSEWHERE,
+    ),
+    "restore-behind-seal": Mutant(
+        what="a restore that comes behind a seal in the log is refused",
+        patch=at_refusals.behind_seal,
+        recovery=True,
+        asks=True,
+    ),
+    "restore-behind-join": Mutant(
+        what="a restore is refused if a participant comes or goes just then",
+        patch=at_refusals.behind_join,
+        recovery=True,
+        asks=True,
+    ),
+    "trigger-impatient": Mutant(
+        what="a trigger does not wait for a join or a rollback",
+        patch=at_refusals.trigger_impatient,
+        recovery=True,
+        asks=True,
     ),
     "owner-unchecked": Mutant(
         what="whoever writes a log does not look whether it is still the owner",

@@ -17,6 +17,7 @@ module              invariants (`docs/design/invariants.md`)
 `repeats`           I39 timers in an epoch are due when they were; L6 an idle participant writes nothing
 `rollbacks`         I22 to I28: fences, sessions, the epoch, and what each participant was given back
 `placement`         I35 each agent of an epoch has one host, under its name; I36 what is refused has no effect
+`refusals`          I56 an operator is refused only as the manual lists it
 `turns`             I17, I22, I24, I30, I31 with logs of turns: a crash undoes nothing that anybody has seen, and nobody else goes back
 `handovers`         I40 a participant that leaves in order takes nothing with it
 `shards`            I50 an agent on demand begins once, and moves of its shard lose and double nothing

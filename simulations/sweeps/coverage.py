@@ -81,6 +81,7 @@ WANTED_PROBES: Final = (
     "network.reordered",
     "network.zombie_frames",
     "operator.back",
+    "operator.overtaken",
     "operator.move",
     "operator.refused_by_name",
     "operator.rename",

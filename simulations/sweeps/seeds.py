@@ -17,6 +17,7 @@ from simulations.faults.blocked_loops import add_blocked_loop
 from simulations.faults.checkpoints import add_checkpoints
 from simulations.faults.cut_off import CUT_OFF_ONE_OF, draw_cut_off
 from simulations.faults.fleet import draw_fleet
+from simulations.faults.operators.asking import ASKS_ONE_OF, add_asks
 from simulations.faults.ruled import draw_ruled
 from simulations.faults.same_way import draw_same_way
 from simulations.faults.swarm import draw_faults, draw_run
@@ -115,6 +116,9 @@ def drawn(seed: int, mutant: str = "", *, workload: str = "") -> Run:
         what.options.straight = bool(stream(seed, "straight").chance(1, 2))
         what.options.history = bool(stream(seed, "history").chance(1, 4))
         what.options.history_refused = what.options.history and bool(stream(seed, "history refused").chance(1, 8))
+        what.options.refusals = True
+        if what.options.recovery and what.faults and stream(seed, "has asks").chance(1, ASKS_ONE_OF):
+            add_asks(what)
         what.options.mutant = mutant  # whoever runs it says that there is no such bug
         return what
     if planted.cut_off:
@@ -138,6 +142,8 @@ def drawn(seed: int, mutant: str = "", *, workload: str = "") -> Run:
         what.faults += [each for each in planted.faults if not isinstance(each, str)]
     if planted.blocked:
         add_blocked_loop(what)
+    if planted.asks:
+        add_asks(what)
     if planted.checkpoints:
         add_checkpoints(what)
     return what

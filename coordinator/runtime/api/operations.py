@@ -56,9 +56,7 @@ _HINT_OF: Final = {
     "not-placed": "start a participant that hosts them, or one that takes their kind",
     "bad-map": "`cleancut epoch state N` lists the agents of an epoch",
     "not-committed": "`cleancut epoch list` shows the committed ones",
-    "incarnation-changed": "another rollback has just begun: `cleancut status --incarnations`",
-    "membership-changed": "participants come or go: try again in a moment",
-    "epoch-committed": "try again: it goes to that one",
+    "epoch-committed": "the store is no longer the backup: `cleancut epoch list` shows what is kept",
     "corrupt": "name an older epoch; `cleancut epoch verify N` says what is damaged",
     "sealed": "a sealed epoch commits; it can be aborted only while something keeps it from that",
     "store": "see what the store has: `cleancut doctor`; the epoch goes on by itself when it works again",
@@ -82,7 +80,7 @@ class Operations:
         self._reader = reader
 
     async def trigger(self, request: web.Request) -> web.Response:
-        """Start an epoch. It waits for an open epoch and for the pause, and goes before the next periodic one.
+        """Start an epoch. It waits for an open epoch, for the pause and for joins and leaves, and goes before the next periodic one.
 
         Body:
             reason: Why. It is kept with the epoch.
@@ -95,7 +93,7 @@ class Operations:
             epoch-open: Another epoch is still open after 40 s. Without ``wait``: after the pause and 3 s.
             too-soon: The minimum pause after the last epoch is not over after 40 s.
             no-members: No participant is there.
-            not-ready: A member is not connected, or has not accepted the topology; or a rollback comes first.
+            not-ready: A participant is lost or not connected, or a rollback has failed; or a join, leave or rollback outlasts the wait.
         """
         body = await read_object(request, {"reason": str, "wait": bool})
         wait = body.get("wait", False)
@@ -230,13 +228,12 @@ class Operations:
             201 and `views.rollback`.
 
         Refusals:
-            not-placed: An agent has no host.
+            not-placed: No participant that is there hosts or takes an agent, or a move names one that cannot have it.
             not-committed: The epoch is not committed.
             bad-map: The map names an agent that is not in the epoch, or a name that is taken.
             corrupt: The epoch is damaged.
-            incarnation-changed: Another rollback has begun meanwhile.
-            membership-changed: A participant has come or gone meanwhile.
-            epoch-committed: A newer epoch has committed meanwhile.
+            busy: Another restore that somebody has asked for has not begun yet.
+            epoch-committed: The epoch is one of a backup, and a newer one has committed into the store meanwhile.
         """
         body = await read_object(
             request, {"reason": str, "wait": bool, "moves": dict, "map": dict, "allow_unclaimed": bool}

@@ -1,7 +1,7 @@
 """An operator of a simulated cluster: restores it, moves, renames and gives up agents, and sometimes makes mistakes.
 
 A fault (`simulations.faults.injection`) gives the operator a *wish*. It is tried again and again until the leader has carried it out or has
-refused it for good, or until there is nothing to do any more. Each request has a reason of its own, so that the oracles know which rollback
+refused it for good, or until there is nothing to do any more. `simulations.oracles.refusals` judges each refusal. Each request has a reason of its own, so that the oracles know which rollback
 belongs to it (`simulations.oracles.recovery.placement`).
 """
 
@@ -64,6 +64,12 @@ class Operator:
     def wants(self, wish: Wish) -> None:
         """Add a wish."""
         self._wishes.append(wish)
+
+    def hurry(self, leader: CoordinatorLife) -> None:
+        """Ask for all wishes now."""
+        if leader.machine.leading:
+            for wish in list(self._wishes):
+                self._look_at(wish, leader)
 
     def heal(self) -> None:
         """The world is healed: drop wishes that would only disturb it."""
@@ -147,8 +153,7 @@ class Operator:
         cluster = self._cluster
         leader = cluster.log.leader
         if leader is not None and leader.alive and leader.machine.leading:
-            for wish in list(self._wishes):
-                self._look_at(wish, leader)
+            self.hurry(leader)
             if self._waits_in_vain(leader):
                 self._ask(
                     leader, RestoreRequested(request=f"restore-at-{cluster.world.now}", epoch=None, reason=REASON)

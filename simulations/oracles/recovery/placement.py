@@ -19,6 +19,8 @@ from simulations.world.names import first_of
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from coordinator.leader.events import RestoreRequested
     from coordinator.ledger import Ledger
     from protocol.snapshot.topology import Topology
@@ -160,13 +162,13 @@ class Placements:
         elif request is None and self._cluster.operator.has_named(epoch, command["cause"]):
             return  # an operator's request without a reason of its own
         else:
-            wanted = self._line(held, epoch, before)
+            wanted = self.names_in(held, epoch, before)
         found = {old: new for old, new in renames.items() if old in held and old != new}
         if found != {old: new for old, new in wanted.items() if old in held and old != new}:
             wanted = {old: new for old, new in wanted.items() if old != new}
             raise Violation("I35", f"{where}: agents are renamed by {found}; asked for was {wanted}")
 
-    def _line(self, held: dict[str, str], epoch: int, before: int) -> dict[str, str]:
+    def names_in(self, held: Iterable[str], epoch: int, before: int) -> dict[str, str]:
         """Names of an epoch's agents in a later incarnation, after all renames on the way."""
         started = self._cluster.oracles.history.started
         target = started[epoch].incarnation

@@ -7,6 +7,7 @@ from itertools import count
 
 import pytest
 
+from coordinator.leader.events import EpochTriggered
 from coordinator.policy import PolicySettings
 from protocol.channels.resumption import Resumption
 from protocol.control.messages import Leave, Registered, Restored, StreamBroken
@@ -304,6 +305,44 @@ def test_an_operators_restore_begins_at_whatever_moment_of_an_epoch_it_is_asked_
         if state == "committed":
             break
     assert found == {"started", "sealed", "committed"}
+
+
+def joining():
+    world = with_epoch("a", "b")
+    world.restore(None, renames=(("no/such", "no/other"),))  # from now on the leader knows the manifest
+    world.run(1)
+    world.add("c")
+    return world
+
+
+def coming_back():
+    world = with_epoch("a", "b")
+    world.kill_participant("b")
+    world.revive("b")
+    world.run(until=lambda: world.ledger.participants.by_session(3) is not None)
+    return world
+
+
+@pytest.mark.parametrize("scene", [joining, coming_back])
+@pytest.mark.parametrize(
+    "ask",
+    [lambda world: world.restore(None), lambda world: world.ask(EpochTriggered(request="", patience_ns=3 * SECOND))],
+    ids=["restore", "trigger"],
+)
+def test_an_operator_is_not_refused_after_any_event_of_a_join_or_of_the_leaders_own_rollback(scene, ask):
+    for events in count():
+        world, left = scene(), count(events, -1)
+        world.run(until=lambda: next(left) <= 0)  # noqa: B023
+        state = world.ledger.state
+        over = world.ready() and (len(state.topology.members) == 3 or world.running(2))
+        lost = bool(world.ledger.participants.lost_members())
+        request = ask(world)
+        world.run(until=lambda: request in world.answers)  # noqa: B023
+        answer = world.answers[request]
+        assert answer["ok"] or (lost and answer["code"] == "not-ready"), (events, answer)
+        if over:
+            break
+    assert events > 3
 
 
 def test_sealed_epoch_is_committed_first():

@@ -1,0 +1,342 @@
+"""I56: an operator gets only the refusals that the manual lists, and each only while its condition holds.
+
+A condition is checked in the step in which a coordinator's machine refuses. Its evidence is what has gone in and out of that machine, what the
+world has done, and the records of the log as far as that coordinator has applied it. It calls none of the code that decides on a request.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+
+from coordinator.leader.events import (
+    AbortRequested,
+    Answer,
+    BecameLeader,
+    CloseConnection,
+    CommandApplied,
+    Disconnected,
+    EpochTriggered,
+    ForgetRequested,
+    ManifestFailed,
+    MessageArrived,
+    PinRequested,
+    Propose,
+    RestoreRequested,
+    Send,
+    UnpinRequested,
+)
+from coordinator.ledger import AbortCommand, RollbackCommand, StartCommand
+from protocol.control.messages import Registered, ResumeReady, TopologyAccepted
+from protocol.limits import SAVEPOINTS_MAX
+from protocol.shards import Shards
+from simulations.oracles.stored.rot import was_spoiled
+from simulations.world.event_queue import SECOND
+from simulations.world.violations import Violation
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from coordinator.leader.events import Effect, Event
+    from coordinator.ledger import CommandId, ParticipantRecord
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.coordinator import CoordinatorLife
+
+Request: TypeAlias = (
+    AbortRequested | EpochTriggered | ForgetRequested | PinRequested | RestoreRequested | UnpinRequested
+)
+
+ANSWER_NS: Final = 30 * SECOND
+"""At the end of a run, a request that is still open has this long."""
+_LEAVING_PAUSE_NS: Final = 2 * SECOND
+"""The longest pause after epochs that fail while a member leaves."""
+
+
+class _Asked(NamedTuple):
+    request: Request
+    at: int
+    term: int
+
+
+class Refusals:
+    """Follows the requests to one process of a coordinator."""
+
+    def __init__(self, life: CoordinatorLife) -> None:
+        self._life = life
+        self.open: dict[str, _Asked] = {}
+        self.proposals: dict[CommandId, object] = {}
+        """Commands without a result."""
+        self.connections: dict[int, int] = {}
+        """Connection -> the session that is registered on it."""
+        self.accepted: dict[int, int] = {}
+        """Connection -> the topology that was accepted on it."""
+        self.resuming = False
+        """A member has loaded agents since an epoch last started."""
+        self._ended = self.ended_at = 0
+        """How many epochs have ended, and when the last one did."""
+
+    def stepped(self, event: Event, effects: tuple[Effect, ...]) -> None:
+        """The machine has taken an event.
+
+        Raises:
+            Violation: I56.
+        """
+        life = self._life
+        self._note(event)
+        for effect in effects:
+            if type(effect) is Propose:
+                self.proposals[effect.command.id] = effect.command
+            elif type(effect) is Send and type(effect.message) is Registered:
+                self.connections[effect.connection] = effect.message.session
+                self.accepted.pop(effect.connection, None)
+            elif type(effect) is CloseConnection:
+                self.connections.pop(effect.connection, None)
+            elif type(effect) is Answer and (asked := self.open.pop(effect.request, None)) and not effect.result["ok"]:
+                code = effect.result["code"]
+                holds = LISTED[type(asked.request)].get(code) or EVERYWHERE.get(code)
+                if holds is None or not holds(Case(life, asked, event)):
+                    why = "which is not listed" if holds is None else "whose condition does not hold"
+                    raise Violation(
+                        "I56", f"{life.name} refuses {asked.request} with {code}, {why}: {effect.result['sentence']}"
+                    )
+                life.cluster.probes.hit(f"refused.{code}")
+
+    def _note(self, event: Event) -> None:
+        life = self._life
+        if type(event) is MessageArrived:
+            if type(event.message) is TopologyAccepted:
+                self.accepted[event.connection] = event.message.version
+            self.resuming |= type(event.message) is ResumeReady
+        elif type(event) is CommandApplied:
+            command, state = self.proposals.pop(event.id, None), life.ledger.state
+            if self._ended != (ended := state.committed_count + state.aborted_count):
+                self._ended, self.ended_at = ended, life.now
+            if isinstance(command, StartCommand) and event.result["ok"]:
+                self.resuming = False
+            if isinstance(command, RollbackCommand) and not (command.automatic or event.result["ok"]):
+                life.cluster.probes.hit("operator.overtaken")
+        elif type(event) is Disconnected:
+            self.connections.pop(event.connection, None)
+        elif type(event) is BecameLeader:
+            self.proposals.clear()
+        elif isinstance(event, Request):
+            self.open[event.request] = _Asked(event, life.now, life.ledger.state.term)
+
+
+class Case:
+    """One refusal, with the conditions that the table names."""
+
+    def __init__(self, life: CoordinatorLife, asked: _Asked, event: Event) -> None:
+        self._life, self._seen, self._asked, self.event = life, life.refusals, asked, event
+        self.request: Any = asked.request
+        self._cluster, self.ledger, self.state = life.cluster, life.ledger, life.ledger.state
+        self.live = [record for record in self.state.participants.values() if record.live]
+
+    def does_not_lead(self) -> bool:
+        """Another one is elected, or this one's first entry is not applied yet."""
+        log = self._cluster.log
+        return log.leader is not self._life or self.state.term != log.term
+
+    def election_since(self) -> bool:
+        """There was an election after the request."""
+        return self._cluster.log.term > self._asked.term
+
+    def another(self, *kinds: type, **fields: object) -> bool:
+        """Another request of such a kind, with these fields, has no answer yet."""
+        return any(
+            isinstance(each.request, kinds) and all(getattr(each.request, name) == fields[name] for name in fields)
+            for each in self._seen.open.values()
+        )
+
+    def proposed(self, kind: type, **fields: object) -> bool:
+        """Such a command is on its way through the log."""
+        return any(
+            isinstance(each, kind) and all(getattr(each, name) == fields[name] for name in fields)
+            for each in self._seen.proposals.values()
+        )
+
+    def fate(self) -> str:
+        """What has become of the request's epoch; "": it has not begun."""
+        record = self.state.epochs.get(self.request.epoch)
+        return "" if record is None else "retired" if record.retired else record.state
+
+    # --- triggers -----------------------------------------------------------------------------------------------------
+
+    def has_waited(self) -> bool:
+        """The trigger's patience is over."""
+        return bool(self._life.now >= self._asked.at + self.request.patience_ns)
+
+    def is_epoch_open(self) -> bool:
+        """As many epochs are open as may be, or one is proposed."""
+        most = 1 if self.state.topology.leaving else self._cluster.options.max_concurrent
+        return sum(record.open for record in self.state.epochs.values()) >= most or self.proposed(StartCommand)
+
+    def is_pause(self) -> bool:
+        """The pause after the last epoch lasts."""
+        pause_ns = _LEAVING_PAUSE_NS if self.state.topology.leaving else self._cluster.options.pause_ns
+        return self._life.now < self._seen.ended_at + pause_ns
+
+    def needs_help(self) -> bool:
+        """A participant is lost or not connected, or a rollback has failed."""
+        connected, rollback = set(self._seen.connections.values()), self.state.rollback
+        return (
+            bool(self.ledger.participants.lost_members())
+            or any(record.session not in connected for record in self.live)
+            or (rollback is not None and rollback.state == "failed")
+        )
+
+    def is_changing(self) -> bool:
+        """A join, a leave, a handover or a rollback is under way."""
+        seen, topology = self._seen, self.state.topology
+        ready = {session for at, session in seen.connections.items() if seen.accepted.get(at) == topology.version}
+        return (
+            not self.state.incarnation_begun
+            or self.ledger.participants.topology_is_stale
+            or any(member.session not in ready for member in topology.members)
+            or seen.resuming
+        )
+
+    # --- restores -----------------------------------------------------------------------------------------------------
+
+    def _wanted(self) -> int:
+        named: int | None = self.request.epoch
+        return self.ledger.lineage.recovery_epoch if named is None else named
+
+    def is_damaged(self) -> bool:
+        """The world has damaged the epoch. For the newest: and each other one, unless the policy forbids going further back."""
+        cluster, wanted = self._cluster, self._wanted()
+        no_other = self.request.epoch is not None or cluster.options.refuse or not cluster.operator.there()
+        return bool(wanted) and was_spoiled(cluster, wanted) and no_other
+
+    def _held(self) -> tuple[int, set[str]]:
+        """The epoch to which the request goes, and its agents."""
+        cluster, epoch = self._cluster, self._wanted()
+        if self.request.epoch is None and epoch and was_spoiled(cluster, epoch):
+            epoch = max((each for each in cluster.operator.there() if each < epoch), default=epoch)
+        if not epoch:
+            return 0, {agent for member in self.state.topology.members for agent in member.agents}
+        running = cluster.oracles.history.started[epoch].agents.values()
+        return epoch, {*(agent for agents in running for agent in agents), *cluster.handovers.suspended_in(epoch)}
+
+    def is_map_wrong(self) -> bool:
+        """An old name is not in the epoch or still hosted, or a new one is taken."""
+        renames, held = dict(self.request.renames), self._held()[1]
+        hosted = {agent for record in self.live for agent in record.agents}
+        after = [renames.get(agent, agent) for agent in held]
+        return len(set(after)) < len(after) or any(
+            old == new or old not in held or (old in hosted and old not in renames.values())
+            for old, new in renames.items()
+        )
+
+    def is_move_wrong(self) -> bool:
+        """A move names an agent without a host, or a participant that is not there or does not take it."""
+        hosted = {agent for record in self.live for agent in record.agents}
+        return any(
+            agent not in hosted or not any(record.id == name and _takes(record, agent) for record in self.live)
+            for agent, name in self.request.moves
+        )
+
+    def lacks_host(self) -> bool:
+        """No participant is there; or none hosts or takes one of the agents, and they are not to be given up."""
+        if all(record.stands_in for record in self.live):
+            return True
+        if self.request.allow_unclaimed:
+            return False
+        cluster, state, (epoch, held) = self._cluster, self.state, self._held()
+        names = dict(self.request.renames)
+        if epoch and self.request.epoch is None and not names:
+            names = cluster.placements.names_in(held, epoch, state.incarnation)
+        agents = {names.get(agent, agent) for agent in held.union(*(part.agents for part in state.suspended))}
+        shards = Shards.union(
+            [*(each.shards for each in state.topology.members), *(each.shards for each in state.suspended)]
+        )
+        return any(
+            not any(agent in record.agents or _takes(record, agent) for record in self.live) for agent in agents
+        ) or any(not any(kind in record.hosts for record in self.live) for kind in shards.kinds)
+
+    # --- savepoints and participants ----------------------------------------------------------------------------------
+
+    def named(self) -> int:
+        """The epoch that has the request's name; 0: none."""
+        savepoint = self.state.savepoints.get(self.request.name)
+        return 0 if savepoint is None else savepoint.epoch
+
+    def is_listed(self) -> bool:
+        """The request's participant has registered, and is not forgotten."""
+        record = self.state.participants.get(self.request.participant)
+        return record is not None and not record.forgotten
+
+    def is_awaited(self) -> bool:
+        """The request's participant is still a member, or has suspended agents."""
+        names = [
+            *(each.id for each in self.state.topology.members),
+            *(each.participant for each in self.state.suspended),
+        ]
+        return self.request.participant in names
+
+
+def _takes(record: ParticipantRecord, agent: str) -> bool:
+    return agent in record.declared or (agent.partition("/")[0] in record.kinds and not record.stands_in)
+
+
+EVERYWHERE: Final[dict[str, Callable[[Case], bool]]] = {
+    "not-leader": Case.does_not_lead,
+    "unknown-outcome": Case.election_since,
+}
+LISTED: Final[dict[type, dict[str, Callable[[Case], bool]]]] = {
+    EpochTriggered: {
+        "epoch-open": lambda case: case.has_waited() and case.is_epoch_open(),
+        "too-soon": lambda case: case.has_waited() and case.is_pause(),
+        "no-members": lambda case: not case.state.topology.members,
+        "not-ready": lambda case: case.needs_help() or (case.has_waited() and case.is_changing()),
+    },
+    AbortRequested: {
+        "unknown": lambda case: not case.fate(),
+        "sealed": lambda case: case.fate() in {"sealed", "committed", "retired"},
+        "ended": lambda case: case.fate() == "aborted",
+        "store": lambda case: isinstance(case.event, ManifestFailed) and case.fate() == "sealed",
+        "busy": lambda case: (
+            case.proposed(AbortCommand, epoch=case.request.epoch)
+            or case.another(AbortRequested, epoch=case.request.epoch)
+        ),
+    },
+    RestoreRequested: {
+        "unknown": lambda case: bool(case.request.epoch) and not case.fate(),
+        "not-committed": lambda case: bool(case.request.epoch) and case.fate() != "committed",
+        "corrupt": Case.is_damaged,
+        "bad-map": Case.is_map_wrong,
+        "not-placed": lambda case: case.is_move_wrong() or case.lacks_host(),
+        "busy": lambda case: case.another(RestoreRequested),
+    },
+    PinRequested: {
+        "unknown": lambda case: not case.fate(),
+        "not-committed": lambda case: case.fate() != "committed",
+        "name-taken": lambda case: case.named() not in (0, case.request.epoch),
+        "full": lambda case: len(case.state.savepoints) >= SAVEPOINTS_MAX,
+        "busy": lambda case: case.another(PinRequested, UnpinRequested, name=case.request.name),
+    },
+    UnpinRequested: {
+        "unknown": lambda case: not case.named(),
+        "busy": lambda case: case.another(PinRequested, UnpinRequested, name=case.request.name),
+    },
+    ForgetRequested: {
+        "no-participant": lambda case: not case.is_listed(),
+        "still-there": lambda case: any(record.id == case.request.participant for record in case.live),
+        "still-awaited": Case.is_awaited,
+        "busy": lambda case: case.another(ForgetRequested, participant=case.request.participant),
+    },
+}
+"""Request -> code -> its condition. The manual has them under each route, in ``docs/reference/http-api.md``."""
+
+
+def demand_answers(cluster: SimulatedCluster) -> None:
+    """In the healed world no request stays without an answer.
+
+    Raises:
+        Violation: I56.
+    """
+
+    def unanswered() -> list[Request]:
+        return [each.request for life in cluster.coordinators() for each in life.refusals.open.values()]
+
+    if unanswered() and not cluster.world.run(cluster.world.now + ANSWER_NS, lambda: not unanswered()):
+        raise Violation("I56", f"{unanswered()[0]} is neither done nor refused")

@@ -1,0 +1,73 @@
+"""The oracle for refusals (I56) has the list that the manual has, and an operator meets the races that the leader waits out."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from coordinator.leader import events
+from coordinator.leader.rollbacks import Rollbacks
+from coordinator.runtime.api.operations import Operations
+from docs.generate.text import sections
+from simulations.options import Fault, Options, Run, decode_run, encode_run
+from simulations.oracles.refusals import EVERYWHERE, LISTED
+from simulations.run import run
+from simulations.world.event_queue import MS, SECOND
+
+pytestmark = [pytest.mark.simulation, pytest.mark.timeout(120)]
+
+MANUAL = (Path(__file__).parents[2] / "docs/reference/http-api.md").read_text(encoding="utf-8")
+HANDLERS = {
+    events.EpochTriggered: Operations.trigger,
+    events.AbortRequested: Operations.abort,
+    events.RestoreRequested: Operations.restore,
+    events.PinRequested: Operations.pin,
+    events.UnpinRequested: Operations.unpin,
+    events.ForgetRequested: Operations.forget,
+}
+OF_ALL_ROUTES = {"busy", "unknown"}
+OF_A_BACKUP = {"epoch-committed"}
+"""No simulated store is put back from a copy."""
+
+
+def test_the_oracle_and_the_manual_list_the_same_refusals():
+    assert LISTED.keys() == HANDLERS.keys()
+    for request, handler in HANDLERS.items():
+        documented = sections(handler)[1].get("Refusals", {})
+        assert LISTED[request].keys() - OF_ALL_ROUTES == documented.keys() - OF_ALL_ROUTES - OF_A_BACKUP, request
+        assert [sentence for sentence in documented.values() if sentence not in MANUAL] == []
+    explained = set(re.findall(r"^\| `([a-z-]+)` \| \d{3}", MANUAL, re.MULTILINE))
+    assert {*OF_ALL_ROUTES, *EVERYWHERE} - {"not-leader"} <= explained  # for that one the API asks the leader
+
+
+def asking(point, at_ns=SECOND, seed=1):
+    options = Options(
+        seed=seed,
+        nodes=2,
+        coordinators=1,
+        recovery=True,
+        refusals=True,
+        interval_ns=500 * MS,
+        faults_ns=2 * SECOND,
+        tick_ns=500 * MS,
+    )
+    what = Run(options=options, faults=[Fault(kind="ask", at_ns=at_ns, point=point, other="restore", rate=1)])
+    return run(decode_run(encode_run(what)))
+
+
+@pytest.mark.parametrize(("point", "at_ns"), [("seal.before_propose", SECOND), ("entry.topology.proposed", 0)])
+def test_a_restore_that_another_entry_overtakes_is_done(point, at_ns):
+    for seed in range(10):  # the seed says which of the two entries reaches the log first
+        outcome = asking(point, at_ns, seed)
+        assert outcome.ok, outcome.text
+        assert (outcome.fired["ask"], outcome.probes["request.done"]) == (1, 1)
+        if "operator.overtaken" in outcome.probes:
+            return
+    pytest.fail("no restore was overtaken")
+
+
+def test_a_request_that_is_never_answered_fails_the_run(monkeypatch):
+    monkeypatch.setattr(Rollbacks, "requested", lambda self, event: None)
+    monkeypatch.setattr("simulations.oracles.refusals.ANSWER_NS", SECOND)
+    outcome = asking("seal.before_propose")
+    assert (outcome.invariant, "neither done nor refused" in outcome.text) == ("I56", True)
