@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from coordinator.leader.events import Effect, Event
-    from coordinator.ledger import CommandId, ParticipantRecord
+    from coordinator.ledger import CommandId, LedgerState, ParticipantRecord
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.coordinator import CoordinatorLife
 
@@ -126,10 +126,12 @@ class Case:
     """One refusal, with the conditions that the table names."""
 
     def __init__(self, life: CoordinatorLife, asked: _Asked, event: Event) -> None:
-        self._life, self._seen, self._asked, self.event = life, life.refusals, asked, event
+        self._life, self._seen, self._asked = life, life.refusals, asked
+        self.event: Event = event
         self.request: Any = asked.request
-        self._cluster, self.ledger, self.state = life.cluster, life.ledger, life.ledger.state
-        self.live = [record for record in self.state.participants.values() if record.live]
+        self._cluster, self.ledger = life.cluster, life.ledger
+        self.state: LedgerState = life.ledger.state
+        self.live: list[ParticipantRecord] = [record for record in self.state.participants.values() if record.live]
 
     def does_not_lead(self) -> bool:
         """Another one is elected, or this one's first entry is not applied yet."""

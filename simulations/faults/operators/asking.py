@@ -60,6 +60,8 @@ def add_asks(run: Run) -> None:
 
     options = run.options
     options.refusals = True
+    if options.own_ledgers:
+        return  # the judges of steps cannot follow an agent that an operator takes away from its effect ledger
     random = stream(options.seed, "asks")
     anywhere = [
         each for each in (*POINTS, *RECOVERY_POINTS, *ENTRY_POINTS) if not each.startswith(("journal.", "file."))
