@@ -188,6 +188,8 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """The cluster keeps a history of turns."""
     history_refused: bool = False
     """With `history`: the store refuses each of its objects, also in the healed world."""
+    offline: bool = False
+    """At the end an operator's tools work on a copy of the store (I57)."""
     refusals: bool = False
     """Each refusal that an operator gets must be a listed one, and its condition must hold (I56)."""
     checkpoint_bytes: int = 0

@@ -215,6 +215,11 @@ def _phases(cluster: SimulatedCluster, injector: Injector, what: Run) -> None:
     cluster.oracles.history.check_replicas()
     cluster.oracles.history.check_forsaken()
     cluster.workload.judge_end(cluster)
+    if what.options.offline:
+        # Imported here, because few runs need the tools, and they load the library for encryption.
+        from simulations.oracles.stored.offline import check_offline
+
+        check_offline(cluster)
     demand_scrub(cluster)
 
 

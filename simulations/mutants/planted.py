@@ -27,6 +27,7 @@ from simulations.mutants import layers as at_layers
 from simulations.mutants import leases as at_leases
 from simulations.mutants import long_turns as at_long_turns
 from simulations.mutants import markers as at_markers
+from simulations.mutants import offline as at_offline
 from simulations.mutants import one_log as at_one_log
 from simulations.mutants import outside as at_outside
 from simulations.mutants import placement as at_elsewhere
@@ -570,6 +571,19 @@ _SHARDS: Final[dict[str, Any]] = {**_CALLS, "deploys": True, "workload": "custom
 _SLEEP: Final[dict[str, Any]] = {**_SHARDS, "workload": "guests"}
 _FAILING: Final[dict[str, Any]] = {"blind": False, "recovery": True, "workload": "failing"}
 _OUTSIDE: Final[dict[str, Any]] = {"blind": False, "recovery": True, "workload": "orders"}
+_OFFLINE: Final[dict[str, Any]] = {
+    "blind": False,
+    "workload": "growth",
+    "faults": (),
+    "world": {
+        "offline": True,
+        "nodes": 2,
+        "coordinators": 1,
+        "disk": False,
+        "faults_ns": 2 * SECOND,
+        "interval_ns": 500 * MS,
+    },
+}
 _TURNS: Final[dict[str, Any]] = {"recovery": True, "turns": True}
 """Properties that all planted bugs of one kind share."""
 _SMALL: Final = {"nodes": 3, "topology": "mesh", "faults_ns": 4 * SECOND, "interval_ns": 300 * MS, "store_ns": 5 * MS}
@@ -1399,6 +1413,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         blind=False,
         collects=True,
     ),
+    **{name: Mutant(what=what, patch=patch, **_OFFLINE) for name, (what, patch) in at_offline.BUGS.items()},
     "history-not-replayed": Mutant(
         what="a restart from the log loses the records of its turns",
         patch=at_history.log_not_read,

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from simulations.mutants.offline import BUGS as OFFLINE_BUGS
 from simulations.mutants.planted import MUTANTS
 from simulations.run import run
 from simulations.sweeps.seeds import drawn, run_seed
@@ -235,6 +236,7 @@ MEANT_FOR: Final = {
     "failed-step-stays": "I41",
     "finished-steps-anew": "I29",
     "newest-marked-only": "I15",
+    **dict.fromkeys(OFFLINE_BUGS, "I57"),
     "history-not-replayed": "I55",
     "history-holds-epochs": "L2 L10",
     "history-gap-untold": "I55",

@@ -116,8 +116,8 @@ class GhostCut:
         self.sent = {stream: len(stream.sent) for stream in life.outgoing_ever}
         self.received = {stream: stream.delivered for stream in life.incoming_ever}
         self.clock = dict(life.clock)
-        self.states = states
-        self.mailboxes = mailboxes
+        self.states: dict[str, bytes] = states
+        self.mailboxes: dict[str, list[bytes]] = mailboxes
         self.failed: dict[str, Failed] = {}
         self.timers: dict[str, dict[bytes, int]] = {}
         """Agent -> its timers (`timers_of`)."""

@@ -13,6 +13,7 @@ module              invariants (`docs/design/invariants.md`)
 `collection`        I15 the collector takes nothing of a kept epoch; L6 it takes the others
 `history`           I55 the history has each committed turn once, and marks those that were undone
 `rot`               I16 damaged objects are noticed before they are used, and named; I14 all others are whole
+`offline`           I57 copies, exports, diffs and a recovered ledger have what the cuts had
 `scrub`             L11 a later epoch writes damaged state anew
 `repeats`           I39 timers in an epoch are due when they were; L6 an idle participant writes nothing
 `rollbacks`         I22 to I28: fences, sessions, the epoch, and what each participant was given back

@@ -80,6 +80,7 @@ WANTED_PROBES: Final = (
     "network.patience_over",
     "network.reordered",
     "network.zombie_frames",
+    "offline.tools",
     "operator.back",
     "operator.overtaken",
     "operator.move",

@@ -116,6 +116,7 @@ def drawn(seed: int, mutant: str = "", *, workload: str = "") -> Run:
         what.options.straight = bool(stream(seed, "straight").chance(1, 2))
         what.options.history = bool(stream(seed, "history").chance(1, 4))
         what.options.history_refused = what.options.history and bool(stream(seed, "history refused").chance(1, 8))
+        what.options.offline = bool(stream(seed, "offline").chance(1, 4))
         what.options.refusals = True
         if what.options.recovery and what.faults and stream(seed, "has asks").chance(1, ASKS_ONE_OF):
             add_asks(what)

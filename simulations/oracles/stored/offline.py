@@ -1,0 +1,341 @@
+"""I57: what an operator's tools make of a store is what the ghost log saw at the cuts.
+
+At the end of a run a few epochs are copied out of the store. Each tool then works on that copy, so the world does not change.
+"""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
+
+from coordinator.ledger import Ledger
+from coordinator.runtime.disasters.recovery import make_anew
+from coordinator.runtime.disasters.traces import read_traces
+from participant.agents.host import decode_envelope
+from protocol.epochs.digests import EPOCHS_PREFIX, SNAPSHOTS_PREFIX, digest, manifest_key, pack_key
+from protocol.epochs.stored import read_outline
+from protocol.epochs.walk import walk_epoch
+from protocol.errors import ObjectCorrupt, ObjectMissing, SnapshotError
+from protocol.offline.archive import Archive, write_archive
+from protocol.offline.check import check_store
+from protocol.offline.copy import Copier
+from protocol.offline.diff import changes_between
+from protocol.offline.follower import Follower
+from protocol.offline.reader import EpochReader, hashable
+from protocol.offline.rows import rows_of
+from protocol.offline.state_pages import Page, PageReader
+from protocol.offline.times import beginnings, epoch_at, read_time
+from protocol.offline.usage import measure_usage
+from protocol.storage import ensure_format
+from protocol.storage.encrypted import PREFIXES, EncryptedStore
+from protocol.storage.rotation import Rewritten, encrypt_store
+from simulations.oracles.stored.rot import was_spoiled
+from simulations.storage.desk import Keyring, MemoryFile, without_files_and_threads
+from simulations.storage.store_view import OpenMemory
+from simulations.world.event_queue import US
+from simulations.world.prng import sample, shuffled, stream
+from simulations.world.violations import Violation
+
+if TYPE_CHECKING:
+    from protocol.offline.copy import Copied
+    from protocol.ports import ObjectStore
+    from simulations.cluster.cluster import SimulatedCluster
+
+TOOLS: Final = ("copy", "export", "rows", "pages", "diff", "follow", "times", "usage", "repair", "recover", "encrypt")
+"""Methods of `_Tools`, in the order in which they run."""
+_OLDER: Final = 2
+"""Epochs that are drawn beside the newest one."""
+_ORPHAN: Final = b"what an aborted epoch has left"
+
+
+def check_offline(cluster: SimulatedCluster) -> None:
+    """Run all tools.
+
+    Raises:
+        Violation: I57.
+    """
+    tools = _Tools(cluster)
+    if not tools.epochs:
+        return
+    with without_files_and_threads():
+        for name in TOOLS:
+            try:
+                getattr(tools, name)()
+            except (_Wrong, SnapshotError) as error:
+                raise Violation("I57", f"{name}, with epochs {tools.epochs}: {error}") from error
+    cluster.probes.hit("offline.tools")
+
+
+class _Wrong(Exception):
+    """A tool's result is not the right one."""
+
+
+class _Interrupted(Exception):
+    """The operator's command is killed."""
+
+
+class _Agent(NamedTuple):
+    """One agent at a cut, as the ghost log has it."""
+
+    state: bytes
+    """Empty: only the agent's own code can read it."""
+    mailbox: list[str]
+    """Ids of the messages."""
+
+
+def _same(what: str, found: object, wanted: object) -> None:
+    if found != wanted:
+        raise _Wrong(f"{what}: {found!r:.300} in place of {wanted!r:.300}")
+
+
+def _quiet(_done: int, _all: int) -> None:
+    """Nobody looks at the progress."""
+
+
+def _sizes(store: ObjectStore) -> dict[str, int]:
+    return {key: store.size(key) for key in store.list("")}
+
+
+class _Tools:
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self._cluster, self._history, self._keys = cluster, cluster.oracles.history, cluster.keys
+        self._random = stream(cluster.options.seed, "offline tools")
+        kept = [
+            epoch
+            for epoch, state in self._history.states.items()
+            if state == "committed" and epoch not in cluster.oracles.collection.retired
+        ]
+        drawn = [*sample(self._random, kept[:-1], _OLDER), *kept[-1:]]
+        self.epochs = [epoch for epoch in drawn if not was_spoiled(cluster, epoch)]
+        self._seen = {
+            epoch: {
+                agent: _Agent(state, [decode_envelope(data).id.hex() for data in cut.mailboxes[agent]])
+                for cut in cluster.handovers.restored_cuts(epoch, 0).values()
+                for agent, state in cut.states.items()
+            }
+            for epoch in self.epochs
+        }
+        self._store = OpenMemory(cluster.name)
+        ensure_format(self._store, cluster.name, mint=lambda: cluster.identity)
+
+    def _is_as_seen(self, epoch: int, agent: str, fields: dict[str, Any], mailbox: list[str]) -> None:
+        seen = self._seen[epoch][agent]
+        if seen.state and self._cluster.workload.forms.stored(fields) != seen.state:
+            raise _Wrong(
+                f"{agent} of epoch {epoch} is {fields!r:.200}, and was {msgspec.msgpack.decode(seen.state)!r:.200}"
+            )
+        _same(f"mailbox of {agent} in epoch {epoch}", mailbox, seen.mailbox)
+
+    def _holds(self, reader: EpochReader, epoch: int) -> None:
+        _same(f"agents of epoch {epoch}", list(reader.agents()), sorted(self._seen[epoch]))
+        for agent in self._seen[epoch]:
+            self._is_as_seen(
+                epoch, agent, reader.state(agent).fields, [each.id.hex() for each in reader.mailbox(agent)]
+            )
+
+    def _changed(self, old: int, new: int) -> set[str]:
+        """Agents of both epochs whose states are known, and differ."""
+        before, after = self._seen[old], self._seen[new]
+        states = {agent: {before[agent].state, after[agent].state} for agent in before.keys() & after.keys()}
+        return {agent for agent, both in states.items() if len(both - {b""}) == 2}
+
+    def _copy(self, *, repair: bool) -> Copied:
+        source, wanted = self._cluster.store.now, set(map(manifest_key, self.epochs))
+        listing = {key: 0 for key in source.list("") if key in wanted or not key.startswith(EPOCHS_PREFIX)}
+        return Copier(source, self._store, self._keys, repair=repair).run(listing, _quiet)
+
+    def copy(self) -> None:
+        """The copy has each epoch, and a second one writes nothing."""
+        _same("copied", self._copy(repair=False).epochs, self.epochs)
+        for epoch in self.epochs:
+            self._holds(EpochReader.open(self._store, epoch), epoch)
+        _same("objects that are copied again", self._copy(repair=False).objects, 0)
+
+    def export(self) -> None:
+        """An archive has its epoch, and is refused with any bit changed."""
+        epoch, file = self._random.pick(self.epochs), MemoryFile()
+        key = Ed25519PublicKey.from_public_bytes(self._keys.public_key())
+        write_archive(self._store, epoch, self._keys, file)
+        archive = Archive(file, "archive")
+        archive.verify(key)
+        self._holds(EpochReader.open(archive, archive.epoch), epoch)
+        at = self._random.below(file.tell())
+        file.getbuffer()[at] ^= 1 << self._random.below(8)
+        try:
+            Archive(file, "archive").verify(key)
+        except ObjectCorrupt:
+            return
+        raise _Wrong(f"byte {at} of the archive of epoch {epoch} is changed, and it passes")
+
+    def rows(self) -> None:
+        """The rows of an epoch add up to its agents."""
+        epoch = self._random.pick(self.epochs)
+        reader = EpochReader.open(self._store, epoch)
+        fields: dict[str, dict[str, Any]] = {}
+        mailboxes: dict[str, list[str]] = {}
+        for row in rows_of(reader):
+            if row.kind == "agent":  # a keyed field without entries has no row
+                keyed = [each.name for each in reader.agent_snapshot(row.agent).fields if each.shape == "keyed"]
+                fields[row.agent], mailboxes[row.agent] = {name: {} for name in keyed}, []
+            elif row.kind == "mailbox":
+                mailboxes[row.agent].append(row.value["id"])
+            elif row.field is not None and row.key is None:
+                fields[row.agent][row.field] = row.value
+            elif row.field is not None:
+                fields[row.agent][row.field][hashable(row.key)] = row.value
+        _same(f"agents of epoch {epoch}", list(fields), sorted(self._seen[epoch]))
+        for agent, found in fields.items():
+            self._is_as_seen(epoch, agent, found, mailboxes[agent])
+
+    def pages(self) -> None:
+        """The pages of the largest agent add up to it."""
+        epoch = self._random.pick(self.epochs)
+        seen, outline = self._seen[epoch], read_outline(self._store, epoch)
+        for agent in sorted(seen, key=lambda each: (len(seen[each].state), each))[-1:]:
+            whole = PageReader(self._store, outline, Page()).state_page(agent)
+            limit = 1 + max([*whole["counts"].values(), whole["mailbox_count"]]) // 3
+            fields: dict[str, Any] = {}
+            mailbox: list[str] = []
+            for offset in range(0, 3 * limit, limit):
+                reader = PageReader(self._store, outline, Page(offset=offset, limit=limit))
+                page = reader.state_page(agent)
+                mailbox += [each["id"] for each in page["mailbox"]]
+                for name, part in reader.state(agent).fields.items():
+                    if offset and isinstance(part, dict | list):
+                        part = fields[name] | part if isinstance(part, dict) else fields[name] + part  # noqa: PLW2901
+                    fields[name] = part
+                if not page["more"]:
+                    break
+            self._is_as_seen(epoch, agent, fields, mailbox)
+
+    def diff(self) -> None:
+        """A diff names the agents that have come or gone, and exactly those fields of the others that differ."""
+        old, new = self.epochs[0], self.epochs[-1]
+        before, after = self._seen[old], self._seen[new]
+        readers = EpochReader.open(self._store, old), EpochReader.open(self._store, new)
+        changes = list(changes_between(*readers))
+        come = {each.agent for each in changes if each.kind == "agent" and not each.path}
+        _same("agents that have come or gone", sorted(come), sorted(before.keys() ^ after.keys()))
+        # `copy` has shown that these readers give the states of the ghost log.
+        differ = []
+        for agent in sorted(before.keys() & after.keys()):
+            had, has = (reader.state(agent).fields for reader in readers)
+            differ += [(agent, name) for name in sorted({*had, *has}) if had.get(name, {}) != has.get(name, {})]
+        named = {(each.agent, each.path[0]) for each in changes if each.kind == "state" and each.agent not in come}
+        _same("fields that differ", sorted(named), differ)
+
+    def follow(self) -> None:
+        """A follower has each epoch, in any order, and tells of each agent that has changed."""
+        follower, last = Follower(self._store), 0
+        for epoch in shuffled(self._random, self.epochs):
+            reader = follower.read(read_outline(self._store, epoch))
+            self._holds(reader, epoch)
+            changed = self._seen[epoch].keys() ^ self._seen.get(last, {}).keys()
+            changed |= self._changed(last, epoch) if last else set()
+            _same(f"changes from epoch {last} to {epoch} that are not told", sorted(changed - reader.changed), [])
+            last = epoch
+
+    def times(self) -> None:
+        """The time at which an epoch began names that epoch, unless somebody has set a clock."""
+        if any(name.startswith("clock.") for name in self._cluster.probes.hits):
+            return
+        for epoch in self.epochs:
+            # Its entry has been on its way for longer than this, and the next one is proposed after it has arrived.
+            wall = self._cluster.wall_at_start + self._history.started_at[epoch] - 10 * US
+            when = datetime.fromtimestamp(wall / 1e9, UTC)
+            text = f"{when:%Y-%m-%d %H:%M:%S.%f}Z"
+            _same(f"the epoch at {text}", epoch_at(beginnings(self._store), read_time("at", text, when))[0], epoch)
+
+    def usage(self) -> None:
+        """Each epoch is counted, and a leftover object is the only orphan."""
+        self._store.put(pack_key(digest(_ORPHAN)), _ORPHAN)
+        usage = measure_usage(self._store, _sizes(self._store), only=None, progress=_quiet)
+        self._store.delete(pack_key(digest(_ORPHAN)))
+        _same("epochs", sorted(share.name for share in usage.epochs), self.epochs)
+        _same("bytes of orphans", usage.orphan_bytes, len(_ORPHAN))
+        agents = {agent for seen in self._seen.values() for agent in seen}
+        _same("agents that no epoch has", sorted({share.name for share in usage.agents} - agents), [])
+
+    def _damage(self) -> list[int]:
+        """Change a bit in a local snapshot of the newest epoch; returns the epochs that do not need it."""
+        named = {epoch: [each.key for each in walk_epoch(self._store, epoch)] for epoch in self.epochs}
+        key = self._random.pick([each for each in named[self.epochs[-1]] if each.startswith(SNAPSHOTS_PREFIX)])
+        data = bytearray(self._store.find(key) or b"")
+        data[self._random.below(len(data))] ^= 1
+        self._store.replace(key, bytes(data))
+        return [epoch for epoch in self.epochs if key not in named[epoch]]
+
+    def _whole(self) -> list[int]:
+        sealed = {epoch: self._history.sealed[epoch] for epoch in self.epochs}
+        return check_store(
+            self._store, _sizes(self._store), self._keys, deep=True, sealed=sealed, progress=_quiet
+        ).whole
+
+    def repair(self) -> None:
+        """A check finds the epochs that a damaged object spoils, and a copy with ``repair`` heals them."""
+        whole = self._damage()
+        _same("whole after the damage", self._whole(), whole)
+        self._copy(repair=True)
+        _same("whole after the repair", self._whole(), self.epochs)
+
+    def recover(self) -> None:
+        """A ledger that is made anew goes on from the newest whole epoch, and gives out no number again (P12)."""
+        cluster = self._cluster
+        ledger = Ledger(cluster.name)
+        traces = read_traces(self._store, self._keys, None)
+        _same("an empty ledger may lead", not traces.unknown_to(ledger.state), False)  # noqa: FBT003 - a value
+        newest = max(cluster.log.lives.values(), key=lambda life: life.applied)
+        ledger.load(newest.ledger.dump())
+        _same("what the true ledger does not know", traces.unknown_to(ledger.state), "")
+        self._recover_from(self.epochs, [])
+        self._recover_from(self._damage(), [ledger] if self._random.chance(1, 2) else [])
+        self._copy(repair=True)
+
+    def _recover_from(self, whole: list[int], own: list[Ledger]) -> None:
+        cluster, history = self._cluster, self._history
+        # Only a ledger knows what an operator has given up.
+        wanted = max((epoch for epoch in whole if not (own and epoch in history.given_up)), default=0)
+        try:
+            state = make_anew(self._store, self._keys, cluster.name, own, _quiet).ledger.state
+        except (ObjectCorrupt, ObjectMissing):
+            if wanted:
+                raise
+            return
+        _same("the epoch from which it goes on", state.base, wanted or "a refusal")
+        used = {
+            "incarnation": history.incarnation,
+            "epoch": max(history.states),
+            "session": max(cluster.ghost.lives),
+            "term": history.term,
+        }
+        _same("numbers that come again", [name for name in used if getattr(state, name) <= used[name]], [])
+        if not own:
+            hosts = {member.id: tuple(sorted(member.agents)) for member in state.topology.members}
+            _same("members", hosts, history.started[wanted].agents)
+
+    def encrypt(self) -> None:
+        """Epochs can be read at each step of an encryption and a rotation. Afterwards no plain byte is left, and the old key can go."""
+        store, epoch, keyring = self._store, self._random.pick(self.epochs), Keyring()
+        plain = {key: store.find(key) or b"" for key in store.list("") if key.startswith(PREFIXES)}
+        stop_at = 1 + self._random.below(len(plain))
+
+        def interrupt(done: Rewritten) -> None:
+            if done.rewritten == stop_at:
+                raise _Interrupted
+
+        for _ in range(2):
+            keyring.keys.append(bytes(self._random.below(256) for _ in range(32)))
+            try:
+                encrypt_store(store, keyring.path, interrupt)
+            except _Interrupted:
+                self._holds(EpochReader.open(EncryptedStore(store, keyring.path), epoch), epoch)
+        encrypt_store(store, keyring.path)
+        del keyring.keys[0]
+        encrypted = EncryptedStore(store, keyring.path)
+        for key, data in plain.items():
+            damaged = key in self._cluster.store.spoiled.meant  # only a segment of the history can be
+            if not damaged and (data in (store.find(key) or b"") or encrypted.get(key, size_max=len(data)) != data):
+                raise _Wrong(f"{key} is still plain, or has other bytes")
