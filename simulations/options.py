@@ -155,6 +155,10 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """The store is read as a bucket is (`protocol.ports.Distant`), but one request after the other."""
     straight: bool = False
     """Input for an agent of the participant that gets it takes the way of a client that goes straight to the host."""
+    sealed: bool = False
+    """Each participant has a key of its own, and frames are encrypted."""
+    reader: bool = False
+    """After the run, a log is read while it is written (`simulations.edges.log_reader`)."""
     deep: bool = True
     """Every fourth manifest is also judged by the product's own `verify`: down to the chunks; False: without them."""
     recovery: bool = False

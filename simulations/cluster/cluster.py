@@ -17,6 +17,7 @@ from protocol.epochs.digests import manifest_key, snapshot_key
 from protocol.epochs.walk import walk_epoch
 from protocol.ids import ClusterIdentity, ClusterName
 from protocol.keys import ClusterKeys
+from protocol.separate_keys import secret_file
 from protocol.system.failpoints import disarm_failpoints, watch_failpoints
 from protocol.system.folder import LOG_NAME
 from protocol.system.uptime import Clocks
@@ -30,6 +31,7 @@ from simulations.cluster.participant import ParticipantLife
 from simulations.faults.operators.forking import FORK_NAME, FORK_SECRET
 from simulations.faults.operators.operator import Operator
 from simulations.options import PATIENT_NS
+from simulations.oracles.delivery.seals import Seals
 from simulations.oracles.ghost import GhostLog
 from simulations.oracles.judges import Oracles
 from simulations.oracles.recovery.handovers import Handovers
@@ -97,7 +99,10 @@ class SimulatedCluster:
         self.probes = Probes()
         self.name = ClusterName("simulated") if forked is None else FORK_NAME
         self.secret = SECRET if forked is None else FORK_SECRET
+        if options.sealed and forked is None:
+            self.secret = secret_file(SECRET, ())
         self.keys = ClusterKeys.from_secret(self.secret)
+        self.seals = Seals(self) if self.keys.separate else None
         self.codec = FrameCodec(self.name, self.keys)
         self.spares = spares_of(options)
         self.participants = [*names_of(options), *self.spares]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 from random import Random
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import coordinator.leader.collector as collector
@@ -115,6 +116,16 @@ class Limits:
             *((module, "time_ns", lambda: clocks().wall) for module in (backend, ledger_client, local_ledger)),
         )
 
+    def _of_seals(self, stack: ExitStack) -> None:
+        """The seed makes the keys of processes, since they get into addresses and frames."""
+        from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
+        from participant.runtime.transports import sealed
+
+        random = Random(f"{self._options.seed} keys")  # noqa: S311 - not a secret
+        keys = SimpleNamespace(generate=lambda: X25519PrivateKey.from_private_bytes(random.randbytes(32)))
+        self._put(stack, (sealed, "X25519PrivateKey", keys))
+
     def apply(self, stack: ExitStack, clocks: Callable[[], Clocks]) -> None:
         """Set the limits, the jitter, and the time of day of calls, until the stack is closed."""
         self._of_options(stack)
@@ -122,6 +133,8 @@ class Limits:
             self._of_logs(stack, clocks)
         if self._options.history:
             self._of_history(stack, clocks)
+        if self._options.sealed:
+            self._of_seals(stack)
         self._put(
             stack,
             (backoff, "random", self._jitter),

@@ -25,7 +25,7 @@ from simulations.cluster.observer import ParticipantObserver
 from simulations.cluster.stores import ProcessStore
 from simulations.cluster.straight import give_straight
 from simulations.cluster.threads import SimulatedThreads
-from simulations.cluster.transport import SimulatedTransport
+from simulations.cluster.transport import SimulatedTransport, secret_of
 from simulations.oracles.recovery.parked import EarlyFrames
 from simulations.storage.local_disk import ROOT, FolderOfLife, SimulatedFolder
 from simulations.world.event_queue import Process
@@ -168,7 +168,7 @@ class ParticipantLife(Process):
             id=name,
             cluster=cluster.name,
             store=ProcessStore(cluster, name, number),
-            secret=cluster.secret,
+            secret=secret_of(cluster, name),
             targets=cluster.targets[name],
             messages=cluster.workload.messages,
             takes={kind.kind: self._taker(kind.kind) for kind in self.takes},

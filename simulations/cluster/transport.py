@@ -5,11 +5,18 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from protocol.errors import WireError
+from protocol.separate_keys import SeparateKeys
 
 if TYPE_CHECKING:
     from protocol.ports import FrameSink
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantLife
+
+
+def secret_of(cluster: SimulatedCluster, participant: str) -> bytes:
+    """What a participant is given: the cluster's secret, or a key of its own."""
+    keys = cluster.keys
+    return keys.key_file(participant, "token") if isinstance(keys, SeparateKeys) else cluster.secret
 
 
 class SimulatedTransport:
@@ -19,6 +26,8 @@ class SimulatedTransport:
         self._cluster = cluster
         self._life = life
         self._sink: FrameSink | None = None
+        self.sent = b""
+        """The frame that it was given last."""
 
     @property
     def address(self) -> str:
@@ -28,6 +37,8 @@ class SimulatedTransport:
     async def start(self, sink: FrameSink) -> None:
         """See `Transport`."""
         self._sink = sink
+        if self._cluster.seals is not None:
+            self._cluster.seals.watch(self._life, sink)
         if self._life not in self._cluster.fleet.beside:
             self._cluster.network.lives[self._life.name] = self._life
         self._life.entered()
@@ -42,6 +53,7 @@ class SimulatedTransport:
         """See `Transport`."""
         if not self._life.alive or peer not in self._life.peers:
             return False
+        self.sent = frame
         if self._life.place not in self._cluster.fleet.cut_off:
             self._cluster.network.send(self._life, peer, frame)
         return True
@@ -58,7 +70,8 @@ class SimulatedTransport:
         if self._sink is not None and self._life.place not in self._cluster.fleet.cut_off:
             self._life.observer.frame = frame
             try:
-                self._cluster.codec.verify_and_open(frame)
+                if self._cluster.seals is None:
+                    self._cluster.codec.verify_and_open(frame)
             except WireError:
                 self._cluster.probes.hit("wire.refused")
             self._sink.frame_received(frame)

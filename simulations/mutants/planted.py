@@ -21,6 +21,7 @@ from simulations.mutants import cancels as at_cancels
 from simulations.mutants import checkpoints as at_checkpoints
 from simulations.mutants import dead_letters as at_letters
 from simulations.mutants import drivers as at_drivers
+from simulations.mutants import edges as at_edges
 from simulations.mutants import handovers as at_handovers
 from simulations.mutants import history as at_history
 from simulations.mutants import layers as at_layers
@@ -597,6 +598,10 @@ _BUSY: Final = {
     "jitter_ns": 40 * MS,
 }
 """The same, with messages in flight at most cuts."""
+_BRIEF: Final = {**_SMALL, "workload": "bank", "nodes": 2, "coordinators": 1, "tick_ns": 200 * MS, "faults_ns": MS}
+"""A cluster that costs next to nothing, for bugs that an act after its run finds."""
+_READER: Final[dict[str, Any]] = {"faults": (), "world": {**_BRIEF, "reader": True}}
+_SEALED: Final[dict[str, Any]] = {"faults": (), "world": {**_BUSY, "sealed": True, "faults_ns": 2 * SECOND}}
 _OVERLAPPING: Final = {**_BUSY, "max_concurrent": 3, "interval_ns": 20 * MS, "pause_ns": 0, "faults_ns": 2 * SECOND}
 """An epoch begins before the one before has closed its channels."""
 _SELDOM: Final = {
@@ -748,6 +753,21 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "mac-unchecked": Mutant(
         what="frames are taken whatever their MAC is", patch=at_store.mac_unchecked, faults=("forge",), world=_BUSY
+    ),
+    "any-key-opens": Mutant(
+        what="a sealed frame is opened with the key of any peer", patch=at_edges.any_key_opens, **_SEALED
+    ),
+    "not-encrypted": Mutant(what="sealed frames stay readable", patch=at_edges.not_encrypted, **_SEALED),
+    "later-segments-unmissed": Mutant(
+        what="a log's reader does not notice segments that were begun after it listed the names",
+        patch=at_edges.later_segments_unmissed,
+        **_READER,
+    ),
+    "batches-uncut": Mutant(
+        what="a reader gets records twice if a drop joins two segments", patch=at_edges.batches_uncut, **_READER
+    ),
+    "names-tell-changes": Mutant(
+        what="a reader takes two drops that change no name for damage", patch=at_edges.names_tell_changes, **_READER
     ),
     "aborted-forgets": Mutant(
         what="what had changed before an aborted epoch counts as stored",

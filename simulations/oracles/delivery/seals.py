@@ -1,0 +1,85 @@
+"""Judges sealed channels (P13). It sees each frame before it is sealed, on the wire, and after it is opened.
+
+No body is on the wire in the clear, and no process uses a nonce twice. A frame is opened only if the participant that it names has
+sealed exactly these bytes, for this process. A repeated frame is still genuine: that it has no effect is I6.
+
+While there are faults, participants also lie: one seals another's frame with its own key, and sends it to that frame's target.
+"""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from protocol.channels.addresses import key_of
+from protocol.channels.frames import HEADER_BYTES, MAC_BYTES
+from simulations.world.prng import stream
+from simulations.world.violations import Violation
+
+if TYPE_CHECKING:
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
+
+LIES_ONE_OF: Final = 40
+_NONCE_BYTES: Final = 12
+_TELLING_BYTES: Final = 12
+"""A cipher text does not have so many given bytes by chance."""
+
+
+class _Sealed(NamedTuple):
+    plain: bytes
+    key: bytes
+    """The public key of the process for which it is."""
+
+
+class Seals:
+    """The sealed frames of one cluster."""
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self._cluster = cluster
+        self._random = stream(cluster.options.seed, "seals")
+        self._genuine: dict[bytes, _Sealed] = {}
+        """By their bytes on the wire."""
+        self._newest: dict[str, tuple[str, bytes]] = {}
+        """Target -> the source of the newest frame for it, and that frame."""
+
+    def watch(self, life: ParticipantLife, wire: Any) -> None:  # noqa: ANN401 - a SealedTransport, whose methods are replaced
+        """Stand on both sides of a process's `SealedTransport`, once that has its sink."""
+        probe, sink, seal, unseal = self._cluster.probes.hit, wire._sink, wire.send, wire.frame_received  # noqa: SLF001 - no interface tells
+        key, opened = key_of(wire.address), list[bytes]()
+        nonces: set[bytes] = set()
+
+        def fail(text: str) -> None:
+            life.loop.fail(Violation("P13", f"{life.name} {text}"))
+
+        def send(peer: str, frame: bytes) -> bool:
+            if not seal(peer, frame):
+                return False
+            sealed, body = wire.inner.sent, HEADER_BYTES + len(life.name) + len(peer)
+            if len(clear := frame[body:-MAC_BYTES][:64]) >= _TELLING_BYTES and clear in sealed:
+                fail(f"sends a frame to {peer} in the clear")
+            if (nonce := sealed[body : body + _NONCE_BYTES]) in nonces:
+                fail(f"uses nonce {nonce.hex()} twice")
+            nonces.add(nonce)
+            self._genuine[sealed] = _Sealed(frame, key_of(wire._peers[peer]))  # noqa: SLF001 - as above
+            source, other = self._newest.get(peer, (life.name, b""))
+            self._newest[peer] = life.name, frame
+            if source != life.name and not self._cluster.healing and self._random.chance(1, LIES_ONE_OF):
+                probe("sealed.in_the_name_of_another")
+                seal(peer, other)
+            return True
+
+        def frame_received(sealed: bytes) -> None:
+            unseal(sealed)
+            genuine = self._genuine.get(sealed)
+            if not opened:
+                probe("sealed.forgery_refused" if genuine is None else "sealed.without_its_key")
+            elif genuine != (frame := opened.pop(), key):
+                fail(f"opens a frame that the participant in its header has not sealed for it: {frame[:96]!r}")
+            else:
+                sink.frame_received(frame)
+
+        wire.send, wire.frame_received = send, frame_received
+        wire._sink = SimpleNamespace(  # noqa: SLF001 - as above
+            frame_received=opened.append, peer_connected=sink.peer_connected, peer_disconnected=sink.peer_disconnected
+        )
