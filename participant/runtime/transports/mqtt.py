@@ -26,7 +26,7 @@ import math
 import socket
 import ssl
 from collections import defaultdict, deque
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Self
 from urllib.parse import SplitResult, unquote, urlsplit
 
 import aiomqtt
@@ -154,6 +154,15 @@ class _Client(aiomqtt.Client):
         self._greetings: dict[int, str] = {}
         """Packet id -> topic, until the PUBACK comes."""
         self._greeting_qos = 1
+
+    async def __aenter__(self) -> Self:
+        try:
+            return await super().__aenter__()
+        except (aiomqtt.MqttError, asyncio.CancelledError):
+            # aiomqtt leaves the socket open if it gives up waiting for the CONNACK, and keeps it alive if that comes later.
+            self._client.on_disconnect = None  # its own one raises after a cancellation
+            self._client.disconnect()
+            raise
 
     def _on_connect(self, *arguments: Any, **more: Any) -> None:  # noqa: ANN401 - as paho's
         self.packet_bytes = getattr(arguments[-1], "MaximumPacketSize", None)

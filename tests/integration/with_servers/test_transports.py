@@ -383,6 +383,22 @@ async def test_a_peer_that_does_not_read_fills_a_bounded_buffer(sockets: Network
 # --- only MQTT
 
 
+async def test_an_attempt_that_the_broker_does_not_answer_leaves_no_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("participant.runtime.transports.mqtt.FIRST_CONNECT_SECONDS", 0.5)
+    ended = asyncio.Event()
+
+    async def silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read()
+        writer.close()
+        ended.set()
+
+    async with await asyncio.start_server(silent, "127.0.0.1", 0) as server:
+        settings = MqttSettings(host="127.0.0.1", port=server.sockets[0].getsockname()[1])
+        with pytest.raises(ConfigError, match="no MQTT broker answers"):
+            await MqttTransport(cluster=CLUSTER, participant=participant_id("a"), settings=settings).start(Sink())
+        await asyncio.wait_for(ended.wait(), 10)
+
+
 async def test_a_broker_that_does_not_answer_is_a_configuration_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("participant.runtime.transports.mqtt.FIRST_CONNECT_SECONDS", 0.2)
     settings = MqttSettings.from_url("mqtt://127.0.0.1:9")
