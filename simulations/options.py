@@ -159,6 +159,8 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """Each participant has a key of its own, and frames are encrypted."""
     reader: bool = False
     """After the run, a log is read while it is written (`simulations.edges.log_reader`)."""
+    transports: bool = False
+    """After the run, the product's transports carry frames: MQTT with `broker`, else WebSocket (`simulations.edges.transports`)."""
     deep: bool = True
     """Every fourth manifest is also judged by the product's own `verify`: down to the chunks; False: without them."""
     recovery: bool = False

@@ -20,6 +20,7 @@ import msgspec
 from simulations.cluster.cluster import SimulatedCluster
 from simulations.cluster.demands import demand_nothing_left, demand_scrub
 from simulations.edges.log_reader import read_beside_writer
+from simulations.edges.transports import carry_frames
 from simulations.faults.injection import Injector
 from simulations.faults.operators.forking import options_of_fork, run_fork
 from simulations.mutants.planted import planted
@@ -121,6 +122,8 @@ def _run(what: Run, trace: Trace, recorder: Recorder | None, make_workload: Make
                 _run_namesake(what, cluster, trace, make_workload)
             if what.options.reader:
                 read_beside_writer(what.options.seed, trace, cluster.probes)
+            if what.options.transports:
+                carry_frames(what.options.seed, trace, cluster.probes, broker=what.options.broker)
     except Violation as violation:
         outcome.kind, outcome.invariant, outcome.text = violation.kind, violation.invariant, violation.text
     except StepsExhausted as error:

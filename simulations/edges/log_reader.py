@@ -34,7 +34,7 @@ from simulations.world.prng import log_uniform, stream
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from simulations.world.prng import Prng
     from simulations.world.probes import Probes
@@ -216,18 +216,21 @@ def read_beside_writer(seed: int, trace: Trace, probes: Probes) -> None:
     random = stream(seed, "log reader")
     writer = _Writer(random)
     writer.write_log()
-    with patch.multiple(folder_reader, FolderFiles=lambda _: reading, elsewhere_of=lambda _: None, os=None):
-        for number in range(READINGS):
-            reading = _Reading(writer.moments, random, probes)
-            folder_reader.os = reading  # type: ignore[attr-defined, assignment]  # it calls only scandir
-            read = random.pick((_read_history, _read_history, _read_agents, _read_effects))
-            try:
-                wrong = read(_Path(reading.where).parent, reading)
-            except (SnapshotError, StopIteration, RuntimeError) as error:
-                wrong = f"the reader of a sound log ends with {error!r}"
-            trace.note(number, "reader", "Read", f"{read.__name__}, {reading.jumps} jumps", b"%d" % reading.calls)
-            if wrong:
-                raise Violation("I17", wrong)
+    for number in range(READINGS):
+        reading = _Reading(writer.moments, random, probes)
+        wrong = _read(random.pick((_read_history, _read_history, _read_agents, _read_effects)), reading)
+        trace.note(number, "reader", "Read", f"{reading.jumps} jumps", b"%d" % reading.calls)
+        if wrong:
+            raise Violation("I17", wrong)
+
+
+def _read(read: Callable[[_Path, _Reading], str], reading: _Reading) -> str:
+    """What is wrong with a reading; "": nothing."""
+    with patch.multiple(folder_reader, FolderFiles=lambda _: reading, elsewhere_of=lambda _: None, os=reading):
+        try:
+            return read(_Path(reading.where).parent, reading)
+        except (SnapshotError, StopIteration, RuntimeError) as error:
+            return f"the reader of a sound log ends with {error!r}"
 
 
 def _read_history(folder: Any, reading: _Reading) -> str:  # noqa: ANN401 - stands for a Path

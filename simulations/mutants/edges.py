@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -82,3 +83,38 @@ def not_encrypted(patcher: Patcher) -> None:
         return Readable
 
     patcher.method(sealed, "AESGCM", make)
+
+
+def close_unconfirmed(patcher: Patcher) -> None:
+    """The connection to the broker is closed once the last frames are written."""
+    from participant.runtime.transports.mqtt import MqttTransport
+
+    def make(close: Any) -> Any:
+        async def planted(self: Any) -> None:
+            self._round_trip = lambda _: asyncio.sleep(0)
+            await close(self)
+
+        return planted
+
+    patcher.method(MqttTransport, "close", make)
+
+
+def subscribed_once(patcher: Patcher) -> None:
+    """Only the first connection to the broker subscribes."""
+    from participant.runtime.transports.mqtt import MqttTransport
+
+    def make(subscribe: Any) -> Any:
+        async def planted(self: Any, client: Any) -> None:
+            if not self._counts["connections"]:
+                await subscribe(self, client)
+
+        return planted
+
+    patcher.method(MqttTransport, "_subscribe", make)
+
+
+def silent_socket_kept(patcher: Patcher) -> None:
+    """A dialer keeps a silent WebSocket, although its peer answers on a new connection."""
+    from participant.runtime.transports.websocket.transport import WebSocketTransport
+
+    patcher.method(WebSocketTransport, "_answers", lambda _: lambda _self, _address: asyncio.sleep(0, result=False))

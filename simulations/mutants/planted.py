@@ -601,6 +601,8 @@ _BUSY: Final = {
 _BRIEF: Final = {**_SMALL, "workload": "bank", "nodes": 2, "coordinators": 1, "tick_ns": 200 * MS, "faults_ns": MS}
 """A cluster that costs next to nothing, for bugs that an act after its run finds."""
 _READER: Final[dict[str, Any]] = {"faults": (), "world": {**_BRIEF, "reader": True}}
+_MQTT: Final[dict[str, Any]] = {"faults": (), "world": {**_BRIEF, "transports": True, "broker": True}}
+_WEBSOCKET: Final[dict[str, Any]] = {"faults": (), "world": {**_BRIEF, "transports": True, "broker": False}}
 _SEALED: Final[dict[str, Any]] = {"faults": (), "world": {**_BUSY, "sealed": True, "faults_ns": 2 * SECOND}}
 _OVERLAPPING: Final = {**_BUSY, "max_concurrent": 3, "interval_ns": 20 * MS, "pause_ns": 0, "faults_ns": 2 * SECOND}
 """An epoch begins before the one before has closed its channels."""
@@ -758,6 +760,15 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a sealed frame is opened with the key of any peer", patch=at_edges.any_key_opens, **_SEALED
     ),
     "not-encrypted": Mutant(what="sealed frames stay readable", patch=at_edges.not_encrypted, **_SEALED),
+    "close-unconfirmed": Mutant(
+        what="MQTT closes before the broker has the last frames", patch=at_edges.close_unconfirmed, **_MQTT
+    ),
+    "subscribed-once": Mutant(
+        what="MQTT does not subscribe when it connects again", patch=at_edges.subscribed_once, **_MQTT
+    ),
+    "silent-socket-kept": Mutant(
+        what="a half-open WebSocket is never replaced", patch=at_edges.silent_socket_kept, **_WEBSOCKET
+    ),
     "later-segments-unmissed": Mutant(
         what="a log's reader does not notice segments that were begun after it listed the names",
         patch=at_edges.later_segments_unmissed,

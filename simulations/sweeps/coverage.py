@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from simulations.edges.transports import BROKER_FAULTS, FAULTS
 from simulations.faults.hosts import FLEET_KINDS
 from simulations.faults.injection import KINDS, LOSSES_ONLY, POINTS, SEALED_POINTS, TURNS_ONLY
 
@@ -69,6 +70,10 @@ WANTED_PROBES: Final = (
     "log.snapshot_installed",
     "log.stale_hint",
     "log.twice",
+    "mqtt.connected_again",
+    "mqtt.denied",
+    "mqtt.message_lost",
+    "mqtt.too_large",
     "network.blocked_loss",
     "network.clogged",
     "network.cut_in_flight",
@@ -140,8 +145,13 @@ WANTED_PROBES: Final = (
     "store.stale_list",
     "store.timeout",
     "store.timeout_after_success",
+    "tcp.buffer_full",
+    "transport.peer_silent",
+    "transport.pieces_joined",
+    *(f"transport.fault {kind}" for kind in (*FAULTS, *BROKER_FAULTS)),
     "twin.ended",
     "upload.retried",
+    "websocket.connected_again",
     "wire.refused",
     *POINTS,
     *SEALED_POINTS,

@@ -116,6 +116,7 @@ def drawn(seed: int, mutant: str = "", *, workload: str = "") -> Run:
         what.options.straight = bool(stream(seed, "straight").chance(1, 2))
         what.options.sealed = bool(stream(seed, "sealed").chance(1, 6))
         what.options.reader = bool(stream(seed, "reader").chance(1, 4))
+        what.options.transports = bool(stream(seed, "has transports").chance(1, 2))
         what.options.history = bool(stream(seed, "history").chance(1, 4))
         what.options.history_refused = what.options.history and bool(stream(seed, "history refused").chance(1, 8))
         what.options.offline = bool(stream(seed, "offline").chance(1, 4))

@@ -162,7 +162,7 @@ class WebSocketTransport:
         """Peer -> why it was not reached when it was last dialed."""
         self._handshakes = 0
         self._tasks = TaskSet(self._task_failed)
-        self._accepted: set[WebSocket] = set()
+        self._accepted: dict[WebSocket, None] = {}
         self._server: asyncio.Server | None = None
         self._shared: SharedPort | None = None
         self._counts = dict.fromkeys(
@@ -318,7 +318,7 @@ class WebSocketTransport:
 
     def _websocket(self) -> asyncio.BaseProtocol:
         socket = WebSocket(client=False, bytes_max=handshake.HANDSHAKE_BYTES_MAX)
-        self._accepted.add(socket)
+        self._accepted[socket] = None
         self._tasks.spawn(self._serve(socket), name="accepted connection")
         return socket
 
@@ -343,7 +343,7 @@ class WebSocketTransport:
             await socket.close()
         finally:
             socket.abort()
-            self._accepted.discard(socket)
+            self._accepted.pop(socket, None)
 
     async def _opens(self, socket: WebSocket) -> bool:
         try:

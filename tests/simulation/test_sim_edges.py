@@ -1,0 +1,35 @@
+"""Sealed channels, the log's reader and the real transports in the simulator."""
+
+import pytest
+
+from simulations.edges.transports import carry_frames
+from simulations.run import run
+from simulations.sweeps.seeds import drawn
+from simulations.world.probes import Probes
+from simulations.world.trace import Trace
+
+pytestmark = pytest.mark.simulation
+
+
+def test_plain_seeds_draw_each_edge():
+    worlds = [drawn(seed).options for seed in range(60)]
+    assert any(each.sealed for each in worlds)
+    assert any(each.reader for each in worlds)
+    assert {each.broker for each in worlds if each.transports} == {False, True}
+
+
+@pytest.mark.parametrize("broker", [False, True])
+def test_a_sealed_world_with_both_acts_passes_and_can_be_played_again(broker):
+    what = drawn(0, "any-key-opens")
+    what.options.mutant, what.options.broker = "", broker
+    what.options.reader = what.options.transports = True
+    first, second = run(what), run(what)
+    assert first.ok, first.text
+    assert first.digest == second.digest
+    assert first.probes["sealed.in_the_name_of_another"]
+    assert first.probes["reader.segment_replaced"]
+
+
+@pytest.mark.parametrize("seed", [27, 35])
+def test_connections_that_a_broker_answers_too_late_are_not_kept(seed):
+    carry_frames(seed, Trace(), Probes(), broker=True)
