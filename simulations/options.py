@@ -32,7 +32,7 @@ def describe_options(options: Options) -> str:
     """All of them in one line."""
     fields = msgspec.to_builtins(options)
     return "options: " + " ".join(
-        f"{name}={value}" for name, value in fields.items() if value != "" and name != "runtimes"
+        f"{name}={value}" for name, value in fields.items() if value not in ("", []) and name != "runtimes"
     )
 
 
@@ -49,10 +49,18 @@ TOPOLOGIES: Final = ("mesh", "ring", "line", "star", "random", "one-way", "isola
 """``one-way``: not strongly connected, with a member that only sends and one that only receives; ``isolated``: a mesh, and a
 member without any channel."""
 WORKLOADS: Final = ("bank", "ring", "pipeline", "conversation", "growth", "hot-spot")
-ASKED_FOR: Final = ("same-way", "long-turns", "cancels", "fleet", "rules")
+ASKED_FOR: Final = ("same-way", "long-turns", "cancels", "mixed", "mixed-unchanged", "fleet", "rules")
 """Workloads that no seed draws by itself. They draw their own worlds."""
 RECOVERING_WORKLOADS: Final = (*WORKLOADS, "orders", "failing", "calls", "customers", "guests", *ASKED_FOR)
 """All workloads, also those that need recovery."""
+FEATURES: Final = (
+    *("trees", "inner", "queues", "threads", "objects", "bills", "doubts", "outages", "limits", "commits", "failures"),
+    *("cancels", "tidy-commits", "tidy-questions", "timers", "reads", "task-factory", "on-demand", "audits"),
+)
+"""What the handlers and users of the workload `mixed` may do."""
+CHANGES: Final = ("version", "function", "step", "kind", "broken")
+"""What new code may bring there: a raised ``state_version``, another name for a step's function or for a step, a new kind,
+or a migration that raises."""
 
 
 LIMITS: Final = (
@@ -100,6 +108,7 @@ BOUNDS: Final[dict[str, tuple[int, int]]] = {
     "takeover_ns": (0, LENGTH_MAX_NS),
     "spares": (0, 100),
     "faults_ns": (1, LENGTH_MAX_NS),
+    "change_ns": (0, LENGTH_MAX_NS),
     "steps_max": (1, 10**12),
 }
 """Least and greatest value of each number, in files and on the command line."""
@@ -202,6 +211,12 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """With `turns`: the participants' ``own_checkpoints``."""
     markers: Literal["all", "in-use", "mixed"] = "all"
     """Which channels get a marker at the cut. ``mixed``: some processes mark all."""
+    features: list[str] = msgspec.field(default_factory=list)
+    """With `mixed`: some of `FEATURES`."""
+    change: str = ""
+    """With `mixed`: one of `CHANGES`; "": the code stays the same."""
+    change_ns: int = 0
+    """Processes that start from then on have the new code."""
     namesake: bool = False
     """With `orders`: when the run is over, another cluster of the same name has orders charged at the same bank."""
     refuse: bool = False
@@ -310,6 +325,9 @@ def check_run(run: Run) -> None:
     workloads = (*RECOVERING_WORKLOADS, "user") if run.user is not None else RECOVERING_WORKLOADS
     _known("workload", options.workload, workloads)
     _known("topology", options.topology, TOPOLOGIES)
+    _known("change", options.change, ("", *CHANGES))
+    for feature in options.features:
+        _known("feature", feature, FEATURES)
     _known("mutant", options.mutant, ("", *MUTANTS))
     for name, (low, high) in BOUNDS.items():
         _between(name, getattr(options, name), low, high)

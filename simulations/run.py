@@ -198,6 +198,7 @@ def _phases(cluster: SimulatedCluster, injector: Injector, what: Run) -> None:
     injector.inject(what.faults)
     cluster.world.run(what.options.faults_ns)
     cluster.heal()
+    cluster.workload.healed(cluster)
     demand_all_members(cluster)
     demand_ends(cluster)
     if commits_at_work(cluster):

@@ -26,6 +26,7 @@ from simulations.cluster.coordinator import CoordinatorLife
 from simulations.cluster.fleet import Fleet
 from simulations.cluster.limits import Limits
 from simulations.cluster.lines import ControlLine
+from simulations.cluster.lockstep import calls_in_lockstep
 from simulations.cluster.loop import Killed
 from simulations.cluster.participant import ParticipantLife
 from simulations.faults.operators.forking import FORK_NAME, FORK_SECRET
@@ -236,6 +237,8 @@ class SimulatedCluster:
             self.limits.apply(stack, self._clocks)
             if self.options.database:
                 self.fleet.apply(stack)
+            if self.workload.real_threads:
+                stack.enter_context(calls_in_lockstep())
             if isinstance(forms := self.workload.forms, AwaitingForms):
                 self._watch_turns(stack, forms)
             stack.callback(self.unwind)

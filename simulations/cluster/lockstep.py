@@ -1,16 +1,18 @@
-"""Threads of users' turns that take steps through ``ctx.blocking``. Each runs only while the world waits for it."""
+"""Threads of turns that take steps through ``ctx.blocking``. Each runs only while the world waits for it."""
 
 from __future__ import annotations
 
 import asyncio
 import threading
 import time
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
+from participant.runtime.turns.other_threads import OtherThreads
 from simulations.cluster.event_loop import RealWorldError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
     from concurrent.futures import Future
 
     from simulations.cluster.event_loop import SimulatedLoop
@@ -98,3 +100,20 @@ def own_thread() -> Lockstep:
             "steps can use ctx.blocking, and not from an event loop of their own"
         )
     return thread
+
+
+@contextmanager
+def calls_in_lockstep() -> Iterator[None]:
+    """Let the world go on while a thread waits for a call that it has made through ``ctx.blocking``."""
+    threads: Any = OtherThreads
+    submit, result_of = threads._submit, threads.result_of  # noqa: SLF001 - every call of a thread passes here
+
+    def checked(self: OtherThreads, context: object, call: object) -> object:
+        own_thread()
+        return submit(self, context, call)
+
+    threads._submit, threads.result_of = checked, lambda _, answer: own_thread().wait_for(answer)  # noqa: SLF001 - as above
+    try:
+        yield
+    finally:
+        threads._submit, threads.result_of = submit, result_of  # noqa: SLF001 - as above

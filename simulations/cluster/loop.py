@@ -91,7 +91,8 @@ class DriverLoop(SimulatedLoop):
         """Run a function in a simulated thread: it takes time, and other events happen meanwhile."""
         if isinstance(executor, OwnThread):
             return super().run_in_executor(executor, func, *args)  # a blocking handler must not run beside the world
-        if self._cluster.options.workload == "user" and _of_a_turn(executor):
+        cluster = self._cluster
+        if (cluster.options.workload == "user" or cluster.workload.real_threads) and _of_a_turn(executor):
             thread = Lockstep(self, partial(func, *args), self._random.below(_THREAD_NS_MAX) / SECOND)
             self._lockstep = [each for each in self._lockstep if not each.future.done() or not each.ended] + [thread]
             thread.advance()

@@ -172,7 +172,7 @@ class ParticipantLife(Process):
             targets=cluster.targets[name],
             messages=cluster.workload.messages,
             takes={kind.kind: self._taker(kind.kind) for kind in self.takes},
-            hosts={cls: self._taker(cls.kind) for cls in cluster.workload.hosted},
+            hosts={cls: self._taker(cls.kind) for cls in cluster.workload.hosted_by(self)},
             idle_after=cluster.workload.idle_after,
             own_checkpoints=options.checkpoint_bytes,
             max_concurrent_epochs=max(2, options.max_concurrent),
@@ -205,7 +205,7 @@ class ParticipantLife(Process):
 
     def _taker(self, kind: str) -> Callable[[str], Agent]:
         def take(name: str) -> Agent:
-            agent = self.cluster.workload.take(f"{kind}/{name}")
+            agent = self.cluster.workload.take_at(self, f"{kind}/{name}")
             self.cluster.workload.taken(self, agent)
             return agent
 

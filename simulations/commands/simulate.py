@@ -48,6 +48,8 @@ def simulate() -> None:
             "same-way",
             "long-turns",
             "cancels",
+            "mixed",
+            "mixed-unchanged",
             "fleet",
             "rules",
         ]

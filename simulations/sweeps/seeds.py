@@ -9,6 +9,7 @@ from __future__ import annotations
 from bisect import insort
 from collections import Counter
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -18,6 +19,7 @@ from simulations.faults.checkpoints import add_checkpoints
 from simulations.faults.cut_off import CUT_OFF_ONE_OF, draw_cut_off
 from simulations.faults.fleet import draw_fleet
 from simulations.faults.operators.asking import ASKS_ONE_OF, add_asks
+from simulations.faults.mixed import draw_mixed
 from simulations.faults.ruled import draw_ruled
 from simulations.faults.same_way import draw_same_way
 from simulations.faults.swarm import draw_faults, draw_run
@@ -27,7 +29,7 @@ from simulations.run import CRASH, Outcome, run
 from simulations.world.prng import stream
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from simulations.options import Run
 
@@ -39,6 +41,12 @@ AMONG_ALL: Final = ("same-way", "long-turns", "cancels", "fleet", "rules")
 """The workloads that `--workload all` runs beside the worlds that seeds draw by themselves."""
 WITHOUT_RECOVERY_ONE_OF: Final = 6
 """One of so many worlds without recovery keeps its place there."""
+_DRAWS: Final[dict[str, Callable[[int], Run]]] = {
+    "mixed": draw_mixed,
+    "mixed-unchanged": partial(draw_mixed, changes=False),
+    "fleet": draw_fleet,
+    "rules": draw_ruled,
+}
 
 
 @dataclass(kw_only=True)
@@ -101,7 +109,7 @@ def drawn(seed: int, mutant: str = "", *, workload: str = "") -> Run:
     if not workload and planted is not None and planted.workload in ASKED_FOR:
         workload = planted.workload
     if workload:
-        draw = {"fleet": draw_fleet, "rules": draw_ruled}.get(workload)
+        draw = _DRAWS.get(workload)
         what = draw_same_way(seed, workload) if draw is None else draw(seed)
         what.options.mutant = mutant
         if workload == "fleet" and planted is not None and planted.faults is not None:

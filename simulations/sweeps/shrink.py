@@ -86,6 +86,8 @@ class Shrinker:
         outcome = self.attempt(trial)
         if outcome is None or (outcome.kind, outcome.invariant) != (self.outcome.kind, self.outcome.invariant):
             return False
+        if trial.options.workload == "mixed" and sort_of(outcome.text) != sort_of(self.outcome.text):
+            return False  # several faults break the same promise there
         self.what, self.outcome = trial, outcome
         self._smaller(self.result())
         return True
@@ -125,6 +127,10 @@ class Shrinker:
             yield with_options(before, nodes=before.options.nodes - 1)
             if self.what is before:
                 break
+        for feature in self.what.options.features:
+            yield with_options(self.what, features=[each for each in self.what.options.features if each != feature])
+        if self.what.options.change:
+            yield with_options(self.what, change="", change_ns=0)
         yield from self.shorter_runs()
         yield from self.plainer_worlds(workload="bank", topology="mesh", burst=1, tick_ns=500 * MS)
 
@@ -155,6 +161,11 @@ class Shrinker:
         for name, value in plain.items():
             if getattr(self.what.options, name) != value:
                 yield with_options(self.what, **{name: value})
+
+
+def sort_of(text: str) -> str:
+    """The first words of a failure, without those that number a job, an agent or a run."""
+    return " ".join([word for word in text.partition(":")[0].split() if not any(map(str.isdigit, word))][:6])
 
 
 def with_options(what: Run, **changes: Any) -> Run:  # noqa: ANN401 - options of any type

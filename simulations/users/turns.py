@@ -10,11 +10,10 @@ from blake3 import blake3
 
 from participant.agents.context import encode_envelope
 from participant.agents.host import AgentHost, Turn
-from participant.runtime.turns.other_threads import OtherThreads
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.errors import describe
 from protocol.ids import MESSAGE_ID_BYTES, MessageId
-from simulations.cluster.lockstep import own_thread
+from simulations.cluster.lockstep import calls_in_lockstep
 from simulations.mutants.planted import Patcher
 
 if TYPE_CHECKING:
@@ -77,23 +76,12 @@ def watched_turns(handlers: Handlers, start: Callable[[str], Sequence[tuple[int,
 
         return fails
 
-    def in_lockstep(submit: Callable[..., object]) -> Callable[..., object]:
-        def checked(threads: OtherThreads, context: Any, call: Any) -> object:  # noqa: ANN401 - as above
-            own_thread()
-            return submit(threads, context, call)
-
-        return checked
-
-    def result_of(_: OtherThreads, answer: Any) -> object:  # noqa: ANN401 - as above
-        return own_thread().wait_for(answer)
-
     patcher = Patcher()
     try:
         patcher.method(AgentHost, "start_fresh", with_messages)
-        patcher.method(OtherThreads, "_submit", in_lockstep)
-        patcher.method(OtherThreads, "result_of", lambda _: result_of)
         patcher.method(Turn, "commit", counted)
         patcher.method(Turn, "rollback", noted)
-        yield
+        with calls_in_lockstep():
+            yield
     finally:
         patcher.undo()

@@ -59,6 +59,8 @@ class Workload(ABC):
     """Seconds after which agents on demand fall asleep."""
     comes_to_rest: ClassVar[bool] = True
     """Whether agents begin no new work once the switch is off."""
+    real_threads: ClassVar[bool] = False
+    """Whether handlers start threads that use ``ctx.blocking`` (`simulations.cluster.lockstep`)."""
     item_bytes: ClassVar[int] = 1000
     """Approximate size of its large messages in a channel."""
 
@@ -87,6 +89,14 @@ class Workload(ABC):
     def take(self, agent: str) -> Agent:
         """Make an agent that moves here from another participant; only for `kinds`."""
         raise NotImplementedError
+
+    def take_at(self, life: ParticipantLife, agent: str) -> Agent:
+        """As `take`, with the code that this process runs."""
+        return self.take(agent)
+
+    def hosted_by(self, life: ParticipantLife) -> tuple[type[Agent], ...]:
+        """As `hosted`, with the code that this process runs."""
+        return self.hosted
 
     def brings(self, agent: str) -> int:
         """Amount that a fresh agent adds to the total; only for `kinds`."""
@@ -163,6 +173,9 @@ class Workload(ABC):
 
     def close(self) -> None:  # noqa: B027 - as above
         """Clean up after the run, whatever its outcome is."""
+
+    def healed(self, cluster: SimulatedCluster) -> None:  # noqa: B027 - as above
+        """The faults have ended, and the oracles have demanded nothing yet. May run the world."""
 
     def demand(self, cluster: SimulatedCluster) -> None:  # noqa: B027 - as above
         """Demand what must happen in a healed world, after the oracles' demands. May run the world.

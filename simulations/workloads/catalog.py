@@ -14,6 +14,7 @@ from simulations.workloads.failing import Failing
 from simulations.workloads.growth import Growth
 from simulations.workloads.guests import Guests
 from simulations.workloads.hot_spot import HotSpot
+from simulations.workloads.mixed.workload import Mixed
 from simulations.workloads.orders import Orders
 from simulations.workloads.pipeline import Pipeline
 from simulations.workloads.ring import Ring
@@ -59,5 +60,6 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "same-way": SameWay,
     "long-turns": LongTurns,
     "cancels": Cancels,
+    "mixed": Mixed,
     "rules": Ruled,
 }

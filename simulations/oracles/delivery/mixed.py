@@ -1,0 +1,176 @@
+"""The promises of the workload `mixed`. The evidence is what users, handlers and the bank have seen.
+
+The judges of `same-way` (P11) and `cancels` (I47) follow each job. This one adds what only features together can break.
+Each of its failures begins with a sentence that is the same for all failures of its sort.
+
+* P7: each payment and each refund is made once, and a turn gets the receipt of its own customer.
+* I47: a handler that has seen its cancellation, or a thread of it, asks for nothing but its tidying up.
+* P11: a question keeps its token.
+* P10: a job whose services work gets to its end. No agent hangs in silence, and no read waits behind a turn.
+* P5: a balance is what the version of its state means.
+* I45: a reply that a user has got is the one that its desk remembers.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+
+from simulations.oracles.delivery.cancels import DONE, CancelJudge, JobRun
+from simulations.oracles.delivery.same_way import SameWayJudge
+from simulations.world.prng import stream
+from simulations.world.violations import Violation
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
+
+PRICES: Final = {1: 7, 2: 700}
+"""State version -> what a job costs in its unit."""
+ATTEMPTS_MAX: Final = 12
+"""A round has at most three causes to fail. Each costs one attempt, and one more where a crash has cut that short."""
+
+
+class Asked(NamedTuple):
+    """A step at the moment at which a handler asks for it. Its function may begin much later."""
+
+    run: JobRun
+    what: str
+    tidies: bool
+    after_cancellation: bool
+
+
+class MixedJudge(SameWayJudge):
+    """The judge of one simulated run."""
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        super().__init__(cluster)
+        self.cancels = CancelJudge(cluster)
+        self.last_sign = 0
+        """When a handler or a tool was last heard of."""
+        self._world = cluster.world
+        self._options = cluster.options
+        self._dice = stream(cluster.options.seed, "mixed judge")
+        self._handlers: dict[str, str] = {}
+        self._paid: dict[str, str] = {}
+        self._equal_twins: set[str] = set()
+        self._questions: dict[str, str] = {}
+        self._hits: dict[str, tuple[str, int]] = {}
+        """Job -> the participant that took the order to cancel it, and the incarnation."""
+        self._replies: dict[str, tuple[str, int]] = {}
+        """Job -> the reply that its user has got, and the incarnation."""
+        self._serial = 0
+
+    def require(self, holds: bool, promise: str, text: str) -> None:  # noqa: FBT001 - a condition
+        """End the run if it does not hold. An exception here would only fail a turn or a step."""
+        if not holds and not self._broken:
+            self._broken = True
+            self._world.at(self._world.now, self._dice, _fail, Violation(promise, text))
+
+    # --- handlers -----------------------------------------------------------------------------------------------------
+
+    def job_begins(self, life: ParticipantLife, job: str, attempt: int, handler: str) -> JobRun:
+        """A handler begins."""
+        self.last_sign, self._handlers[job] = self._world.now, handler
+        text = f"a job fails at each attempt, although its services work: {job}, {handler}"
+        self.require(attempt <= ATTEMPTS_MAX, "P10", text)
+        where, incarnation = self._hits.get(job, (life.name, 0))
+        if where != life.name and incarnation < life.ghost.incarnation and not self._has_paid(job):
+            # The manual's limit: after a rollback that moves its agent, an order may be too late for a turn without a record.
+            self.cancels.jobs[job].hit = False
+        return self.cancels.begins(job)
+
+    def _has_paid(self, job: str) -> bool:
+        return any(_job_of(what) == job for what in self._paid)
+
+    def got(self, what: str, result: object) -> None:
+        """A handler has the result of a call about `what`."""
+        self.last_sign = self._world.now
+        text = f"a turn gets the receipt of another customer: {result!r} for {what}"
+        self.require(not what or _job_of(str(result)) == _job_of(what), "P7", text)
+
+    def check_balance(self, desk: str, version: int, balance: int, ends: Iterable[str]) -> None:
+        """A desk has this state, in an epoch or in memory."""
+        done = sum(end == DONE for end in ends)
+        text = f"state is not what its version means: {desk} has {balance} in version {version}, after {done} jobs"
+        self.require(balance == done * PRICES[version], "P5", f"{text} of {PRICES[version]}")
+
+    def new_reply(self, end: str) -> str:
+        """A reply that no other run has, so that a turn shows if it was undone."""
+        self._serial += 1
+        return f"{end} {self._serial}"
+
+    # --- the bank -----------------------------------------------------------------------------------------------------
+
+    def called(self, asked: Asked) -> None:
+        """The function of a step begins."""
+        self.last_sign = self._world.now
+        if not asked.tidies:
+            text = f"a cancelled turn begins something new: {asked.what}, in {self._handlers[asked.run.name]}"
+            self.require(not asked.after_cancellation, "I47", text)
+            self.require(
+                not asked.run.late, "I47", f"a turn comes back after its cancellation, and calls a tool: {asked.what}"
+            )
+
+    def allow_twice(self, what: str) -> None:
+        """A handler makes two equal calls. The judge of `same-way` counts these."""
+        self._equal_twins.add(what)
+        super().allow_twice(what)
+
+    def effect(self, what: str, token: str) -> None:
+        """Money moves."""
+        job, kind = _job_of(what), "refund" if what.endswith(" refund") else "payment"
+        text = f"a {kind} is made twice: {what}, as {self._paid.get(what)} and as {token}, in {self._handlers[job]}"
+        self.require(what not in self._paid or what in self._equal_twins, "P7", text)
+        self._paid[what] = token
+        # The judge of `cancels` knows one booking and one refund for a job. It is told only that they have happened.
+        self.cancels.called(JobRun(job, late=False), "refund" if kind == "refund" else "book", "")
+        super().effect(what, token)
+
+    # --- people -------------------------------------------------------------------------------------------------------
+
+    def hit(self, life: ParticipantLife, job: str) -> None:
+        """An order to cancel is acknowledged, and has found this job."""
+        self._hits[job] = life.name, life.ghost.incarnation
+        self.cancels.hit(job)
+
+    def question_listed(self, text: str, token: str) -> None:
+        """A person sees a question."""
+        first = self._questions.setdefault(text, token)
+        self.require(first == token, "P11", f"a question changes its token: {text!r} had {first}, and has {token}")
+
+    def replied(self, life: ParticipantLife, job: str, reply: bytes) -> None:
+        """A user has got the reply to a job."""
+        life.cluster.probes.hit("mixed.replied")
+        self._replies[job] = msgspec.msgpack.decode(reply), life.ghost.incarnation
+
+    # --- the end ------------------------------------------------------------------------------------------------------
+
+    def open_jobs(self, agents: list[str]) -> str:
+        """These agents with the jobs that they have begun last, for people."""
+        newest = {self.cancels.jobs[job].agent: f"{job}, {handler}" for job, handler in self._handlers.items()}
+        return "; ".join(f"{agent} in {newest[agent]}" if agent in newest else agent for agent in agents)
+
+    def check_end(self, ends: Mapping[str, str], replies: Mapping[str, str]) -> None:
+        """Judge how the jobs have ended, by the states of their desks.
+
+        Raises:
+            Violation: I45, I47.
+        """
+        for job, (reply, incarnation) in self._replies.items():
+            # With logs of turns a rollback may undo replies. I31 judges whether there was a reason for it.
+            excused = self._options.turns and incarnation < self._cluster.oracles.history.incarnation
+            if replies.get(job) != reply and not excused:
+                raise Violation("I45", f"an answer is undone: {job} had {reply!r}, and has {replies.get(job)!r}")
+        self.cancels.check_end(ends)
+
+
+def _job_of(what: str) -> str:
+    return what.partition("/")[0]
+
+
+def _fail(violation: Violation) -> None:
+    raise violation

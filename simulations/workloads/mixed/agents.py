@@ -1,0 +1,155 @@
+"""The agents of the workload `mixed`, in each version of their code. Desks do jobs, and cashiers answer their calls."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from participant import Agent, Backoff, Context, Retry, handler, keyed, migration, value
+from simulations.oracles.delivery.cancels import DONE, TIDIED
+from simulations.oracles.delivery.mixed import PRICES
+from simulations.workloads.mixed.plans import draw_plan
+from simulations.workloads.mixed.walk import Bill, MixedWalk
+from simulations.workloads.same_way.workload import Clerk, Note
+
+if TYPE_CHECKING:
+    from simulations.cluster.participant import ParticipantLife
+    from simulations.oracles.delivery.cancels import JobRun
+    from simulations.workloads.mixed.plans import Plan
+    from simulations.workloads.mixed.workload import Mixed
+    from simulations.workloads.same_way.trees import Node
+
+
+class Work(msgspec.Struct, frozen=True):
+    """A job. Its name draws its handler."""
+
+    name: str
+
+
+class Later(msgspec.Struct, frozen=True):
+    """Sets the timer of a job."""
+
+    name: str
+
+
+class Look(msgspec.Struct, frozen=True):
+    """A read."""
+
+
+class Ping(msgspec.Struct, frozen=True):
+    """Shows that a host works."""
+
+
+class Cashier(Clerk, kind="clerk"):
+    """Also pays for its callers."""
+
+    _workload: Mixed  # type: ignore[mutable-override]  # it is set once
+
+    @handler
+    async def on_bill(self, ctx: Context, bill: Bill) -> str:
+        """The key makes it one payment, also if the caller takes another way and asks again."""
+        return await ctx.step(self._workload.tools.bill, bill.what, key=bill.what, idempotent=True)
+
+    @handler
+    def on_ping(self, ctx: Context, ping: Ping) -> None:
+        """Tell the rollout."""
+        self._workload.code.pinged = True
+
+
+class Auditor(Clerk, kind="auditor"):
+    """A kind that only new code has."""
+
+
+class Desk(Agent, kind="desk"):
+    """Does jobs."""
+
+    # The judge counts the attempts. A job with a bug waits for new code.
+    failure = Retry(attempts=1000, backoff=Backoff(first=0.3, factor=1))
+    balance = value(int, default=0)
+    """What its finished jobs have cost: euros in version 1, and cents in version 2."""
+    rounds = keyed(str, int)
+    ends = keyed(str, str)
+    replies = keyed(str, str)
+
+    def __init__(self, name: str, workload: Mixed) -> None:
+        super().__init__(name)
+        self._workload = workload
+        self.life: ParticipantLife
+
+    @handler(read_only=True)
+    def on_look(self, ctx: Context, look: Look) -> int:
+        """Answer at once."""
+        return self.balance
+
+    @handler
+    def on_later(self, ctx: Context, later: Later) -> None:
+        """After a rollback, this job may overtake others."""
+        ctx.after(draw_plan(self._workload.options, later.name).timer, Work(later.name))
+
+    @handler
+    async def on_work(self, ctx: Context, work: Work) -> str:
+        """Run the rounds that are left, and tidy up after a cancellation as the manual advises."""
+        workload, judged, name = self._workload, self._workload.judged, work.name
+        plan = draw_plan(workload.options, name)
+        job = judged.job_begins(self.life, name, 0 if plan.has_bug else ctx.attempt, ", ".join(map(str, plan.rounds)))
+        judged.check_balance(self.id, self.state_version, self.balance, self.ends.values())
+        judged.require(self.ends.get(name) != DONE, "P7", f"a job is done twice: {name}")
+        try:
+            await self._rounds(ctx, plan, job)
+        except asyncio.CancelledError:
+            if not ctx.cancelled:
+                raise
+            judged.cancels.cancelled(job)
+            if not plan.tidies:
+                raise
+            self.life.cluster.probes.hit(f"mixed.tidies_and_{plan.tidies}s")
+            await self._walk(ctx, job, "tidy", plan.tidying).node(plan.tidying, name)
+            self.ends[name] = TIDIED
+            if plan.tidies == "commit":
+                await ctx.commit()
+                raise
+        else:
+            self.ends[name] = DONE
+            self.balance += PRICES[self.state_version]
+            if workload.code.audits(self.life):
+                ctx.send(f"{Auditor.kind}/{name}", Note())
+        self.replies[name] = judged.new_reply(self.ends[name])
+        return self.replies[name]
+
+    async def _rounds(self, ctx: Context, plan: Plan, job: JobRun) -> None:
+        workload, first = self._workload, self.rounds.get(job.name, 0)
+        for number in range(first, len(plan.rounds)):
+            if number > first:
+                self.rounds[job.name] = number
+                await ctx.commit()
+                self.life.cluster.probes.hit("mixed.committed")
+            walk = self._walk(ctx, job, str(number), plan.rounds[number])
+            await walk.node(plan.rounds[number], job.name)
+            if plan.fails:
+                await walk.close()
+        if plan.has_bug and not workload.code.is_new(self.life):
+            raise ValueError("a bug that the new code mends")
+
+    def _walk(self, ctx: Context, job: JobRun, part: str, tree: Node) -> MixedWalk:
+        run = self._workload.judged.begins(self.life, ctx, f"{job.name}/{part}", str(tree))
+        return MixedWalk(self._workload, self.life, ctx, run, job, tidies=part == "tidy")
+
+
+class CentsDesk(Desk, kind="desk", state_version=2):
+    """Counts in cents."""
+
+    @staticmethod
+    @migration(1)
+    def _to_cents(state: dict[str, Any]) -> dict[str, Any]:
+        return {**state, "balance": 100 * state.get("balance", 0)}
+
+
+class BrokenDesk(Desk, kind="desk", state_version=2):
+    """Cannot load what the old code has saved."""
+
+    @staticmethod
+    @migration(1)
+    def _to_cents(state: dict[str, Any]) -> dict[str, Any]:
+        return {**state, "balance": 100 * state["euros"]}

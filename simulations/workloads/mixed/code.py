@@ -1,0 +1,107 @@
+"""Which code each process of the workload `mixed` runs, and the rollout that brings the new code to all in the end.
+
+A process that starts after `Options.change_ns` has the new code, whatever has ended the one before it. A stand-in has the
+code of its host. Code that cannot load agents is mended when the world is healed.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from simulations.workloads.mixed.agents import Auditor, BrokenDesk, Cashier, CentsDesk, Desk, Ping
+from simulations.world.event_queue import MS, SECOND
+from simulations.world.violations import LivenessViolation
+
+if TYPE_CHECKING:
+    from participant import Agent
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
+
+_GOES_ON_NS: Final = 20 * SECOND
+"""Several times what a takeover and a rollback take together."""
+_GRACE_NS: Final = 25 * SECOND
+"""A process that has not left by then is killed, as by Kubernetes."""
+
+
+class Code:
+    """The code of one run."""
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self._cluster = cluster
+        self._change = cluster.options.change
+        self._releases: dict[ParticipantLife, int] = {}
+        self.pinged = False
+
+    def _newest(self) -> int:
+        """The release with which a process starts now. 0: the old one; 1: the new one; 2: the one that mends that."""
+        cluster = self._cluster
+        if self._change == "broken" and cluster.healing:
+            return 2
+        return int(bool(self._change) and (cluster.healing or cluster.world.now >= cluster.options.change_ns))
+
+    def starts(self, life: ParticipantLife) -> None:
+        """A process is made."""
+        self._releases[life] = self._newest() if life.host is None else self._releases[life.host]
+        if self._releases[life]:
+            self._cluster.probes.hit(f"mixed.new_{self._change}")
+
+    def is_new(self, life: ParticipantLife) -> bool:
+        """Whether a process has changed code."""
+        return bool(self._releases[life])
+
+    def audits(self, life: ParticipantLife) -> bool:
+        """Whether its desks write to the new kind. Otherwise that kind is only hosted."""
+        return self._change == "kind" and self.is_new(life) and "audits" in self._cluster.options.features
+
+    def kinds(self, life: ParticipantLife | None) -> tuple[type[Agent], ...]:
+        """The classes that all versions have, as this process has them. None: one that starts now."""
+        release = self._newest() if life is None else self._releases[life]
+        if release and self._change in {"version", "broken"}:
+            return BrokenDesk if self._change == "broken" and release == 1 else CentsDesk, Cashier
+        return Desk, Cashier
+
+    def hosted(self, life: ParticipantLife) -> tuple[type[Agent], ...]:
+        """The classes that a process hosts on demand."""
+        kinds = self.kinds(life) if "on-demand" in self._cluster.options.features else ()
+        return (*kinds, Auditor) if self._change == "kind" and self.is_new(life) else kinds
+
+    def _processes(self) -> list[ParticipantLife]:
+        return [life for life in self._releases if life.alive and life.host is None]
+
+    def demand_healthy_go_on(self) -> None:
+        """Hosts that have cashiers answer, even while the agents of a lost host wait for code that fits.
+
+        Raises:
+            LivenessViolation: I31.
+        """
+        world = self._cluster.world
+        end = world.now + _GOES_ON_NS
+
+        def cashiers(life: ParticipantLife) -> list[str]:
+            return [host.id for host in life.hosts if life.alive and isinstance(host.agent, Cashier)]
+
+        def ping(life: ParticipantLife) -> None:
+            life.ingest(cashiers(life)[0], Ping())  # if it is refused, the next one may be taken
+
+        healthy = [life for life in self._processes() if life.member and not life.deploying and cashiers(life)]
+        self.pinged = False
+        while not self.pinged and any(life.alive for life in healthy):
+            if world.now > end:
+                names = [life.name for life in healthy]
+                raise LivenessViolation("I31", f"healthy hosts stand still until new code comes: {names}")
+            for life in healthy:
+                if life.member and cashiers(life):
+                    life.enter(ping, life)
+            world.run(world.now + SECOND, until=lambda: self.pinged)
+
+    def roll_out(self) -> None:
+        """Replace the processes that have older code, one after the other."""
+        cluster, world = self._cluster, self._cluster.world
+        for life in self._processes():
+            end = world.now + _GRACE_NS
+            while life.alive and self._releases[life] != self._newest():
+                if world.now > end:
+                    life.end("killed after its grace period")
+                elif cluster.participant(life.name) is life:
+                    cluster.deploy(life.name, 100 * MS)
+                world.run(world.now + SECOND // 2)

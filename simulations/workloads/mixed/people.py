@@ -1,0 +1,146 @@
+"""The people of the workload `mixed`: users who give jobs, cancel them and read, and an operator who settles steps."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from participant import DidNotHappen
+from participant.runtime.steps.settlement import Happened, Settlement, TakeRecorded
+from protocol.control.messages import Ingest
+from protocol.errors import SnapshotError
+from simulations.oracles.delivery.cancels import Job
+from simulations.workloads.mixed.agents import Later, Look, Work
+from simulations.workloads.mixed.plans import draw_plan
+from simulations.world.event_queue import MS
+from simulations.world.prng import log_uniform, stream
+
+if TYPE_CHECKING:
+    from participant.effects.parked import Parked
+    from participant.runtime.driver import Driver
+    from simulations.cluster.participant import ParticipantLife
+    from simulations.workloads.mixed.workload import Mixed
+
+_LOOK_NS: Final = 200 * MS
+_READ_NS: Final = 30 * MS
+_WAITING_MAX: Final = 3
+"""Users give no job to a desk that has so many messages."""
+
+
+class Users:
+    """They use the desks of each process there, as the coordinators' API does."""
+
+    def __init__(self, workload: Mixed) -> None:
+        self._workload = workload
+        self._judged = workload.judged
+        self._options = workload.options
+        self._random = stream(workload.options.seed, "mixed users")
+        self.asking: set[ParticipantLife] = set()
+        """Where a user waits for an acknowledgement. Its job may still come."""
+
+    def begin(self, life: ParticipantLife) -> None:
+        """A process has become a member."""
+        assert life.driver is not None, "it is a member"
+        life.run(self._use(life, life.driver), name="user")
+        life.later(_LOOK_NS, self._look, life, set())
+
+    async def _use(self, life: ParticipantLife, driver: Driver) -> None:
+        random, jobs = self._random, self._judged.cancels.jobs
+        while True:
+            await asyncio.sleep(log_uniform(random, 60, 700) / 1000)
+            if life.now >= self._options.faults_ns or driver.lifetime.ended.is_set():
+                return
+            here = [desk for desk in self._workload.desks if life.member and life.machine.router.is_here(desk)]
+            if not here:
+                continue
+            desk, cancels = random.pick(here), random.chance(2, 5) and "cancels" in self._options.features
+            waiting = [message for host in life.hosts if host.id == desk for message, _ in host.unhandled()]
+            named = [message.token for message in waiting if message.token in jobs]
+            self.asking.add(life)
+            with suppress(SnapshotError):  # the participant leaves or ends
+                if cancels and named:
+                    await self._cancel(life, driver, desk, random.pick([named[0], *named]))
+                elif len(waiting) < _WAITING_MAX:
+                    await self._give(life, driver, desk)
+            self.asking.discard(life)
+
+    async def _give(self, life: ParticipantLife, driver: Driver, desk: str) -> None:
+        cancels = self._judged.cancels
+        name = f"j{len(cancels.jobs)}"
+        plan = draw_plan(self._options, name)
+        job = cancels.jobs[name] = Job(desk, tidies=bool(plan.tidies), commits=False)
+        cancels.note("Gives", f"{name} to {desk}")
+        if plan.timer:
+            await driver.input.take(desk, Later(name), f"timer of {name}")
+        else:
+            taken = await driver.input.take(desk, Work(name), name, call=True)
+            life.run(self._await_reply(life, driver, desk, name, taken.id), name="caller")
+        job.acknowledged = True
+
+    async def _await_reply(self, life: ParticipantLife, driver: Driver, desk: str, job: str, message: bytes) -> None:
+        with suppress(SnapshotError):
+            outcome = await driver.replies.wait(desk, message, 5)
+            if outcome.answer is not None:
+                self._judged.replied(life, job, outcome.answer.value)
+
+    async def _cancel(self, life: ParticipantLife, driver: Driver, desk: str, job: str) -> None:
+        cancels = self._judged.cancels
+        cancels.jobs[job].meant = True
+        cancels.note("Cancels", job)
+        if await driver.input.cancel(desk, job):
+            self._judged.hit(life, job)
+
+    # --- readers ------------------------------------------------------------------------------------------------------
+
+    def read(self, life: ParticipantLife) -> None:
+        """Read a desk that the leader knows to be at this process: often while that is being restored, else seldom."""
+        if life.now >= self._options.faults_ns:
+            return
+        life.later(_READ_NS, self.read, life)
+        leader, desk = life.cluster.log.leader, self._random.pick(self._workload.desks)
+        if leader is None or life.driver is None or (life.member and not self._random.chance(1, 20)):
+            return
+        state, machine = leader.ledger.state, life.machine
+        if life.member and (machine.topology is None or machine.topology.version != state.topology.version):
+            return  # on its connection, a read cannot overtake the topology
+        if not life.member and (state.incarnation_begun or state.rollback is None):
+            return
+        mine = (each for each in state.topology.members if each.session == machine.session and not each.leaving)
+        if any(desk in each.agents or desk in each.shards - each.releasing for each in mine):
+            life.run(self._read(life, life.driver, desk), name="reader")
+
+    async def _read(self, life: ParticipantLife, driver: Driver, desk: str) -> None:
+        name, version, body = driver.input.encoded(Look())
+        asked = Ingest(session=0, request=0, agent=desk, name=name, version=version, body=body, encoded=True, call=True)
+        answer = await driver.input.take_asked(asked)
+        if answer is not None and not answer.code:
+            life.cluster.probes.hit("mixed.read")
+            text = f"a read is taken as input, and waits behind the turns of its agent: {desk} at {life.name}"
+            self._judged.require(bool(answer.reply), "P10", text)
+
+    # --- the operator -------------------------------------------------------------------------------------------------
+
+    def _look(self, life: ParticipantLife, settling: set[str]) -> None:
+        life.later(_LOOK_NS, self._look, life, settling)
+        if not life.member:
+            return
+        for asked in life.participant.questions():
+            self._judged.question_listed(asked.question, asked.token)
+        for turn in life.participant.parked:
+            if turn.token not in settling:
+                settling.add(turn.token)
+                life.run(self._settle(life, turn, settling), name="operator")
+
+    async def _settle(self, life: ParticipantLife, turn: Parked, settling: set[str]) -> None:
+        """Ask the bank, and say the truth."""
+        found = await self._workload.tools.find(turn.token)
+        said: Settlement = found if isinstance(found, DidNotHappen) else Happened(found)
+        if turn.cause == "diverged" and isinstance(said, Happened):
+            # A cancelled turn does not come to its renamed fee. Then the new step is its refund, which is still to be done.
+            is_same = "old_fee" in turn.reason and "new_fee" in turn.reason
+            said = TakeRecorded() if is_same else DidNotHappen()
+        with suppress(SnapshotError):  # if the turn is still parked, the operator comes again
+            await life.settle(turn.token, said)
+            life.cluster.probes.hit(f"mixed.settled_{turn.cause}")
+        settling.discard(turn.token)

@@ -1,0 +1,157 @@
+"""Runs the nodes that `simulations.workloads.mixed.plans` adds to those of `same-way` and `long-turns`."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any, cast
+
+import msgspec
+
+from simulations.oracles.delivery.mixed import Asked
+from simulations.workloads.mixed.bank import ASKED, Account, Caller, Card, debit_card, debit_of, function_named, pay_fee
+from simulations.workloads.same_way.long_turns import InnerWalk
+from simulations.workloads.same_way.tools import CALLER, Down
+from simulations.workloads.same_way.walk import _tasks
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from participant import BlockingContext, Context
+    from simulations.cluster.participant import ParticipantLife
+    from simulations.oracles.delivery.cancels import JobRun
+    from simulations.oracles.delivery.same_way import TurnRun
+    from simulations.workloads.mixed.workload import Mixed
+    from simulations.workloads.same_way.trees import Node
+
+
+class Bill(msgspec.Struct, frozen=True):
+    """Asks a cashier to pay."""
+
+    what: str
+
+
+class MixedWalk(InnerWalk):
+    """One run of one round of a job, or of its tidying up."""
+
+    def __init__(
+        self, workload: Mixed, life: ParticipantLife, ctx: Context, run: TurnRun, job: JobRun, *, tidies: bool = False
+    ) -> None:
+        super().__init__(workload, life, ctx, run)
+        self._mixed = workload
+        self._bank = workload.tools
+        self._job = job
+        self._tidies = tidies
+
+    def _asks(self, what: str) -> None:
+        asked = Asked(self._job, what, self._tidies, after_cancellation=self._job.cancelled)
+        ASKED.set(Caller(self._bank, asked))
+        CALLER.set(self._run.so_far())
+
+    async def end(self, path: str, what: str, call: Callable[[], Awaitable[Any]], *, is_answer: bool = False) -> Any:  # noqa: ANN401 - the call's own
+        """Also tell the judge when the handler asks, and whose result it gets."""
+
+        async def checked() -> object:
+            result = await call()
+            self._mixed.judged.got(what, result)
+            return result
+
+        self._asks(what or path)
+        return await super().end(path, what, checked, is_answer=is_answer)
+
+    async def close(self) -> None:
+        """A last step, which may fail once."""
+        self._asks("close")
+        await self._ctx.step(self._bank.close, self._run.job, idempotent=True)
+
+    # --- leaves -------------------------------------------------------------------------------------------------------
+
+    async def _bare(self, node: Node, given: str) -> object:
+        return await self._step(node._replace(how="method"), given)
+
+    async def _object(self, node: Node, given: str) -> object:
+        ctx, what, cents = self._ctx, self._named(node), int(node.seconds)
+        self._life.cluster.probes.hit(f"way.object.{node.how}")
+        shapes: dict[str, tuple[Any, ...]] = {
+            "card": (Card(what).debit,),
+            "argument": (debit_card, Card(what)),
+            "account": (Account(what).debit,),
+            "closure": (debit_of(Account(what)),),
+        }
+        function, *arguments = shapes[node.how]
+        return await self.end(node.path, what, lambda: ctx.step(function, *arguments, cents))
+
+    async def _bill(self, node: Node, given: str) -> object:
+        what = self._named(node)
+        cashier = self._mixed.request(what)[0]
+        return await self.end(node.path, what, lambda: self._ctx.call(cashier, Bill(what), timeout=None))
+
+    async def _renamed(self, node: Node, given: str) -> object:
+        what, name = self._named(node), "new_fee" if self._mixed.code.is_new(self._life) else "old_fee"
+        ctx, find = self._ctx, self._bank.find
+        if self._mixed.options.change == "step":
+            return await self.end(node.path, what, lambda: ctx.step(pay_fee, what, name=name, resolve=find))
+        return await self.end(node.path, what, lambda: ctx.step(function_named(name), what, resolve=find))
+
+    async def _services(self, node: Node, given: str) -> None:
+        """Ask one service after the other. If all are down, the attempt fails, and the next one may see something else."""
+        for child in node.children:
+            self._asks(what := self._named(child))
+            try:
+                return await self._ctx.step(self._bank.service, what, child.how == "back", idempotent=True)
+            except Down:
+                if child is node.children[-1]:
+                    raise
+        return None
+
+    async def _limited(self, node: Node, given: str) -> None:
+        """A step of 200 ms under a time limit that nothing catches."""
+        self._asks(what := self._named(node))
+        options: dict[str, Any] = {node.how: True}
+        await asyncio.wait_for(self._ctx.step(self._bank.slow, what, 0.2, **options), node.seconds)
+
+    # --- queues and threads -------------------------------------------------------------------------------------------
+
+    async def _queue(self, node: Node, given: str) -> object:
+        """Workers and `join`, as in the manual of asyncio."""
+        queue: asyncio.Queue[Node] = asyncio.Queue()
+        results: dict[str, str] = {}
+        for child in node.children:
+            queue.put_nowait(child)
+
+        async def work() -> None:
+            while True:
+                item = await queue.get()
+                results[item.path] = await self.node(item, given)
+                queue.task_done()
+
+        async with _tasks(work() for _ in range(int(node.how))):
+            await queue.join()
+        return sorted(results.items())
+
+    async def _in_thread(self, node: Node, given: str) -> object:
+        """A tool loop in a real thread, which makes its calls through ``ctx.blocking``."""
+        steps = node._replace(form="chain", path=f"{node.path}~")
+
+        def tool_loop() -> object:
+            ctx = cast("Context", _Blocking(self._ctx.blocking))
+            chain = MixedWalk(self._mixed, self._life, ctx, self._run, self._job).node(steps, given)
+            try:
+                chain.send(None)
+            except StopIteration as end:
+                return end.value
+            raise AssertionError("a walk in a thread blocks, and never awaits")
+
+        return await asyncio.to_thread(tool_loop)
+
+
+class _Blocking:
+    """Lets a walk run in a thread: each call blocks, so awaiting it never suspends."""
+
+    def __init__(self, ctx: BlockingContext) -> None:
+        self._ctx = ctx
+
+    def __getattr__(self, name: str) -> Callable[..., Awaitable[object]]:
+        async def call(*arguments: object, **settings: object) -> object:
+            return getattr(self._ctx, name)(*arguments, **settings)
+
+        return call

@@ -1,0 +1,186 @@
+"""Puts the workload `mixed` together. `simulations.faults.mixed` draws its worlds, and `simulations.oracles.delivery.mixed` judges it."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any, ClassVar, Final
+
+import msgspec
+
+from protocol.envelope import MIGRATION_TYPE
+from simulations.oracles.delivery.mixed import MixedJudge
+from simulations.workloads.awaited import PlainForms
+from simulations.workloads.mixed.agents import Auditor, Cashier, CentsDesk, Desk, Later, Look, Ping, Work
+from simulations.workloads.mixed.bank import WITHOUT_RESOLVER, Bank
+from simulations.workloads.mixed.code import Code
+from simulations.workloads.mixed.people import Users
+from simulations.workloads.mixed.walk import Bill
+from simulations.workloads.outside.bank import Ways
+from simulations.workloads.outside.shared_ledger import SharedEffects
+from simulations.workloads.same_way.tools import People
+from simulations.workloads.same_way.workload import Note, Request, SameWay
+from simulations.world.event_queue import SECOND
+from simulations.world.state_forms import agent_fields
+from simulations.world.topologies import names_of
+from simulations.world.violations import LivenessViolation, Violation
+
+if TYPE_CHECKING:
+    from participant import Agent
+    from participant.agents.host import AgentHost
+    from participant.effects.parked import Parked
+    from participant.sinks.base import Sink
+    from protocol.offline.reader import EpochReader
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
+
+_STILL_NS: Final = 15 * SECOND
+"""No handler and no tool is silent for so long while it has work: the longest wait of a turn that runs again is 5 s."""
+_DONE_NS: Final = 120 * SECOND
+
+
+class _Forms(PlainForms):
+    """Leaves the balance out, since a migration changes it. The judge of the workload looks at that."""
+
+    def stored(self, fields: dict[str, Any]) -> bytes:
+        return super().stored({name: each for name, each in fields.items() if name != "balance"})
+
+    def of(self, agent: Agent) -> bytes:
+        return msgspec.msgpack.encode({name: each for name, each in agent_fields(agent).items() if name != "balance"})
+
+    def at_cut(self, host: AgentHost) -> bytes:
+        # No migration here awaits, so only one that has raised becomes a message.
+        if any(message.type == MIGRATION_TYPE for message, _ in host.unhandled()):
+            raise Violation("P5", f"code that cannot load an agent is given it: {host.id}")
+        return super().at_cut(host)
+
+
+class Mixed(SameWay):
+    """The workload: as many desks and cashiers as participants, declared or on demand."""
+
+    messages: ClassVar[tuple[type, ...]] = (Work, Later, Look, Ping, Bill, Request, Note)
+    kinds: ClassVar[tuple[type[Agent], ...]] = (Desk, Cashier)
+    real_threads: ClassVar[bool] = True
+    judged: MixedJudge  # type: ignore[mutable-override]  # it is set once
+    tools: Bank  # type: ignore[mutable-override]  # as above
+
+    def connected(self, cluster: SimulatedCluster) -> None:
+        """Put its own judge and tools in place of those of `same-way`."""
+        super().connected(cluster)
+        self.forms = _Forms()
+        self.judged = MixedJudge(cluster)
+        self.tools = Bank(cluster, self.judged)
+        self.people = People(self.options.seed, self.judged)
+        self.desks = [f"{Desk.kind}/{name}" for name in names_of(self.options)]
+        self.code = Code(cluster)
+        self.users = Users(self)
+
+    # --- programs -----------------------------------------------------------------------------------------------------
+
+    def agents(self, participant: str) -> list[Agent]:
+        """The declared agents of a process that starts now."""
+        kinds: Any = () if "on-demand" in self.options.features else self.code.kinds(None)
+        return [cls(participant, self) for cls in kinds]
+
+    def hosted_by(self, life: ParticipantLife) -> tuple[type[Agent], ...]:
+        """That depends on its code."""
+        return self.code.hosted(life)
+
+    def take(self, agent: str) -> Agent:
+        """An agent for the ghost log, with code that can load each state."""
+        return self._make(agent, (CentsDesk if self.options.change in {"version", "broken"} else Desk, Cashier))
+
+    def take_at(self, life: ParticipantLife, agent: str) -> Agent:
+        """An agent with the code of this process."""
+        return self._make(agent, self.code.kinds(life))
+
+    def _make(self, agent: str, kinds: tuple[Any, ...]) -> Agent:
+        kind, _, name = agent.partition("/")
+        made: Agent = next(cls for cls in (*kinds, Auditor) if cls.kind == kind)(name, self)
+        return made
+
+    def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
+        """A process is made."""
+        super().connect(life, sinks)
+        self.code.starts(life)
+        if life.host is None and "reads" in self.options.features:
+            life.later(1, self.users.read, life)
+        if life.host is None and "task-factory" in self.options.features:
+            life.later(1 + self.random.below(3 * SECOND), _wrap_task_factory, life)
+
+    def effect_ledger(self, life: ParticipantLife) -> SharedEffects | None:
+        """One for all wherever agents move."""
+        moves = self.options.elsewhere or "on-demand" in self.options.features
+        return SharedEffects(self._ledger, Ways(self._outside, life)) if moves else None
+
+    def begin(self, life: ParticipantLife) -> None:
+        """People come to a process when it first becomes a member."""
+        if not life.visited and life.host is None:
+            self.users.begin(life)
+        super().begin(life)
+
+    # --- judging ------------------------------------------------------------------------------------------------------
+
+    def parked(self, life: ParticipantLife, turn: Parked) -> None:
+        """Only a step without a resolver, or one that new code has renamed, may need the operator.
+
+        Raises:
+            Violation: P11.
+        """
+        renamed = self.options.change in {"function", "step"} and "_fee" in turn.reason
+        if not renamed and not (turn.cause == "in-doubt" and any(name in turn.step for name in WITHOUT_RESOLVER)):
+            raise Violation("P11", f"with the same code, somebody has to settle a turn: {turn.reason}")
+
+    def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
+        """Each desk in the epoch has the balance that its version means."""
+        for agent in reader.agents():
+            if agent in self.desks and (state := reader.state(agent)).fields:
+                ends = state.fields.get("ends", {}).values()
+                self.judged.check_balance(agent, state.state_version, state.fields.get("balance", 0), ends)
+
+    def healed(self, cluster: SimulatedCluster) -> None:
+        """Finish the deploy. Until then, the agents of a lost host may have to wait."""
+        if self.options.change:
+            if self.options.turns:  # otherwise all go back together, and need code for each agent
+                self.code.demand_healthy_go_on()
+            self.code.roll_out()
+
+    def demand(self, cluster: SimulatedCluster) -> None:
+        """Every job ends, and in the right way.
+
+        Raises:
+            Violation: P10, or as `MixedJudge.check_end`.
+        """
+        world, judged = cluster.world, self.judged
+
+        def hosts() -> list[AgentHost]:
+            return [host for life in cluster.lives.values() for host in life.ghost.sleep.hosts()]
+
+        def at_work() -> list[str]:
+            users = [f"the user of {life.name}" for life in cluster.lives.values() if life in self.users.asking]
+            parts = [part for each in cluster.coordinators() for part in each.ledger.state.suspended]
+            moving = [f"what {part.participant} has left" for part in parts]
+            moving += [agent for life in cluster.lives.values() for agent, _ in life.ghost.unrouted]
+            return users + moving + [host.id for host in hosts() if host.unhandled() or host.timers]
+
+        began = world.now
+        while at_work() or not cluster.idle() or not cluster.all_members():
+            if world.now > max(began, judged.last_sign) + _STILL_NS:
+                raise LivenessViolation("P10", f"an agent hangs, and nothing says so: {judged.open_jobs(at_work())}")
+            if world.now > began + _DONE_NS:
+                raise LivenessViolation("P10", f"turns run again without end: {judged.open_jobs(at_work())}")
+            world.run(world.now + SECOND // 4)
+        desks = [host.agent for host in hosts() if isinstance(host.agent, Desk)]
+        for desk in desks:
+            judged.check_balance(desk.id, desk.state_version, desk.balance, desk.ends.values())
+        judged.check_end(
+            {job: end for desk in desks for job, end in desk.ends.items()},
+            {job: reply for desk in desks for job, reply in desk.replies.items()},
+        )
+        if listed := [asked.question for life in cluster.lives.values() for asked in life.participant.questions()]:
+            raise Violation("P11", f"all turns have ended, and these questions are still listed: {listed}")
+
+
+def _wrap_task_factory(life: ParticipantLife) -> None:
+    """What a library for tracing does when it is switched on in a running program."""
+    before: Any = life.loop.get_task_factory()
+    life.loop.set_task_factory(partial(before))

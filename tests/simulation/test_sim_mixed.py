@@ -1,0 +1,39 @@
+"""The mixed world passes where it meets no known fault. `known_faults` has the runs that meet one."""
+
+from collections import Counter
+
+import pytest
+
+from simulations.options import CHANGES, FEATURES
+from simulations.sweeps.seeds import drawn, run_seed
+from tests.simulation.hash_seeds import run_under_two_hash_seeds
+
+pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
+
+
+def test_seeds_that_meet_no_known_fault_pass():
+    reached = Counter()
+    for seed in (25, 41, 74, 239, 281):
+        outcome = run_seed(seed, workload="mixed")
+        assert outcome.ok, f"seed {seed}: {outcome.text}"
+        reached.update(outcome.probes)
+    wanted = ("way.queue", "way.in_thread", "cancel.hit", "mixed.replied", "mixed.new_version", "mixed.new_kind")
+    assert [probe for probe in wanted if not reached[probe]] == []
+
+
+def test_a_seed_with_real_threads_gives_the_same_run_under_other_hash_seeds():
+    code = (
+        "from simulations.sweeps.seeds import run_seed\n"
+        "outcome = run_seed(74, workload='mixed')\n"
+        "print(outcome.digest, outcome.probes['way.in_thread'])"
+    )
+    first, second = (each.stdout for each in run_under_two_hash_seeds(code))
+    assert first == second
+
+
+def test_seeds_draw_each_feature_and_change_and_the_code_can_be_left_as_it_is():
+    worlds = [drawn(seed, workload="mixed").options for seed in range(60)]
+    assert {feature for world in worlds for feature in world.features} == set(FEATURES)
+    assert {world.change for world in worlds} == {"", *CHANGES}
+    assert len({(world.database, world.turns) for world in worlds}) == 4
+    assert {drawn(seed, workload="mixed-unchanged").options.change for seed in range(60)} == {""}
