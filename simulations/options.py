@@ -163,7 +163,9 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     bucket: bool = False
     """The store is read as a bucket is (`protocol.ports.Distant`), but one request after the other."""
     straight: bool = False
-    """Input for an agent of the participant that gets it takes the way of a client that goes straight to the host."""
+    """Has no effect. Stored replay files have it."""
+    api: bool = False
+    """Coordinators and hosts serve the HTTP API, to customers and an onlooker (`simulations.cluster.api`). Hosts need `listens`."""
     sealed: bool = False
     """Each participant has a key of its own, and frames are encrypted."""
     reader: bool = False

@@ -204,6 +204,8 @@ def _phases(cluster: SimulatedCluster, injector: Injector, what: Run) -> None:
     if commits_at_work(cluster):
         # Where agents come to rest, one more commit is demanded after that.
         demand_commits(cluster, 1 if cluster.workload.comes_to_rest else 2)
+    if cluster.api is not None:
+        cluster.api.demand_answers()
     cluster.workload.demand(cluster)
     cluster.workload.switch.on = False
     if cluster.workload.comes_to_rest:
@@ -214,6 +216,8 @@ def _phases(cluster: SimulatedCluster, injector: Injector, what: Run) -> None:
         if what.options.policy != "periodic":
             demand_no_epochs(cluster)
     demand_answers(cluster)
+    if cluster.api is not None:
+        cluster.api.onlooker.demand_views()
     cluster.oracles.collection.judge_end()
     if what.options.history:
         cluster.oracles.turns.judge_end()

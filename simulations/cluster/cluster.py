@@ -58,6 +58,7 @@ if TYPE_CHECKING:
     from participant.agents.failures.policies import DeadLettered
     from participant.agents.host import Turn
     from protocol.control.messages import ToParticipant
+    from simulations.cluster.api.world import ApiWorld
     from simulations.cluster.lines import Client
     from simulations.cluster.loop import DriverLoop
     from simulations.faults.operators.forking import Forked
@@ -188,6 +189,11 @@ class SimulatedCluster:
         self._bad_clients = 0
         self._park_random = stream(options.seed, "hang")
         self.fleet = Fleet(self)
+        self.api: ApiWorld | None = None
+        if options.api and forked is None:
+            from simulations.cluster.api import world  # other worlds need not load a web server
+
+            self.api = world.ApiWorld(self)
 
     def boot(self) -> None:
         """Start everything, each process at another moment."""
@@ -196,6 +202,8 @@ class SimulatedCluster:
         for name in self.participants:
             self.world.after(self._random.below(300 * MS), self._random, self.start_participant, name)
         self.operator.boot()
+        if self.api is not None:
+            self.api.boot()
 
     # --- whose code runs ----------------------------------------------------------------------------------------------
 
@@ -239,6 +247,8 @@ class SimulatedCluster:
                 self.fleet.apply(stack)
             if self.workload.real_threads:
                 stack.enter_context(calls_in_lockstep())
+            if self.api is not None:
+                self.api.apply(stack)
             if isinstance(forms := self.workload.forms, AwaitingForms):
                 self._watch_turns(stack, forms)
             stack.callback(self.unwind)

@@ -119,6 +119,10 @@ class WatchedLeader:
         """See `Leader`."""
         return self._leader.leading
 
+    def __getattr__(self, name: str) -> object:
+        """The API reads more of the machine."""
+        return getattr(self._leader, name)
+
 
 class WatchedDriver(Driver):
     """The product's driver. It also tells the oracles what it has read from the store."""
@@ -274,6 +278,7 @@ class CoordinatorLife(Process):
         self.stopping = False
         self._hub_counts: dict[str, int] = {}
         """Counts of the hub that are probes."""
+        self.service = None if cluster.api is None else cluster.api.service(self)
 
     def _keep_ages(self, since: Mapping[str, int]) -> None:
         self.cluster.ages[self.name] = dict(since)
@@ -338,6 +343,8 @@ class CoordinatorLife(Process):
             identity = (str(command["id"][0]), int(command["id"][1]))
             self.driver.command_applied(identity, result, old=self.applied <= self.found)
             self.group.answered(identity, answer)
+            if self.service is not None:
+                self.service.entry_applied(text, result)
 
     def entries_arrived(self, index: int) -> None:
         """The log has this many entries now: write them to the journal, then apply them."""
@@ -366,6 +373,8 @@ class CoordinatorLife(Process):
             self.ledger.load(leader.ledger.dump())
             self.applied = leader.applied
             self.cluster.probes.hit("log.snapshot_installed")
+            if self.service is not None:
+                self.service.replica_changed()
 
     def became_leader(self, term: int, index: int) -> None:
         """The group made this one its leader."""
@@ -452,7 +461,8 @@ class CoordinatorLife(Process):
         """SIGTERM."""
         if not self.stopping:
             self.stopping = True
-            self.loop.create_task(self._stop(), name="stop").add_done_callback(self._stopped)
+            stop = self._stop if self.service is None else self.service.stop
+            self.loop.create_task(stop(), name="stop").add_done_callback(self._stopped)
 
     async def _stop(self) -> None:
         """End in the same order as `Service`."""

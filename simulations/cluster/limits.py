@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from random import Random
 from types import SimpleNamespace
+from secrets import compare_digest
 from typing import TYPE_CHECKING
 
 import coordinator.leader.collector as collector
@@ -47,8 +48,10 @@ if TYPE_CHECKING:
     from simulations.options import Options
 
 
-class _SeededNames:
+class SeededNames:
     """Stands in for `secrets`. Names of effect ledgers get into snapshots, whose digests and sizes steer a run."""
+
+    compare_digest = staticmethod(compare_digest)
 
     def __init__(self, seed: str) -> None:
         self._random = Random(seed)  # noqa: S311 - not a secret
@@ -65,7 +68,7 @@ class Limits:
         self._options, seed = options, options.seed
         self._jitter = Random(seed)  # noqa: S311 - not a secret
         """For pauses between retries. Other threads, such as those of Dask, draw from the global generator, too."""
-        self._names = _SeededNames(f"{seed} {cluster}")
+        self._names = SeededNames(f"{seed} {cluster}")
         random = stream(seed, "knobs")
         edge = random.chance(1, 2)
         self.window = random.pick((256, 4096)) if edge else 65536

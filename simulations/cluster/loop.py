@@ -50,14 +50,32 @@ class DriverLoop(SimulatedLoop):
         """
         super().__init__(process, random, step_ns=min(cluster.options.turn_ns, _STEP_NS_MAX))
         self._cluster = cluster
-        self._owner = process
+        self.owner = process
         self.threads: SimulatedThreads
         """Threads for ``asyncio.to_thread``; set by the owner."""
         self._returned: list[Any] = []
         """Coroutines that plain functions of steps have returned. If the process is killed first, nobody awaits them."""
         self._lockstep: list[Lockstep] = []
         """Threads of users' code that may take steps."""
+        self.when_dropped: dict[object, Callable[[], None]] = {}
+        """Open connection -> what the kernel does with it when the process dies."""
         cluster.loops.append(self)
+
+    def drop(self) -> None:
+        """The process was killed: nothing runs any more, and its connections are reset."""
+        super().drop()
+        connections, self.when_dropped = self.when_dropped, {}
+        for reset in connections.values():
+            reset()
+
+    async def connect_accepted_socket(  # type: ignore[override]  # a connection in memory stands for the socket
+        self, protocol_factory: Callable[[], asyncio.BaseProtocol], sock: object, **_: object
+    ) -> None:
+        """Serve a connection of `simulations.cluster.api.connections`. A real socket is refused."""
+        if not isinstance(sock, asyncio.Transport):
+            self._refuse("connect_accepted_socket")
+        sock.set_protocol(protocol := protocol_factory())
+        protocol.connection_made(sock)
 
     def close(self) -> None:
         """See `SimulatedLoop`."""
@@ -70,7 +88,7 @@ class DriverLoop(SimulatedLoop):
     def _step(self) -> None:
         # The same as `acts`, written out here because this runs for each callback.
         cluster = self._cluster
-        before, cluster.acting = cluster.acting, self._owner
+        before, cluster.acting = cluster.acting, self.owner
         try:
             super()._step()
         finally:

@@ -23,7 +23,6 @@ from simulations.cluster.lines import SimulatedDialer
 from simulations.cluster.loop import DriverLoop, Killed
 from simulations.cluster.observer import ParticipantObserver
 from simulations.cluster.stores import ProcessStore
-from simulations.cluster.straight import give_straight
 from simulations.cluster.threads import SimulatedThreads
 from simulations.cluster.transport import SimulatedTransport, secret_of
 from simulations.oracles.recovery.parked import EarlyFrames
@@ -324,10 +323,8 @@ class ParticipantLife(Process):
             self.loop.fail(error)
 
     async def give(self, agent: str, message: object, token: str) -> Taken:
-        """As `Participant.ingest`, or as a client that goes straight to this host."""
-        return await give_straight(self, agent, message, token) or await self.participant.ingest(
-            agent, message, token=token
-        )
+        """As `Participant.ingest`."""
+        return await self.participant.ingest(agent, message, token=token)
 
     async def say(self, token: str, value: object) -> str:
         """As `Participant.answer`."""

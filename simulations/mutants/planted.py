@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
 
+from simulations.mutants import api as at_api
 from simulations.mutants import busy as at_busy
 from simulations.mutants import calls as at_calls
 from simulations.mutants import cancels as at_cancels
@@ -566,7 +567,8 @@ _CANCELS: Final[dict[str, Any]] = {"blind": False, "workload": "cancels"}
 _FLEET: Final[dict[str, Any]] = {"blind": False, "workload": "fleet"}
 _RULES: Final[dict[str, Any]] = {"blind": False, "workload": "rules"}
 _CUT_OFF: Final[dict[str, Any]] = {"blind": False, "cut_off": True}
-_STRAIGHT: Final[dict[str, Any]] = {**_CUT_OFF, "world": {"straight": True}}
+_API: Final = {"api": True, "listens": True, "broker": False, "namesake": False}
+_STRAIGHT: Final[dict[str, Any]] = {**_CUT_OFF, "world": _API}
 _CALLS: Final[dict[str, Any]] = {"blind": False, "recovery": True, "workload": "calls"}
 _SHARDS: Final[dict[str, Any]] = {**_CALLS, "deploys": True, "workload": "customers"}
 _SLEEP: Final[dict[str, Any]] = {**_SHARDS, "workload": "guests"}
@@ -1636,6 +1638,32 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "old-read-counts": Mutant(
         what="a read of the fence confirms requests that came after it", patch=at_leases.old_read_counts, **_STRAIGHT
+    ),
+    "former-host-answers": Mutant(
+        what="a host serves clients without asking whether it was replaced",
+        patch=at_api.former_host_answers,
+        **_STRAIGHT,
+    ),
+    "repeated-under-new-token": Mutant(
+        what="a client makes a new token for each attempt",
+        patch=at_api.new_token,
+        faults=(),
+        world={**_SMALL, **_API, "nodes": 2},
+        **_OUTSIDE,
+    ),
+    "stream-from-start": Mutant(
+        what="a listener that reconnects gets its stream from the start",
+        patch=at_api.stream_from_start,
+        faults=(),
+        world={**_SMALL, **_API, "nodes": 2},
+        **_CALLS,
+    ),
+    "silent-unnamed": Mutant(
+        what="a view takes a participant that gives no answer for one that has nothing",
+        patch=at_api.silent_unnamed,
+        faults=(Fault(kind="pause", at_ns=SECOND, for_ns=3 * SECOND, who="p2"),),
+        world={**_SMALL, **_API, "nodes": 2},
+        **_CALLS,
     ),
     "caught-error-forgotten": Mutant(
         what="a step whose error was caught is tried anew when the turn runs again",

@@ -26,12 +26,13 @@ from simulations.faults.swarm import draw_faults, draw_run
 from simulations.mutants.planted import MUTANTS
 from simulations.options import ASKED_FOR
 from simulations.run import CRASH, Outcome, run
+from simulations.workloads.catalog import kind_of
 from simulations.world.prng import stream
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from simulations.options import Run
+    from simulations.options import Options, Run
 
 FAILURES_KEPT: Final = 20
 _DIGESTS: Final = 1 << 128
@@ -115,13 +116,15 @@ def drawn(seed: int, mutant: str = "", *, workload: str = "") -> Run:
         if workload == "fleet" and planted is not None and planted.faults is not None:
             what.faults = [each for each in planted.faults if not isinstance(each, str)]
         what.options.history = not mutant and bool(stream(seed, "history").chance(1, 4))
+        if not mutant and workload in {"fleet", "rules"}:
+            draw_api(what.options)
         return what
     if planted is None:
         what = draw_run(seed)
         if what.options.workload == "orders" and stream(seed, "is cut off").chance(1, CUT_OFF_ONE_OF):
             what = draw_cut_off(seed)
         what.options.leases = what.options.recovery
-        what.options.straight = bool(stream(seed, "straight").chance(1, 2))
+        draw_api(what.options)
         what.options.sealed = bool(stream(seed, "sealed").chance(1, 6))
         what.options.reader = bool(stream(seed, "reader").chance(1, 4))
         what.options.transports = bool(stream(seed, "has transports").chance(1, 2))
@@ -176,6 +179,12 @@ def workload_among_all(seed: int) -> str:
 def run_among_all(seed: int, mutant: str = "") -> Outcome:
     """Run one seed of `sweep --workload all`."""
     return run_seed(seed, mutant, workload=workload_among_all(seed))
+
+
+def draw_api(options: Options) -> None:
+    """Give the HTTP API to half of the worlds with outside input, and to a few others."""
+    if stream(options.seed, "api").chance(1, 2 if kind_of(options).outside_world else 32):
+        options.api, options.listens = True, options.recovery and not options.broker
 
 
 def run_seed(seed: int, mutant: str = "", *, workload: str = "") -> Outcome:

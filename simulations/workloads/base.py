@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from participant.machine.events import DeadLetter
     from participant.sinks.base import Sink
     from protocol.offline.reader import EpochReader
+    from simulations.cluster.api.world import ApiWorld
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantLife
     from simulations.faults.operators.forking import Forked
@@ -142,6 +143,9 @@ class Workload(ABC):
 
     def begin(self, life: ParticipantLife) -> None:  # noqa: B027 - most have nothing to do here
         """A life has become a member. The start messages are in its agents' mailboxes."""
+
+    def use_api(self, api: ApiWorld) -> None:  # noqa: B027 - as above
+        """The world has the HTTP API: let customers come who use it."""
 
     def put_aside(self, life: ParticipantLife, letter: DeadLettered | Stopped | DeadLetter) -> None:
         """A message became a dead letter, or an agent stopped. Handlers of a workload never raise, so this is a violation.

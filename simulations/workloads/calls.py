@@ -7,6 +7,7 @@ again. `simulations.oracles.delivery.calls` judges it.
 from __future__ import annotations
 
 import asyncio
+from contextlib import aclosing
 from typing import TYPE_CHECKING, ClassVar, Final, cast
 
 import msgspec
@@ -15,6 +16,7 @@ from participant import Agent, Backoff, CallDeadlock, CallFailed, CallTimeout, C
 from participant.agents.failures.policies import DeadLettered
 from protocol.errors import SnapshotError
 from simulations.oracles.delivery.calls import CallJudge
+from simulations.oracles.delivery.streams import Heard
 from simulations.workloads.awaited import WorkloadWithoutTotal
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.names import first_of
@@ -23,16 +25,21 @@ from simulations.world.topologies import names_of
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
+    import participant
     from participant.agents.failures.policies import Stopped
     from participant.machine.events import DeadLetter
     from participant.runtime.driver import Driver
     from participant.sinks.base import Sink
     from protocol.offline.reader import EpochReader
+    from simulations.cluster.api.world import ApiWorld
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantLife
     from simulations.options import Options
 
 _REFUSED: Final = "this draw is refused"
+_ALOUD: Final = "aloud"
+"""A draw whose name ends so is counted out in a stream."""
+_PIECES: Final = 6
 
 
 class Draw(msgspec.Struct, frozen=True):
@@ -40,6 +47,12 @@ class Draw(msgspec.Struct, frozen=True):
 
     name: str
     refused: bool = False
+
+
+class Peek(msgspec.Struct, frozen=True):
+    """Asks which numbers were given for a name."""
+
+    name: str
 
 
 class Round(msgspec.Struct, frozen=True):
@@ -63,8 +76,17 @@ class Counter(Agent, kind="counter"):
         await asyncio.sleep(ctx.message_id[1] % 4 * 0.03)
         if draw.refused:
             raise ValueError(_REFUSED)
+        run = self.life.now
+        for number in range(_PIECES if draw.name.endswith(_ALOUD) else 0):
+            ctx.stream([run, number])
+            await asyncio.sleep(0.05)
         self.given[draw.name] = [*self.given.get(draw.name, ()), self.life.now]
         return self.given[draw.name][-1]
+
+    @handler(read_only=True)
+    def on_peek(self, ctx: Context, peek: Peek) -> list[int]:
+        """Answer without a turn."""
+        return list(self.given.get(peek.name, ()))
 
 
 class Client(Counter, kind="client"):
@@ -187,6 +209,65 @@ class Calls(WorkloadWithoutTotal):
         elif self.names.was_renamed(agent):
             return  # the name may be that of another agent than the one that was called
         self.judged.replied(life.ghost.incarnation, token, outcome)
+
+    # --- over the HTTP API --------------------------------------------------------------------------------------------
+
+    def use_api(self, api: ApiWorld) -> None:
+        """More callers use a `Client`, or a participant that need not have the agent."""
+
+        async def come() -> None:
+            lives = [
+                life for life in api.clients.cluster.lives.values() if life.alive and life.member and not life.host
+            ]
+            if lives and api.clients.random.chance(1, 4):
+                life = api.clients.random.pick(lives)
+                life.enter(lambda: life.run(self._call_anywhere(api, life.participant), name="caller"))
+            else:
+                await self._call_anywhere(api, api.clients.any())
+
+        api.clients.again_and_again(come, 400 * MS)
+
+    async def _call_anywhere(self, api: ApiWorld, caller: participant.Client | participant.Participant) -> None:
+        clients, random = api.clients, api.clients.random
+        first_name = f"counter/{random.pick(names_of(self.options))}"
+        agent, incarnation = self.names.now(first_name), clients.incarnation()
+        how = random.pick(("again", "once", _ALOUD, _ALOUD))
+        name = f"{first_name} {random.below(2) if how == 'again' else clients.cluster.world.now} {how}"
+        try:
+            if how == _ALOUD:
+                number = await self._listen(api, caller, agent, name)
+            else:
+                number = await caller.call(agent, Draw(name), token=name if how == "again" else "", timeout=4)
+            # A rollback may undo a reply, if an operator goes further back or a log is lost.
+            incarnation *= incarnation == clients.incarnation()
+            self.judged.replied_with(incarnation, name, number)
+            given = await caller.call(agent, Peek(name), timeout=1)
+            if incarnation and incarnation == clients.incarnation():
+                self.judged.expect(
+                    given == [number], f"the reply to {name} is {number}, and a read finds {given}", "I45"
+                )
+        except CallFailed as error:
+            self.judged.expect(not incarnation or incarnation != clients.incarnation(), f"call {name}: {error}", "I45")
+        except (SnapshotError, CallTimeout):
+            return
+
+    async def _listen(
+        self, api: ApiWorld, caller: participant.Client | participant.Participant, agent: str, name: str
+    ) -> int:
+        """Read a call's stream, and return its reply. Now and then hang up, and go on from the last item."""
+        heard, after, hit = Heard(name), "", api.clients.cluster.probes.hit
+        for leaves in (api.clients.random.chance(1, 2), False):
+            listening = caller.stream(agent, Draw(name), token=name, after=after, timeout=4)
+            async with aclosing(aiter(listening)) as items:
+                async for item in items:
+                    hit("stream.read_on" if after else "stream.item")
+                    heard.got(item)
+                    if leaves and api.clients.random.chance(1, 2):
+                        break
+                else:
+                    break
+            after = listening.last_id
+        return int(listening.reply)
 
     # --- judging ------------------------------------------------------------------------------------------------------
 

@@ -25,6 +25,7 @@ from simulations.world.prng import stream
 if TYPE_CHECKING:
     from participant.sinks.base import Sink
     from protocol.offline.reader import EpochReader
+    from simulations.cluster.api.world import ApiWorld
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantLife
     from simulations.options import Options
@@ -218,6 +219,16 @@ class Customers(WorkloadWithoutTotal):
     async def _give(self, life: ParticipantLife, agent: str) -> None:
         with suppress(SnapshotError):  # the participant leaves or ends
             await life.give(agent, Once("input"), agent)
+
+    def use_api(self, api: ApiWorld) -> None:
+        """The same inputs come from clients, too, which have to find the host of a shard."""
+
+        async def give() -> None:
+            agent = api.clients.random.pick(CUSTOMERS[::3])
+            with suppress(SnapshotError):
+                await api.clients.any().ingest(agent, Once("input"), token=agent, timeout=3)
+
+        api.clients.again_and_again(give)
 
     def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
         """See `Workload`."""

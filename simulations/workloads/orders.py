@@ -8,6 +8,7 @@ message, so a repeated message is the same order.
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import msgspec
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from participant.sinks.base import Sink
     from protocol.envelope import Envelope
     from protocol.offline.reader import EpochReader
+    from simulations.cluster.api.world import ApiWorld
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantLife
     from simulations.options import Options
@@ -208,6 +210,7 @@ class Orders(AwaitedWorkload):
         """Tokens of acknowledged orders that no log has any more. Never iterated."""
         self.told: dict[str, str] = {}
         """Order -> the human's answer, if it was acknowledged."""
+        self._disks_lost = 0
         self._numbers: dict[str, int] = {}
         self._strangers = stream(options.seed, "customers without a token")
         self._homes = names_of(options)
@@ -278,6 +281,7 @@ class Orders(AwaitedWorkload):
 
     def disk_lost(self, participant: str) -> None:
         """See `Workload`."""
+        self._disks_lost += 1
         for token, (_, logs) in self.acknowledged.items():
             if participant in logs:
                 logs.remove(participant)
@@ -378,6 +382,36 @@ class Orders(AwaitedWorkload):
             if self._customers.chance(7, 8):
                 self.waiting[home] = [each for each in self.waiting[home] if each[0] != token]
         life.later(1 + self._customers.below(self._pause_ns), self._customer, life)
+
+    # --- over the HTTP API --------------------------------------------------------------------------------------------
+
+    def use_api(self, api: ApiWorld) -> None:
+        """More customers, and another human, use a `Client`."""
+        api.clients.again_and_again(lambda: self._order_by_client(api), 300 * MS)
+        api.clients.again_and_again(lambda: self._answer_by_client(api), 2 * SECOND)
+
+    async def _order_by_client(self, api: ApiWorld) -> None:
+        """Give an order with a token, and perhaps again by another client; or once, and let the client make the token."""
+        clients, random, losses = api.clients, api.clients.random, self._disks_lost
+        home = random.pick(self._homes)
+        desk, order = f"desk/{home}", Order(1, f"{home}-client-{clients.now}")
+        name, token = self.names.now(desk), random.pick((order.name, ""))
+        for _ in range(random.between(1, 2) if token else 1):
+            try:
+                taken = await clients.any().ingest(name, order, token=token, timeout=random.pick((0.5, 5)))
+            except SnapshotError:
+                continue  # it may have been taken
+            # The answer may have been on its way while its log was lost, or while the desk got another name.
+            if losses == self._disks_lost and name == self.names.now(desk):
+                self.acknowledged[order.name] = (desk, list(api.connections.judge.logs.get(taken.id.hex(), ())))
+
+    async def _answer_by_client(self, api: ApiWorld) -> None:
+        client, losses = api.clients.any(), self._disks_lost
+        with suppress(SnapshotError):
+            for question in (await client.questions(partial=api.clients.random.chance(1, 2), timeout=2))[:2]:
+                took = (await client.answer(question.token, "by client", timeout=2)).value
+                if took == "taken" and not self.options.own_ledgers and losses == self._disks_lost:
+                    self.told.setdefault(question.question["order"], "by client")
 
     # --- the human ----------------------------------------------------------------------------------------------------
 

@@ -54,10 +54,13 @@ class CallJudge:
         """A caller outside has stopped waiting."""
         self.expect(outcome.state not in {FAILED, NO_REPLY}, f"call {token}: {outcome.reason}", "I45")
         if outcome.answer is not None:
-            number = msgspec.msgpack.decode(outcome.answer.value)
-            first = self._replies.setdefault((incarnation, token), number)
-            self.expect(first == number, f"call {token} has the replies {first} and {number}", "I45")
-            self.expect(self._logged or (token, number) in self._saved, f"no epoch has the reply to {token}", "I45")
+            self.replied_with(incarnation, token, msgspec.msgpack.decode(outcome.answer.value))
+
+    def replied_with(self, incarnation: int, token: str, number: int) -> None:
+        """A caller outside has its reply. Incarnation 0: it is not known in which one that was given."""
+        first = self._replies.setdefault((incarnation, token), number) if incarnation else number
+        self.expect(first == number, f"call {token} has the replies {first} and {number}", "I45")
+        self.expect(self._logged or (token, number) in self._saved, f"no epoch has the reply to {token}", "I45")
 
     def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
         """No draw was handled twice, callers have what was given, and each open call has one message on its way.

@@ -1,0 +1,85 @@
+"""Processes outside of the cluster that use its API. They never crash, and no partition keeps them from anybody."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from participant.runtime.client import Client
+from protocol.tokens import DAY_MS, new_grant, token_of
+from simulations.cluster.loop import DriverLoop
+from simulations.world.event_queue import MS, SECOND, Process
+from simulations.world.prng import stream
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Callable, Coroutine
+
+    from simulations.cluster.cluster import SimulatedCluster
+
+_FIRST_NS: Final = 300 * MS
+"""The first requests come while the cluster starts."""
+
+
+class ClientProcess(Process):
+    """A process with an event loop."""
+
+    spared = False
+    """Its connections break only if the other end dies."""
+
+    def __init__(self, cluster: SimulatedCluster, name: str) -> None:
+        super().__init__(cluster.world, stream(cluster.options.seed, name), name)
+        self.cluster = cluster
+        self.loop = DriverLoop(cluster, self, stream(cluster.options.seed, f"loop:{name}"))
+        self.unfinished: dict[asyncio.Future[None], None] = {}
+
+    def run(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run a task. If it raises, that ends the run."""
+        task = self.loop.create_task(work, name=work.__qualname__)
+        self.unfinished[task] = None
+        task.add_done_callback(self._ended)
+
+    def _ended(self, task: asyncio.Future[None]) -> None:
+        del self.unfinished[task]
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.loop.fail(error)
+
+    def again_and_again(self, visit: Callable[[], Coroutine[Any, Any, None]], pause_ns: int = SECOND) -> None:
+        """Begin this at drawn moments, with such a pause on average, for as long as there are faults."""
+
+        def come() -> None:
+            if not self.cluster.healing:
+                self.run(visit())
+                self.later(1 + self.random.below(2 * pause_ns), come)
+
+        self.later(_FIRST_NS + self.random.below(pause_ns), come)
+
+
+class Clients(ClientProcess):
+    """The process in which a workload's customers use the product's `Client`."""
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        super().__init__(cluster, "clients")
+        addresses = [f"{name}:1" for name in cluster.log.names]
+        issued = cluster.wall(self.name) // MS - DAY_MS
+        named = token_of(cluster.keys, new_grant(cluster.name, "shop", "client", issued, 365 * DAY_MS))
+        self._straight = Client(coordinators=addresses, token=cluster.keys.token("operator"))
+        self._others = (
+            Client(coordinators=addresses[::-1], token=named),
+            Client(coordinators=addresses, token=named, direct=False),
+        )
+
+    def any(self) -> Client:
+        """One of the clients. A host that is cut off cannot check a named token, so only one of them goes on using it."""
+        return self.random.pick((self._straight, self._straight, *self._others))
+
+    def incarnation(self) -> int:
+        """The incarnation that the ledger and every process are in; 0 during a rollback, or while somebody has missed one."""
+        cluster = self.cluster
+        lives = (*cluster.lives.values(), *cluster.frozen, *cluster.fleet.beside)
+        newest = cluster.oracles.history.incarnation
+        return newest if all(life.ghost.incarnation == newest for life in lives if life.alive) else 0
+
+    async def close(self) -> None:
+        """Hang up."""
+        for client in (self._straight, *self._others):
+            await client.close()

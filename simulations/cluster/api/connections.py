@@ -1,0 +1,267 @@
+"""TCP connections in memory, as asyncio's transports. aiohttp's client and server run on them unchanged.
+
+Bytes arrive in order. While there are faults, any write may be the last of its connection: it is lost, or half of it arrives, and
+then both ends are reset, at once or after a long silence. So a request may break before or after it had its effect. A partition
+silences a connection in the same way, and the death of a process resets it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections import deque
+from typing import TYPE_CHECKING, Any, Final, cast
+
+import aiohttp
+from aiohttp.client_proto import ResponseHandler
+
+from simulations.cluster.participant import ParticipantLife
+from simulations.oracles.delivery.requests import RequestJudge
+from simulations.world.event_queue import MS, SECOND
+from simulations.world.prng import log_uniform, stream
+
+if TYPE_CHECKING:
+    import socket
+    from collections.abc import Callable
+
+    from aiohttp.client_reqrep import ClientRequest
+
+    from simulations.cluster.api.clients import ClientProcess
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.coordinator import CoordinatorLife
+
+    Endpoint = ParticipantLife | CoordinatorLife | ClientProcess
+
+_SILENCE_NS_MAX: Final = 20 * SECOND
+"""Longer than the clients wait for a host or a coordinator."""
+_LOOPBACK: Final = ("127.0.0.1", 1)
+
+
+class End(asyncio.Transport):
+    """One end of a connection. Until it has a protocol, it also stands for the socket that a host has accepted."""
+
+    peer: End
+
+    def __init__(self, connections: Connections, process: Endpoint, number: int, *, serves: bool) -> None:
+        super().__init__({"sockname": _LOOPBACK, "peername": _LOOPBACK})
+        self.process = process
+        self.number = number
+        self.serves = serves
+        self.broken = False
+        """What is written here arrives no more."""
+        self._connections = connections
+        self._protocol: Any = None
+        self._inbox: deque[bytes | ConnectionError] = deque()
+        """Empty bytes are the end of the stream."""
+        self._paused = self._closing = False
+        self._last = 0
+        """When its newest bytes arrive."""
+        self._answered: Callable[[bytes], None] | None = None
+        process.loop.when_dropped[self] = self._died
+
+    # --- for asyncio's protocols --------------------------------------------------------------------------------------
+
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        """Give this protocol what has arrived, and all that follows."""
+        self._protocol = protocol
+        self.resume_reading()
+
+    def recv(self, size: int, flags: int) -> bytes:
+        """A host peeks for the probes of a supervisor, and nobody sends those here."""
+        return b""
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        """Send bytes. The writer never has to wait."""
+        if self._closing or not data:
+            return
+        if self._answered is not None:
+            answered, self._answered = self._answered, None
+            answered(bytes(data))
+        if not self.broken:
+            self._connections.carry(self, bytes(data))
+
+    def is_closing(self) -> bool:
+        """Whether nothing can be written any more."""
+        return self._closing
+
+    def close(self) -> None:
+        """End the connection, behind all that was written."""
+        if not self._closing and not self.broken:
+            self.send(b"")
+        self._end(None)
+
+    abort = close
+
+    def pause_reading(self) -> None:
+        """Keep what arrives."""
+        self._paused = True
+
+    def resume_reading(self) -> None:
+        """Deliver what was kept."""
+        self._paused = False
+        if self._inbox:
+            self.process.loop.call_soon(self._deliver)
+
+    # --- on the way ---------------------------------------------------------------------------------------------------
+
+    def send(self, what: bytes | ConnectionError, after_ns: int = 0) -> None:
+        """Let something arrive at the other end."""
+        connections, peer = self._connections, self.peer
+        at = self._last = max(self._last + 1, self.process.now + connections.travel() + after_ns)
+        self.process.world.at(
+            at, connections.random, peer.process.enter, peer.process.loop.call_soon, peer._arrived, what
+        )
+
+    def reset(self, after_ns: int) -> None:
+        """Nothing more gets through in either direction, and both ends learn of it after a while."""
+        for end in (self, self.peer):
+            end.broken = True
+            end.send(ConnectionResetError(errno.ECONNRESET, "Connection reset by peer"), after_ns)
+
+    def _died(self) -> None:
+        self.process.now = max(self.process.now, self.process.world.now)
+        if not self.broken:
+            self.reset(0)
+
+    def _arrived(self, what: bytes | ConnectionError) -> None:
+        if self.serves and isinstance(what, bytes) and not self._closing:
+            self._answered = self._connections.judge.arrived(self.process, what) or self._answered
+        self._inbox.append(what)
+        self._deliver()
+
+    def _deliver(self) -> None:
+        while self._inbox and self._protocol is not None and not (self._paused or self._closing):
+            what = self._inbox.popleft()
+            if isinstance(what, ConnectionError):
+                self._end(what)
+            elif what:
+                self._protocol.data_received(what)
+            elif not self._protocol.eof_received():
+                self._end(None)
+
+    def _end(self, error: ConnectionError | None) -> None:
+        if not self._closing:
+            self._closing = True
+            self.process.loop.when_dropped.pop(self, None)
+            if self._protocol is not None:
+                self.process.loop.call_soon(self._protocol.connection_lost, error)
+
+
+class Connections:
+    """Makes the connections of one cluster, and breaks them."""
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self._cluster = cluster
+        self.random = stream(cluster.options.seed, "http")
+        self.judge = RequestJudge(cluster)
+        self._breaks = self.random.pick((0, 30, 100, 200))
+        """Chances in 1,000 that a write is the last of its connection."""
+        self._number = 0
+        self.connectors: list[Connector] = []
+
+    def travel(self) -> int:
+        """Time of some bytes on their way."""
+        options = self._cluster.options
+        return options.latency_ns + self.random.below(options.jitter_ns + 1)
+
+    def carry(self, end: End, data: bytes) -> None:
+        """Bring bytes to the other end, or break the connection."""
+        cluster, random = self._cluster, self.random
+        spared = cluster.healing or any(getattr(each.process, "spared", False) for each in (end, end.peer))
+        if self._are_apart(end.process, end.peer.process):
+            cluster.probes.hit("http.partitioned")
+            end.reset(log_uniform(random, 100 * MS, _SILENCE_NS_MAX))
+        elif not spared and random.chance(self._breaks, 1000):
+            cluster.probes.hit("http.answer_lost" if end.serves else "http.request_lost")
+            if len(data) > 1 and random.chance(1, 2):
+                end.send(data[: len(data) // 2])
+            end.reset(log_uniform(random, 100 * MS, _SILENCE_NS_MAX) if random.chance(1, 6) else 0)
+        else:
+            end.send(data)
+
+    def _are_apart(self, one: Endpoint, other: Endpoint) -> bool:
+        """Clients outside reach everybody, also a host that the cluster has given up."""
+        cluster = self._cluster
+        hosts = [each.place for each in (one, other) if isinstance(each, ParticipantLife)]
+        coordinators = [each.name for each in (one, other) if each.name in cluster.log.names]
+        if len(coordinators) == 2:
+            return any(cluster.log.isolated.get(name) for name in coordinators)
+        if len(hosts) + len(coordinators) < 2:
+            return False
+        return any(cluster.control_blocked(place, "".join(coordinators)) for place in hosts)
+
+    async def connect(self, name: str) -> End:
+        """Connect the process whose code runs to the one that listens under this name.
+
+        Raises:
+            ConnectionRefusedError: None does.
+        """
+        cluster = self._cluster
+        client = cast("Endpoint", cluster.acting)
+        await asyncio.sleep(2 * self.travel() / SECOND)
+        server = cluster.log.lives.get(name) or cluster.network.lives.get(name)
+        if server is not None and self._are_apart(client, server):
+            await client.loop.create_future()
+        if server is None or not server.alive or not _listens(server):
+            cluster.probes.hit("http.refused")
+            raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
+        self._number += 1
+        near, far = End(self, client, self._number, serves=False), End(self, server, self._number, serves=True)
+        near.peer, far.peer = far, near
+        server.enter(_accept, server, far)
+        return near
+
+
+def _listens(server: ParticipantLife | CoordinatorLife) -> bool:
+    if isinstance(server, ParticipantLife):
+        return server.driver is not None and not server.driver.lifetime.closed
+    return not server.stopping
+
+
+def _accept(server: ParticipantLife | CoordinatorLife, end: End) -> None:
+    if isinstance(server, ParticipantLife):
+        assert server.driver is not None, "it listens"
+        serve = server.driver.host_api._serve  # noqa: SLF001 - what a transport with a port is given
+        server.run(serve(cast("socket.socket", end), tls=False), name="new connection")
+    else:
+        assert server.service is not None, "this world has the API"
+        server.loop.create_task(server.service.accept(end), name="new connection")
+
+
+class _Handler(ResponseHandler):
+    """aiohttp closes connections in the order of a set, which must not depend on addresses."""
+
+    number = 0
+
+    def __hash__(self) -> int:
+        return self.number
+
+
+class Connector(aiohttp.BaseConnector):
+    """Stands for ``aiohttp.TCPConnector``."""
+
+    def __init__(self, connections: Connections, *, limit: int = 0, ssl: object = True) -> None:
+        super().__init__(limit=limit)
+        self._connections = connections
+        connections.connectors.append(self)
+
+    async def _create_connection(
+        self,
+        req: ClientRequest,
+        traces: object,
+        timeout: aiohttp.ClientTimeout,  # noqa: ASYNC109 - as its base
+    ) -> ResponseHandler:
+        async with asyncio.timeout(timeout.sock_connect):
+            try:
+                end = await self._connections.connect(req.url.host or "")
+            except ConnectionRefusedError as error:
+                raise aiohttp.ClientConnectorError(req.connection_key, error) from None
+        handler = _Handler(self._loop)
+        handler.number = end.number
+        end.set_protocol(handler)
+        handler.connection_made(end)
+        return handler
+
+    def abandon(self) -> None:
+        """The run is over, so there is nothing left to close and nothing to warn of."""
+        self._closed = True

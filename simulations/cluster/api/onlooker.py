@@ -1,0 +1,196 @@
+"""Somebody who reads the API's views at any coordinator, and now and then gives an order that does no harm.
+
+While there are faults any refusal will do, but no request may hang. At the end each view has to answer.
+`simulations.oracles.views` judges what they say.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from urllib.parse import quote
+
+import aiohttp
+
+from simulations.cluster.api.clients import ClientProcess
+from simulations.oracles.delivery.requests import STRANGER
+from simulations.oracles.views import ViewJudge
+from simulations.world.event_queue import SECOND
+from simulations.world.violations import LivenessViolation
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from simulations.cluster.cluster import SimulatedCluster
+
+_ANSWER_SECONDS: Final = 150
+"""The check of a restore may take 105 s, and a frozen coordinator wakes when the faults end."""
+_LAST_ATTEMPTS: Final = 5
+"""A participant may be found lost, or a leader replaced, even after the faults have ended."""
+
+
+class Request(NamedTuple):
+    """One thing to ask for."""
+
+    line: str
+    """Method and path. ``{agent}`` is drawn, and so are the committed epochs ``{epoch}`` and ``{since}``."""
+    judge: Callable[[ViewJudge, Any], None] | None = None
+    body: dict[str, object] | None = None
+    refusals: tuple[str, ...] = ()
+    """Codes that a healthy cluster may answer with."""
+
+
+_GONE: Final = ("no-agent", "not-connected", "not-in-memory")
+_DAMAGED: Final = ("object-missing", "object-corrupt", "refused")
+VIEWS: Final = (
+    Request("GET /v1/status", ViewJudge.status),
+    Request("GET /v1/status?fresh=1", ViewJudge.status),
+    Request("GET /v1/doctor", ViewJudge.doctor),
+    Request("GET /healthz"),
+    Request("GET /metrics"),
+    Request("GET /v1/coordinators"),
+    Request("GET /v1/participants", ViewJudge.members),
+    Request("GET /v1/topology", ViewJudge.members),
+    Request("GET /v1/incarnations"),
+    Request("GET /v1/policy"),
+    Request("GET /v1/savepoints"),
+    Request("GET /v1/rules"),
+    Request("GET /v1/keys"),
+    Request("GET /v1/audit"),
+    Request("GET /v1/epochs?fresh=1", ViewJudge.epochs),
+    Request("GET /v1/epochs/{newest}?fresh=1", ViewJudge.epoch),
+    Request("GET /v1/epochs/{newest}/why?fresh=1"),
+    Request("GET /v1/agents"),
+    Request("GET /v1/agents?busy=1"),
+    Request("GET /v1/agents/{agent}/state", refusals=_GONE),
+    Request("GET /v1/agents/{agent}/history", refusals=(*_GONE, "no-turn-log")),
+    Request("GET /v1/tasks/p1-1", refusals=("no-history", "no-task")),
+    Request("GET /v1/graph"),
+)
+LISTINGS: Final = (
+    Request("GET /v1/questions", ViewJudge.listing),
+    Request("GET /v1/effects", ViewJudge.listing),
+    Request("GET /v1/effects?in_doubt=1", ViewJudge.listing),
+    Request("GET /v1/dead-letters", ViewJudge.listing),
+)
+STORED: Final = (
+    Request("GET /v1/epochs/{epoch}/manifest?fresh=1"),
+    Request("GET /v1/epochs/{epoch}/agents?fresh=1", ViewJudge.stored_agents),
+    Request("GET /v1/epochs/{epoch}/state?fresh=1&agent={agent}", ViewJudge.stored_state, refusals=("no-agent",)),
+    Request("GET /v1/epochs/{epoch}/state?fresh=1&agent={agent}&limit=2&offset=1", refusals=("no-agent",)),
+    Request("GET /v1/epochs/{epoch}/changes/{since}?fresh=1&agent={agent}", refusals=("no-agent", "not-committed")),
+    Request("GET /v1/epochs/{epoch}/channels?fresh=1"),
+    Request("GET /v1/epochs/{epoch}/work?fresh=1&timers=1"),
+    Request("POST /v1/epochs/{epoch}/verify?fresh=1", ViewJudge.verified),
+    Request("POST /v1/epochs/{epoch}/check"),
+)
+ORDERS: Final = (
+    Request("POST /v1/epochs", ViewJudge.epoch, {"reason": "an onlooker is curious"}),
+    Request("POST /v1/epochs/{epoch}/pin", body={"name": "seen"}),
+    Request("DELETE /v1/savepoints/seen"),
+    Request("POST /v1/store/gc", body={"dry_run": True, "keep_last": 1}),
+    Request("POST /v1/keys", body={"name": "guest", "role": "viewer"}),
+    Request("POST /v1/keys/guest/renew"),
+    Request("POST /v1/keys/guest/revoke"),
+    Request("POST /v1/dead-letters/retry", body={"ids": ["0" * 32]}),
+)
+_EVENTS: Final = Request("GET /v1/events?since=0")
+_WITHOUT_RIGHT: Final = Request("GET /v1/whoami")
+
+
+class Onlooker(ClientProcess):
+    """Its connections are spared, so a request without an answer is the server's fault."""
+
+    spared = True
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        super().__init__(cluster, "onlooker")
+
+    async def look(self) -> None:
+        """Ask for one thing."""
+        kinds = (VIEWS, VIEWS, LISTINGS, LISTINGS, STORED, STORED, ORDERS, (_EVENTS, _WITHOUT_RIGHT))
+        async with self._session() as session:
+            await self._ask(session, self.random.pick(self.random.pick(kinds)))
+
+    def demand_views(self) -> None:
+        """At the end, all earlier requests have their answers, and each view can be read.
+
+        Raises:
+            Violation: P10.
+        """
+        cluster = self.cluster
+        if cluster.lost_threads:
+            # A verification waits for its thread for ten minutes, and others wait for the verification.
+            for task in self.unfinished:
+                self.enter(task.cancel)
+        stored = STORED if cluster.oracles.history.committed and not cluster.lost_threads else ()
+        self.enter(self.run, self._read_all((*VIEWS, *LISTINGS, *stored, _EVENTS)))
+        if not cluster.world.run(cluster.world.now + 2 * _ANSWER_SECONDS * SECOND, until=lambda: not self.unfinished):
+            raise LivenessViolation("P10", "the views are not read in a healed world")
+
+    async def _read_all(self, requests: tuple[Request, ...]) -> None:
+        async def read(request: Request) -> None:
+            for _ in range(_LAST_ATTEMPTS):
+                code = await self._ask(session, request)
+                if code in {"", *request.refusals} or (code in _DAMAGED and self.cluster.store.spoiled.meant):
+                    return
+                await asyncio.sleep(1)
+            raise LivenessViolation("P10", f"{request.line} is refused in a healed world: {code}")
+
+        # Side by side, because the cluster's own work meanwhile would cost more than the requests.
+        async with self._session() as session:
+            await asyncio.gather(*map(read, requests))
+        self.cluster.probes.hit("view.all_read")
+
+    @staticmethod
+    def _session() -> aiohttp.ClientSession:
+        return aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(limit=8),
+            cookie_jar=aiohttp.DummyCookieJar(),
+            timeout=aiohttp.ClientTimeout(),
+        )
+
+    def _filled(self, line: str) -> str:
+        history, random = self.cluster.oracles.history, self.random
+        committed = [number for number, state in history.states.items() if state == "committed"][-2:] or [1]
+        hosted = [str(host.id) for life in self.cluster.lives.values() for host in life.hosts]
+        agent = quote(random.pick(hosted or ["nobody/here"]), safe="")
+        return line.format(newest=max(history.states, default=1), epoch=committed[-1], since=committed[0], agent=agent)
+
+    async def _ask(self, session: aiohttp.ClientSession, request: Request) -> str:
+        """Ask any coordinator, and judge the answer. Returns the code of a refusal, or ""."""
+        cluster, line = self.cluster, self._filled(request.line)
+        name, (method, path) = self.random.pick(cluster.log.names), line.split()
+        token = STRANGER if request is _WITHOUT_RIGHT else cluster.keys.token("operator")
+        judge, headers = ViewJudge(cluster, f"{line} at {name}"), {"Authorization": f"Bearer {token}"}
+        try:
+            async with (
+                asyncio.timeout(_ANSWER_SECONDS),
+                session.request(method, f"http://{name}:1{path}", json=request.body, headers=headers) as response,
+            ):
+                if request is _EVENTS and response.ok:
+                    await self._follow(response, judge)
+                    return ""
+                body = await response.read()
+        except aiohttp.ClientError:
+            return "not-reached"
+        except TimeoutError:
+            if cluster.lost_threads:
+                return "not-reached"  # see `demand_views`
+            raise LivenessViolation("P10", f"{line} at {name} has no answer after {_ANSWER_SECONDS} s") from None
+        if not response.ok:
+            return str(json.loads(body).get("error", {}).get("code", response.status))
+        if request.judge is not None:
+            request.judge(judge, json.loads(body))
+        return ""
+
+    async def _follow(self, response: aiohttp.ClientResponse, judge: ViewJudge) -> None:
+        events = []
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0.1 if self.cluster.healing else 2):
+                async for line in response.content:
+                    if line.startswith(b"data: "):
+                        events.append(json.loads(line[6:]))  # noqa: PERF401 - the timeout ends the loop
+        judge.events(events)

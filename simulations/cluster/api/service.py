@@ -1,0 +1,117 @@
+"""A simulated coordinator's API: the product's `Service` and all its routes, around the parts that the coordinator has already."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from pathlib import Path
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, cast
+
+from aiohttp import web
+
+from coordinator.config import Address, CoordinatorConfig
+from coordinator.runtime.api.app import build_app
+from coordinator.runtime.changes import Changes
+from coordinator.runtime.http.event_stream import EventLog
+from coordinator.runtime.http.leader_client import LeaderClient
+from coordinator.runtime.http.listener import IDLE_SECONDS_MAX
+from coordinator.runtime.ledger_events import LedgerEvents
+from coordinator.runtime.raft.seats import Members, Seat
+from coordinator.runtime.service import Service
+from protocol.errors import Unreachable
+from protocol.ids import CoordinatorId
+from simulations.cluster.coordinator import ProcessClock
+from simulations.world.event_queue import SECOND
+
+if TYPE_CHECKING:
+    from coordinator.ledger import Result
+    from simulations.cluster.api.connections import End
+    from simulations.cluster.coordinator import CoordinatorLife
+
+
+class _Group:
+    """The replicated log, as the routes see it."""
+
+    is_ready = True
+
+    def __init__(self, life: CoordinatorLife, changes: Changes) -> None:
+        self._life, self._log, self._changes = life, life.cluster.log, changes
+        self.members = Members(seats={name: Seat(raft=f"{name}:2", http=f"{name}:1") for name in self._log.names})
+
+    @property
+    def leader(self) -> str | None:
+        return self._log.hint(self._life) or None
+
+    def status(self) -> dict[str, Any]:
+        log = self._log
+        peers = {
+            name: {"connected": log.healthy(life) and log.healthy(self._life), "acknowledged": life.applied}
+            for name, life in log.lives.items()
+        }
+        return {"applied": self._life.applied, "peers": peers}
+
+    async def barrier(self, timeout: float) -> None:  # noqa: ASYNC109 - as `RaftGroup.barrier`
+        life, log = self._life, self._log
+        await asyncio.sleep(2 * life.cluster.options.latency_ns / SECOND)
+        led = log.leader is not None and log.healthy(log.leader) and log.healthy(life)
+        committed = len(log.entries)
+        if not await self._changes.wait_until(lambda: led and life.applied >= committed, timeout):
+            raise Unreachable(f"no answer within {timeout:.0f} s")
+
+
+class SimulatedService(Service):
+    """Only the start and the end are not the product's, since they open files and ports."""
+
+    def __init__(self, life: CoordinatorLife) -> None:
+        cluster, self._life = life.cluster, life
+        self.config = CoordinatorConfig(
+            id=CoordinatorId(life.name),
+            cluster=cluster.name,
+            data_dir=Path("/simulated"),
+            store="memory:simulated",  # so large states are decoded here, and not by a child process
+            http=Address(life.name, 1),
+            secret_file=Path("/simulated/secret"),
+            allow_plain_http=True,
+        )
+        self.clock, self.boot_id = ProcessClock(life), f"{life.name}.{life.number}"
+        self.keys, self.store, self.ledger, self.driver = cluster.keys, life.store, life.ledger, life.driver
+        self.events, self.changes = EventLog(self.boot_id), Changes()
+        self.group = cast("Any", _Group(life, self.changes))
+        self.listener = cast("Any", SimpleNamespace(turned_away=0))
+        self.forward = LeaderClient(life.name, lambda: self.leader_url, seconds_max=60.0)
+        self._admission = cast("Any", SimpleNamespace(waiting=""))
+        self._historian = LedgerEvents(self.ledger, self.events, level_max=logging.DEBUG)
+        self._ended, self._ending = asyncio.Event(), False
+        self.replica_changed()
+        self._runner = web.AppRunner(
+            build_app(self), access_log=None, keepalive_timeout=IDLE_SECONDS_MAX, shutdown_timeout=1.0
+        )
+        self._set_up = life.loop.create_task(self._runner.setup(), name="start of the API")
+
+    def entry_applied(self, text: str, result: Result) -> None:
+        """Make events of an entry of the log."""
+        self._historian.applied(text, result, old=not self._caught_up)
+        self.replica_changed()
+
+    def replica_changed(self) -> None:
+        """Wake the requests that wait for the ledger."""
+        self._caught_up = self._life.applied >= self._life.found
+        self.changes.changed()
+
+    async def accept(self, end: End) -> None:
+        """Serve a new connection."""
+        await self._set_up
+        if self._runner.server is None:
+            end.close()
+        else:
+            await self._life.loop.connect_accepted_socket(self._runner.server, end)
+
+    async def stop(self) -> None:
+        """End in the same order as `Service`."""
+        self._ending = True
+        self.events.close()
+        self.driver.hub.end()
+        await self.driver.close()
+        await self.forward.close()
+        await self._runner.cleanup()

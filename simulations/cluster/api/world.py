@@ -1,0 +1,153 @@
+"""Puts the API into a simulated world, and gives its code the world's clocks, chance and connections."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from functools import partial
+from importlib import import_module
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Final, cast
+
+import aiohttp
+
+from coordinator.runtime.http.plain_posts import PlainPosts
+from simulations.cluster.api.clients import Clients
+from simulations.cluster.api.connections import Connections, Connector
+from simulations.cluster.api.onlooker import Onlooker
+from simulations.cluster.api.service import SimulatedService
+from simulations.cluster.limits import SeededNames
+from simulations.world.event_queue import SECOND
+from simulations.world.violations import LivenessViolation
+
+if TYPE_CHECKING:
+    from collections.abc import Coroutine
+    from contextlib import ExitStack
+
+    from simulations.cluster.api.connections import End, Endpoint
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.coordinator import CoordinatorLife
+
+_ROUTES: Final = ("agents", "alerts", "app", "dead_letters", "health", "hosts", "operator_requests", "views")
+_USERS_OF: Final = {
+    "time": (
+        *(f"coordinator.runtime.api.{name}" for name in _ROUTES),
+        "coordinator.runtime.http.audit",
+        "coordinator.runtime.http.named_tokens",
+        "participant.runtime.client",
+        "participant.runtime.outside.api_link",
+        "participant.runtime.outside.host_finder",
+    ),
+    "monotonic": (
+        "aiohttp.connector",
+        "coordinator.runtime.api.restore_check",
+        "participant.runtime.operators.state_check",
+    ),
+    "time_ns": (
+        "participant.effects.backend",
+        "participant.runtime.steps.ledger_client",
+        "participant.runtime.steps.local_ledger",
+    ),
+    "secrets": ("coordinator.runtime.http.audit", "participant.runtime.client"),
+    "asyncio": (
+        "aiohttp.client_reqrep",
+        "aiohttp.connector",
+        "aiohttp.web_protocol",
+        "coordinator.runtime.http.plain_posts",
+    ),
+    "shutil": ("coordinator.runtime.api.app",),
+    "is_loopback": ("protocol.control.hosts",),
+    "TCPConnector": ("aiohttp",),
+    "aiohttp": ("coordinator.runtime.http.leader_client",),
+    "PlainPosts": ("coordinator.runtime.api.at_host",),
+    "_OPEN": ("participant.runtime.outside.api_link",),
+}
+"""Name -> the modules in which a run replaces it."""
+_END_NS: Final = 30 * SECOND
+"""Several times what a customer's visit may take."""
+
+
+class ApiWorld:
+    """What a world with `Options.api` has beside the cluster."""
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self._cluster = cluster
+        self.connections = Connections(cluster)
+        self.clients = Clients(cluster)
+        self.onlooker = Onlooker(cluster)
+
+    def boot(self) -> None:
+        """Let the customers and the onlooker come."""
+        self._cluster.workload.use_api(self)
+        self.onlooker.again_and_again(self.onlooker.look, SECOND // 2)
+
+    @staticmethod
+    def service(life: CoordinatorLife) -> SimulatedService:
+        """The API of a coordinator that starts."""
+        return SimulatedService(life)
+
+    def demand_answers(self) -> None:
+        """In the healed world, each request of a customer ends.
+
+        Raises:
+            LivenessViolation: P10.
+        """
+        world, clients = self._cluster.world, self.clients
+        if not world.run(world.now + _END_NS, until=lambda: not clients.unfinished):
+            names = [task.get_name() for task in clients.loop.tasks()]
+            raise LivenessViolation("P10", f"clients wait beyond their time limits: {names}")
+        clients.enter(clients.run, clients.close())
+
+    def apply(self, stack: ExitStack) -> None:
+        """Replace what the API's code takes from the real world, until the stack is closed."""
+        cluster = self._cluster
+
+        def now() -> float:
+            return asyncio.get_running_loop().time()
+
+        def wall() -> int:
+            return cluster.wall("" if cluster.acting is None else cluster.acting.place)
+
+        in_place = {
+            "time": SimpleNamespace(monotonic=now, time_ns=wall, time=lambda: wall() / SECOND),
+            "monotonic": lambda: cluster.world.now / SECOND,
+            "time_ns": wall,
+            "secrets": SeededNames(f"{cluster.options.seed} api"),
+            "asyncio": SimpleNamespace(**{**vars(asyncio), "Task": _task}),
+            "shutil": SimpleNamespace(disk_usage=lambda _: SimpleNamespace(free=1 << 40)),
+            "is_loopback": lambda _: True,  # so hosts are reached without TLS
+            "TCPConnector": partial(Connector, self.connections),
+            "aiohttp": aiohttp,  # a `LazyModule` would remember the connector beyond this run
+            "PlainPosts": _NumberedPosts,
+            "_OPEN": set(),
+        }
+        # All are imported first, so that none of them keeps a replacement that it has imported by name.
+        for module, name in [(import_module(each), name) for name, users in _USERS_OF.items() for each in users]:
+            stack.callback(setattr, module, name, getattr(module, name))
+            setattr(module, name, in_place[name])
+        overloads = logging.getLogger("cleancut.refusals.overload")
+        stack.callback(setattr, overloads, "filters", overloads.filters)
+        overloads.filters = []  # its throttle goes by the wall clock
+        for logger in map(logging.getLogger, ("cleancut.api", "aiohttp.server")):
+            logger.addFilter(self._no_defect)
+            stack.callback(logger.removeFilter, self._no_defect)
+        stack.callback(lambda: [each.abandon() for each in self.connections.connectors])
+
+    def _no_defect(self, record: logging.LogRecord) -> bool:
+        """A server only logs what a handler raises. Here it ends the run, with its traceback."""
+        error, process = record.exc_info and record.exc_info[1], cast("Endpoint | None", self._cluster.acting)
+        if error and record.levelno >= logging.ERROR and process is not None and process.alive:
+            process.loop.fail(error)
+        return not error
+
+
+def _task(work: Coroutine[Any, Any, Any], *, loop: asyncio.AbstractEventLoop, **_: object) -> asyncio.Task[Any]:
+    """A task that the loop does not know would not be closed with it."""
+    return loop.create_task(work)
+
+
+class _NumberedPosts(PlainPosts):
+    """A host closes its connections in the order of a set, which must not depend on addresses."""
+
+    def __hash__(self) -> int:
+        return cast("End", self.transport).number

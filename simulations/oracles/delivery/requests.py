@@ -1,0 +1,74 @@
+"""I48 and P10 on the wire. This judge reads the bytes of HTTP requests as they arrive, and those of the answers as they leave.
+
+I48: under a strict lease, a host takes no input and gives no reply once another host runs the agent in a later incarnation.
+P10: no answer is a defect of the server, and none refuses a request that the product's own client has made as malformed.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from functools import partial
+from typing import TYPE_CHECKING, Final
+from urllib.parse import unquote
+
+from simulations.cluster.participant import ParticipantLife
+from simulations.world.violations import Violation
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from simulations.cluster.api.connections import Endpoint
+    from simulations.cluster.cluster import SimulatedCluster
+
+STRANGER: Final = "a-stranger"
+"""A token that the cluster has never given."""
+_REQUEST: Final = re.compile(rb"((?:GET|POST|PUT|DELETE) /\S*) HTTP/1\.1\r\n")
+_FOR_AGENT: Final = re.compile(r"\w+ /v1/agents/(.+)/(messages|replies)\b")
+
+
+class RequestJudge:
+    """The judge of one run."""
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self._cluster = cluster
+        self.logs: dict[str, list[str]] = {}
+        """Id of an input -> the participants that have said that their logs have it."""
+
+    def arrived(self, server: Endpoint, data: bytes) -> Callable[[bytes], None] | None:
+        """If a request begins with these bytes, return the judge of the first bytes of its answer."""
+        if (head := _REQUEST.match(data)) is None:
+            return None
+        request = head[1].decode()
+        found = _FOR_AGENT.match(request) if isinstance(server, ParticipantLife) else None
+        successor = self._successor(server, unquote(found[1])) if found and isinstance(server, ParticipantLife) else ""
+        return partial(self._answered, server, request, successor, STRANGER.encode() in data)
+
+    def _successor(self, life: ParticipantLife, agent: str) -> str:
+        """Another host that runs this agent in a later incarnation now; "": there is none."""
+        for other in self._cluster.lives.values():
+            later = other.alive and other.member and other.machine.incarnation > life.machine.incarnation
+            if later and other.machine.router.is_here(agent):
+                return other.name
+        return ""
+
+    def _answered(self, server: Endpoint, request: str, successor: str, stranger: bool, answer: bytes) -> None:  # noqa: FBT001 - bound by `partial`
+        cluster, status, body = self._cluster, int(answer[9:12]), answer.partition(b"\r\n\r\n")[2]
+        cluster.trace.note(server.now, server.name, "Answered", f"{request}: {status} {body[:200]!r}", answer[9:12])
+        if status == 500 or (status != 401 if stranger else status in {400, 401, 403}):
+            server.loop.fail(Violation("P10", f"{server.name} answers {request} with {status}: {body[:300]!r}"))
+        is_input = request.startswith("POST /v1/agents/") and "/messages" in request
+        if is_input and status < 300:
+            cluster.probes.hit("http.taken_at_host" if isinstance(server, ParticipantLife) else "http.taken_by_leader")
+            taken = json.loads(body)
+            if taken.get("position") and taken["participant"] not in self.logs.setdefault(taken["message"], []):
+                self.logs[taken["message"]].append(taken["participant"])
+        if not successor:
+            return
+        assert isinstance(server, ParticipantLife), "only hosts have successors"
+        assert server.driver is not None, "it serves"
+        if status == 421:
+            cluster.probes.hit("http.refused_by_former_host")
+        elif (status < 300 if is_input else status == 200) and server.driver.lease.lease.rule == "strict":
+            text = f"{server.name} answers {request} with {status}, though {successor} had got that agent before"
+            server.loop.fail(Violation("I48", text))
