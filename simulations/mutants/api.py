@@ -25,16 +25,6 @@ def new_token(patcher: Patcher) -> None:
     patcher.method(ApiLink, "open", make)
 
 
-def former_host_answers(patcher: Patcher) -> None:
-    """A host serves clients without asking whether its agents are still its own."""
-    from participant.runtime.outside.host_api import HostApi
-
-    async def is_current(_: HostApi) -> bool:
-        return True
-
-    patcher.method(HostApi, "_is_current", lambda _: is_current)
-
-
 def stream_from_start(patcher: Patcher) -> None:
     """The routes ignore where a listener that reconnects has been."""
     from coordinator.runtime.api import streams

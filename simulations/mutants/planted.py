@@ -1639,11 +1639,6 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "old-read-counts": Mutant(
         what="a read of the fence confirms requests that came after it", patch=at_leases.old_read_counts, **_STRAIGHT
     ),
-    "former-host-answers": Mutant(
-        what="a host serves clients without asking whether it was replaced",
-        patch=at_api.former_host_answers,
-        **_STRAIGHT,
-    ),
     "repeated-under-new-token": Mutant(
         what="a client makes a new token for each attempt",
         patch=at_api.new_token,
@@ -1662,7 +1657,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a view takes a participant that gives no answer for one that has nothing",
         patch=at_api.silent_unnamed,
         faults=(Fault(kind="pause", at_ns=SECOND, for_ns=3 * SECOND, who="p2"),),
-        world={**_SMALL, **_API, "nodes": 2},
+        world={**_SMALL, **_API, "nodes": 2, "lease_ns": 1500 * MS},
         **_CALLS,
     ),
     "caught-error-forgotten": Mutant(

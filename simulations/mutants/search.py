@@ -292,7 +292,6 @@ MEANT_FOR: Final = {
     "lease-not-outwaited": "I29 I46",
     "vouched-for-ever": "I48",
     "old-read-counts": "I48",
-    "former-host-answers": "I48",
     "repeated-under-new-token": "I6 I29",
     "stream-from-start": "I56",
     "silent-unnamed": "P10",

@@ -240,8 +240,8 @@ class _Handler(ResponseHandler):
 class Connector(aiohttp.BaseConnector):
     """Stands for ``aiohttp.TCPConnector``."""
 
-    def __init__(self, connections: Connections, *, limit: int = 0, ssl: object = True) -> None:
-        super().__init__(limit=limit)
+    def __init__(self, connections: Connections, **_: object) -> None:
+        super().__init__(limit=0)  # aiohttp draws the next of those who wait from the global generator
         self._connections = connections
         connections.connectors.append(self)
 
