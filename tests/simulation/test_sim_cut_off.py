@@ -18,15 +18,15 @@ def test_a_host_that_is_cut_off_and_replaced_charges_nothing_twice(seed):
 
 def test_clients_that_go_straight_to_a_replaced_host_are_sent_elsewhere():
     world = draw_cut_off(16)
-    world.options.straight = True
+    world.options.api = world.options.listens = True
     outcome = run(world)
     assert outcome.ok, outcome.text
-    assert outcome.probes["straight.taken"]
-    assert outcome.probes["straight.refused_by_former_host"]
+    assert outcome.probes["http.taken_at_host"]
+    assert outcome.probes["http.refused_by_former_host"]
 
 
 def test_sweeps_have_such_worlds_and_leases_wherever_there_are_rollbacks():
     worlds = [drawn(seed).options for seed in range(400)]
     assert any(each.own_ledgers for each in worlds)
-    assert any(each.straight and each.own_ledgers for each in worlds)
+    assert any(each.api and each.listens and each.own_ledgers for each in worlds)
     assert all(each.leases == each.recovery for each in worlds)

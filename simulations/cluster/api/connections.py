@@ -109,7 +109,7 @@ class End(asyncio.Transport):
         connections, peer = self._connections, self.peer
         at = self._last = max(self._last + 1, self.process.now + connections.travel() + after_ns)
         self.process.world.at(
-            at, connections.random, peer.process.enter, peer.process.loop.call_soon, peer._arrived, what
+            at, connections.random, peer.process.enter, peer.process.loop.call_soon, peer.arrived, what
         )
 
     def reset(self, after_ns: int) -> None:
@@ -123,7 +123,8 @@ class End(asyncio.Transport):
         if not self.broken:
             self.reset(0)
 
-    def _arrived(self, what: bytes | ConnectionError) -> None:
+    def arrived(self, what: bytes | ConnectionError) -> None:
+        """Something from the other end is here."""
         if self.serves and isinstance(what, bytes) and not self._closing:
             self._answered = self._connections.judge.arrived(self.process, what) or self._answered
         self._inbox.append(what)
@@ -249,7 +250,7 @@ class Connector(aiohttp.BaseConnector):
         self,
         req: ClientRequest,
         traces: object,
-        timeout: aiohttp.ClientTimeout,  # noqa: ASYNC109 - as its base
+        timeout: aiohttp.ClientTimeout,
     ) -> ResponseHandler:
         async with asyncio.timeout(timeout.sock_connect):
             try:

@@ -35,7 +35,7 @@ class Request(NamedTuple):
     """One thing to ask for."""
 
     line: str
-    """Method and path. ``{agent}`` is drawn, and so are the committed epochs ``{epoch}`` and ``{since}``."""
+    """Method and path. `Onlooker` fills in an agent, a recent input's token, the newest epoch, and two committed ones."""
     judge: Callable[[ViewJudge, Any], None] | None = None
     body: dict[str, object] | None = None
     refusals: tuple[str, ...] = ()
@@ -96,6 +96,13 @@ ORDERS: Final = (
     Request("POST /v1/keys/guest/revoke"),
     Request("POST /v1/dead-letters/retry", body={"ids": ["0" * 32]}),
 )
+_NOW_AND_THEN: Final = (
+    Request("GET /v1/inputs/{token}?wait=1s"),
+    Request("GET /v1/streams/{token}?wait=1s"),
+    Request("GET /v1/streams/{token}?wait=0s"),
+    Request("POST /v1/agents/{agent}/cancel", body={"token": "of no input"}),
+)
+_OF_A_HOST: Final = Request("GET /metrics")
 _EVENTS: Final = Request("GET /v1/events?since=0")
 _WITHOUT_RIGHT: Final = Request("GET /v1/whoami")
 
@@ -105,12 +112,23 @@ class Onlooker(ClientProcess):
 
     spared = True
 
-    def __init__(self, cluster: SimulatedCluster) -> None:
+    def __init__(self, cluster: SimulatedCluster, tokens: list[str]) -> None:
         super().__init__(cluster, "onlooker")
+        self._tokens = tokens
 
     async def look(self) -> None:
         """Ask for one thing."""
-        kinds = (VIEWS, VIEWS, LISTINGS, LISTINGS, STORED, STORED, ORDERS, (_EVENTS, _WITHOUT_RIGHT))
+        kinds = (
+            VIEWS,
+            VIEWS,
+            LISTINGS,
+            LISTINGS,
+            STORED,
+            STORED,
+            ORDERS,
+            _NOW_AND_THEN,
+            (_EVENTS, _WITHOUT_RIGHT, _OF_A_HOST),
+        )
         async with self._session() as session:
             await self._ask(session, self.random.pick(self.random.pick(kinds)))
 
@@ -157,12 +175,16 @@ class Onlooker(ClientProcess):
         committed = [number for number, state in history.states.items() if state == "committed"][-2:] or [1]
         hosted = [str(host.id) for life in self.cluster.lives.values() for host in life.hosts]
         agent = quote(random.pick(hosted or ["nobody/here"]), safe="")
-        return line.format(newest=max(history.states, default=1), epoch=committed[-1], since=committed[0], agent=agent)
+        token = quote(random.pick(self._tokens[-3:] or ["none"]), safe="")
+        return line.format(
+            token=token, newest=max(history.states, default=1), epoch=committed[-1], since=committed[0], agent=agent
+        )
 
     async def _ask(self, session: aiohttp.ClientSession, request: Request) -> str:
         """Ask any coordinator, and judge the answer. Returns the code of a refusal, or ""."""
         cluster, line = self.cluster, self._filled(request.line)
-        name, (method, path) = self.random.pick(cluster.log.names), line.split()
+        at_host = request is _OF_A_HOST and cluster.options.listens and cluster.workload.outside_world
+        name, (method, path) = self.random.pick(cluster.participants if at_host else cluster.log.names), line.split()
         token = STRANGER if request is _WITHOUT_RIGHT else cluster.keys.token("operator")
         judge, headers = ViewJudge(cluster, f"{line} at {name}"), {"Authorization": f"Bearer {token}"}
         try:

@@ -51,7 +51,7 @@ class _Group:
         }
         return {"applied": self._life.applied, "peers": peers}
 
-    async def barrier(self, timeout: float) -> None:  # noqa: ASYNC109 - as `RaftGroup.barrier`
+    async def barrier(self, timeout: float) -> None:
         life, log = self._life, self._log
         await asyncio.sleep(2 * life.cluster.options.latency_ns / SECOND)
         led = log.leader is not None and log.healthy(log.leader) and log.healthy(life)

@@ -74,7 +74,7 @@ class ApiWorld:
         self._cluster = cluster
         self.connections = Connections(cluster)
         self.clients = Clients(cluster)
-        self.onlooker = Onlooker(cluster)
+        self.onlooker = Onlooker(cluster, self.connections.judge.tokens)
 
     def boot(self) -> None:
         """Let the customers and the onlooker come."""

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 STRANGER: Final = "a-stranger"
 """A token that the cluster has never given."""
 _REQUEST: Final = re.compile(rb"((?:GET|POST|PUT|DELETE) /\S*) HTTP/1\.1\r\n")
+_TOKEN: Final = re.compile(rb'"token":"([^"]+)"')
 _FOR_AGENT: Final = re.compile(r"\w+ /v1/agents/(.+)/(messages|replies)\b")
 
 
@@ -34,12 +35,15 @@ class RequestJudge:
         self._cluster = cluster
         self.logs: dict[str, list[str]] = {}
         """Id of an input -> the participants that have said that their logs have it."""
+        self.tokens: list[str] = []
+        """Of the inputs that have come, in order."""
 
     def arrived(self, server: Endpoint, data: bytes) -> Callable[[bytes], None] | None:
         """If a request begins with these bytes, return the judge of the first bytes of its answer."""
         if (head := _REQUEST.match(data)) is None:
             return None
         request = head[1].decode()
+        self.tokens += (token.decode() for token in _TOKEN.findall(data))
         found = _FOR_AGENT.match(request) if isinstance(server, ParticipantLife) else None
         successor = self._successor(server, unquote(found[1])) if found and isinstance(server, ParticipantLife) else ""
         return partial(self._answered, server, request, successor, STRANGER.encode() in data)

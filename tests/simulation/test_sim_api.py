@@ -1,0 +1,34 @@
+"""The HTTP API and its clients in a simulated cluster."""
+
+import aiohttp
+import pytest
+
+from coordinator.runtime.http import leader_client
+from participant.agents.streaming import Missed, Restarted
+from simulations.oracles.delivery.streams import Heard
+from simulations.run import run
+from simulations.sweeps.seeds import drawn
+from simulations.world.violations import Violation
+
+pytestmark = pytest.mark.simulation
+
+
+def test_calls_and_streams_take_both_ways_over_connections_that_break_and_do_so_in_each_run_alike():
+    connector, world = aiohttp.TCPConnector, drawn(67)
+    world.options.api = world.options.listens = True
+    outcome = run(world)
+    assert outcome.ok, outcome.text
+    wanted = ("taken_at_host", "taken_by_leader", "request_lost", "answer_lost")
+    assert {*(f"http.{name}" for name in wanted), "stream.read_on", "view.all_read"} <= outcome.probes.keys()
+    assert run(world).digest == outcome.digest
+    assert aiohttp.TCPConnector is leader_client.aiohttp.TCPConnector is connector
+
+
+@pytest.mark.parametrize("last", [[7, 0], [7, 2], [8, 1]], ids=["again", "after a gap", "of another run"])
+def test_the_judge_of_streams_takes_such_an_item_only_if_the_listener_was_told(last):
+    told, untold = Heard("told"), Heard("untold")
+    for item in ([7, 0], Restarted(), Missed(2), last):
+        told.got(item)
+    untold.got([7, 0])
+    with pytest.raises(Violation, match="untold"):
+        untold.got(last)
