@@ -213,6 +213,7 @@ class CoordinatorLink:
         """The connection is lost. It comes back by itself."""
         self._departure.alone_since = self._core.clock.now()
         self._lease.lease.disconnected()
+        self._requests.disconnected()
         log.info("connection to the coordinators lost: %s", reason)
         self._events.tell(Lost(reason=reason))
 

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from participant.runtime.outside.input_gate import InputGate
     from participant.runtime.outside.replies import Replies
     from participant.runtime.outside.streams import Streams
+    from protocol.control.messages import Consulted, Ingested, Inspected
 
 
 class Requests:
@@ -51,37 +52,48 @@ class Requests:
         self._streams = streams
         self._operator_answers = operator_answers
         self._heartbeats = heartbeats
+        self._connection = 0
+        """Counts the connections that were lost."""
 
     def serve(self, asked: Ingest | Inspect | Consult) -> None:
         """Answer in a task, since each answer may wait for a disk or the store."""
-        spawn = self._core.tasks.spawn
+        spawn, connection = self._core.tasks.spawn, self._connection
         if isinstance(asked, Ingest):
-            spawn(self._take_input(asked), name="input of the coordinators' API")
+            spawn(self._take_input(asked, connection), name="input of the coordinators' API")
         elif isinstance(asked, Inspect):
-            spawn(self._inspect(asked), name="inspection")
+            spawn(self._inspect(asked, connection), name="inspection")
         else:
-            spawn(self._consult(asked), name="an operator's look or word")
+            spawn(self._consult(asked, connection), name="an operator's look or word")
 
-    async def _take_input(self, asked: Ingest) -> None:
-        answer = await self._gate.take_asked(asked)
-        if answer is not None:
+    def disconnected(self) -> None:
+        """The connection is lost. Its requests are still carried out, and get no answer."""
+        self._connection += 1
+
+    def _send(self, answer: Ingested | Inspected | Consulted, connection: int) -> None:
+        # Each coordinator numbers its requests by itself. The next one would take this for the answer to one of its own.
+        if connection == self._connection:
             self._control.send(answer)
 
-    async def _inspect(self, asked: Inspect) -> None:
+    async def _take_input(self, asked: Ingest, connection: int) -> None:
+        answer = await self._gate.take_asked(asked)
+        if answer is not None:
+            self._send(answer, connection)
+
+    async def _inspect(self, asked: Inspect, connection: int) -> None:
         answer = await self._inspection.inspect(asked)
         missing = "" if self._gate.log is None else await self._gate.log.missing(asked.epoch)
         if missing:
             answer = msgspec.structs.replace(answer, notes=(*answer.notes, missing))
-        self._control.send(answer)
+        self._send(answer, connection)
 
-    async def _consult(self, asked: Consult) -> None:
+    async def _consult(self, asked: Consult, connection: int) -> None:
         if isinstance(asked.what, ReadReply):
-            self._control.send(await self._replies.read(asked, asked.what))
+            self._send(await self._replies.read(asked, asked.what), connection)
             return
         if isinstance(asked.what, ReadStreams):
-            self._control.send(await self._streams.serve(asked, asked.what))
+            self._send(await self._streams.serve(asked, asked.what), connection)
             return
         answer = await self._operator_answers.answer(asked)
         if isinstance(asked.what, SettleEffect | AnswerQuestion | DecideLetters | ResumeAgent | ForgetAgent):
             self._heartbeats.say_who_waits()
-        self._control.send(answer)
+        self._send(answer, connection)
