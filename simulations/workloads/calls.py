@@ -265,9 +265,9 @@ class Calls(WorkloadWithoutTotal):
                     if leaves and api.clients.random.chance(1, 2):
                         break
                 else:
-                    break
+                    return int(listening.reply)
             after = listening.last_id
-        return int(listening.reply)
+        raise AssertionError("the second listener reads to the end")
 
     # --- judging ------------------------------------------------------------------------------------------------------
 

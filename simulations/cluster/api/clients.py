@@ -34,7 +34,7 @@ class ClientProcess(Process):
 
     def run(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a task. If it raises, that ends the run."""
-        task = self.loop.create_task(work, name=work.__qualname__)
+        task = self.loop.create_task(work, name=self.name)
         self.unfinished[task] = None
         task.add_done_callback(self._ended)
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 import aiohttp
 from aiohttp.client_proto import ResponseHandler
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.coordinator import CoordinatorLife
 
-    Endpoint = ParticipantLife | CoordinatorLife | ClientProcess
+    Endpoint: TypeAlias = ParticipantLife | CoordinatorLife | ClientProcess
 
 _SILENCE_NS_MAX: Final = 20 * SECOND
 """Longer than the clients wait for a host or a coordinator."""
@@ -159,6 +159,11 @@ class Connections:
         """Chances in 1,000 that a write is the last of its connection."""
         self._number = 0
         self.connectors: list[Connector] = []
+
+    def abandon(self) -> None:
+        """The run is over."""
+        for connector in self.connectors:
+            connector.abandon()
 
     def travel(self) -> int:
         """Time of some bytes on their way."""

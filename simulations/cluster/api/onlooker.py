@@ -100,7 +100,7 @@ _NOW_AND_THEN: Final = (
     Request("GET /v1/inputs/{token}?wait=1s"),
     Request("GET /v1/streams/{token}?wait=1s"),
     Request("GET /v1/streams/{token}?wait=0s"),
-    Request("POST /v1/agents/{agent}/cancel", body={"token": "of no input"}),
+    Request("GET /v1/inputs/{token}"),
 )
 _OF_A_HOST: Final = Request("GET /metrics")
 _EVENTS: Final = Request("GET /v1/events?since=0")
@@ -142,7 +142,7 @@ class Onlooker(ClientProcess):
         if cluster.lost_threads:
             # A verification waits for its thread for ten minutes, and others wait for the verification.
             for task in self.unfinished:
-                self.enter(task.cancel)
+                self.loop.call_soon(task.cancel)
         stored = STORED if cluster.oracles.history.committed and not cluster.lost_threads else ()
         self.enter(self.run, self._read_all((*VIEWS, *LISTINGS, *stored, _EVENTS)))
         if not cluster.world.run(cluster.world.now + 2 * _ANSWER_SECONDS * SECOND, until=lambda: not self.unfinished):
@@ -150,6 +150,7 @@ class Onlooker(ClientProcess):
 
     async def _read_all(self, requests: tuple[Request, ...]) -> None:
         async def read(request: Request) -> None:
+            code = ""
             for _ in range(_LAST_ATTEMPTS):
                 code = await self._ask(session, request)
                 if code in {"", *request.refusals} or (code in _DAMAGED and self.cluster.store.spoiled.meant):

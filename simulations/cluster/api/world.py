@@ -94,8 +94,7 @@ class ApiWorld:
         """
         world, clients = self._cluster.world, self.clients
         if not world.run(world.now + _END_NS, until=lambda: not clients.unfinished):
-            names = [task.get_name() for task in clients.loop.tasks()]
-            raise LivenessViolation("P10", f"clients wait beyond their time limits: {names}")
+            raise LivenessViolation("P10", f"{len(clients.unfinished)} customers wait beyond their time limits")
         clients.enter(clients.run, clients.close())
 
     def apply(self, stack: ExitStack) -> None:
@@ -131,7 +130,7 @@ class ApiWorld:
         for logger in map(logging.getLogger, ("cleancut.api", "aiohttp.server")):
             logger.addFilter(self._no_defect)
             stack.callback(logger.removeFilter, self._no_defect)
-        stack.callback(lambda: [each.abandon() for each in self.connections.connectors])
+        stack.callback(self.connections.abandon)
 
     def _no_defect(self, record: logging.LogRecord) -> bool:
         """A server only logs what a handler raises. Here it ends the run, with its traceback."""
