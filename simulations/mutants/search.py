@@ -293,7 +293,7 @@ MEANT_FOR: Final = {
     "vouched-for-ever": "I48",
     "old-read-counts": "I48",
     "repeated-under-new-token": "I6 I29",
-    "stream-from-start": "I56",
+    "stream-from-start": "I58",
     "silent-unnamed": "P10",
     "caught-error-forgotten": "P11",
     "ends-as-they-come": "P11",

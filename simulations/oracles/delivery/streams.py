@@ -1,4 +1,4 @@
-"""I56: a listener gets the items of a turn in order and once, over any number of connections, or is told what is amiss."""
+"""I58: a listener gets the items of a turn in order and once, over any number of connections, or is told what is amiss."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Heard:
         """Judge the next item.
 
         Raises:
-            Violation: I56.
+            Violation: I58.
         """
         self._items.append(item)
         if isinstance(item, Restarted):
@@ -31,5 +31,5 @@ class Heard:
             assert isinstance(item, list), "counters stream pairs"
             run, number = item
             if self._run not in {None, run} or number < self._next or (number > self._next and not self._gap):
-                raise Violation("I56", f"the listener of {self._call} gets {self._items}")
+                raise Violation("I58", f"the listener of {self._call} gets {self._items}")
             self._run, self._next, self._gap = run, number + 1, False
