@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from functools import partial
 from random import Random
-from types import SimpleNamespace
 from secrets import compare_digest
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import coordinator.leader.collector as collector
