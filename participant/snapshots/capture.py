@@ -160,8 +160,8 @@ class Capturer:
 
     def _list(self, hosts: list[AgentHost]) -> None:
         """Note the hosts that have come and gone since the last cut."""
-        known = len(self._listed)
-        if hosts == self._listed:
+        known = len(self._listed)  # none: the list is not known, and there may be hosts all the same
+        if known and hosts == self._listed:
             return
         if known and hosts[:known] == self._listed:
             new = hosts[known:]

@@ -388,6 +388,14 @@ def test_an_epoch_is_frozen_once():
     assert world.capturer.open_epochs == (1,)
 
 
+def test_the_last_agent_that_goes_is_in_no_later_epoch():
+    world = AgentWorld(Store("first"), Store("last"))
+    assert list(world.epoch(1)) == ["store/first", "store/last"]
+    world.capturer.remove("store/first")
+    world.hosts.clear()
+    assert list(world.epoch(2)) == []
+
+
 def test_an_unknown_epoch_may_end():
     world, _ = store()
     world.capturer.committed(9)
