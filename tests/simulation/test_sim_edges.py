@@ -33,3 +33,7 @@ def test_a_sealed_world_with_both_acts_passes_and_can_be_played_again(broker):
 @pytest.mark.parametrize("seed", [27, 35])
 def test_connections_that_a_broker_answers_too_late_are_not_kept(seed):
     carry_frames(seed, Trace(), Probes(), broker=True)
+
+
+def test_a_publish_that_fails_leaves_none_of_the_others_waiting():
+    carry_frames(179840300000327, Trace(), Probes(), broker=True)

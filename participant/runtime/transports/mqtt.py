@@ -500,9 +500,16 @@ class MqttTransport:
 
     async def _publish(self, client: aiomqtt.Client, batch: list[tuple[str, bytes]]) -> None:
         # Each call waits for one turn of the event loop, so they run together. They keep the order in which they begin.
-        await asyncio.gather(
-            *(client.publish(f"{self._root}/{self._me}/{peer}", data, qos=0, timeout=math.inf) for peer, data in batch)
-        )
+        calls = [
+            asyncio.create_task(client.publish(self._topic(peer), data, qos=0, timeout=math.inf))
+            for peer, data in batch
+        ]
+        try:
+            await asyncio.gather(*calls)
+        except aiomqtt.MqttError:
+            for call in calls:  # on a broken connection the others would wait for ever
+                call.cancel()
+            raise
 
     def _arrived(self, message: aiomqtt.Message) -> None:
         payload, self._deaf = message.payload, False
