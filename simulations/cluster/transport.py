@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING
 
 from protocol.errors import WireError
 from protocol.separate_keys import SeparateKeys
+from protocol.tokens import DAY_MS, new_grant, token_of
+from simulations.world.event_queue import MS
 
 if TYPE_CHECKING:
     from protocol.ports import FrameSink
@@ -16,7 +18,10 @@ if TYPE_CHECKING:
 def secret_of(cluster: SimulatedCluster, participant: str) -> bytes:
     """What a participant is given: the cluster's secret, or a key of its own."""
     keys = cluster.keys
-    return keys.key_file(participant, "token") if isinstance(keys, SeparateKeys) else cluster.secret
+    if not isinstance(keys, SeparateKeys):
+        return cluster.secret
+    grant = new_grant(cluster.name, participant, "participant", cluster.wall("") // MS - DAY_MS, 365 * DAY_MS)
+    return keys.key_file(participant, token_of(keys, grant))
 
 
 class SimulatedTransport:

@@ -185,6 +185,7 @@ class Onlooker(ClientProcess):
         """Ask any coordinator, and judge the answer. Returns the code of a refusal, or ""."""
         cluster, line = self.cluster, self._filled(request.line)
         at_host = request is _OF_A_HOST and cluster.options.listens and cluster.workload.outside_world
+        at_host &= not cluster.keys.separate  # then a host takes only tickets, which the customers' clients fetch
         name, (method, path) = self.random.pick(cluster.participants if at_host else cluster.log.names), line.split()
         token = STRANGER if request is _WITHOUT_RIGHT else cluster.keys.token("operator")
         judge, headers = ViewJudge(cluster, f"{line} at {name}"), {"Authorization": f"Bearer {token}"}

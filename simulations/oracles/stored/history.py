@@ -128,10 +128,12 @@ class TurnHistory:
         """A process has found its log up to this record. It may end early, and leave others under the next numbers."""
         if self._cluster.fleet.has_lost_log(life.ghost):
             return  # the process that has taken it may have begun already, and this one writes nothing more
+        if recovered is None:
+            return  # it goes on from no log, and another process may still begin one
         self._replayed[life.name] = min(number, self._replayed.get(life.name, number))
-        base = None if recovered is None else recovered.base
-        line = None if base is None else self._lines.get((base.incarnation, base.line))
-        if base is not None and line is not None and hides_damage(self._cluster.disk_of(life.name)):
+        base = recovered.base
+        line = self._lines.get((base.incarnation, base.line))
+        if line is not None and hides_damage(self._cluster.disk_of(life.name)):
             self._cluster.probes.hit("history.unreadable")
             for each in line.happened:
                 each.unreadable |= base.position < each.logged <= number

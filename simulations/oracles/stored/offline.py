@@ -118,6 +118,12 @@ class _Tools:
             }
             for epoch in self.epochs
         }
+        for epoch, seen in self._seen.items():
+            # A forgotten agent stays in epochs, without a state, for as long as its outputs wait.
+            whole = EpochReader.open(cluster.store.meant, epoch)
+            for record in map(whole.agent_snapshot, whole.agents()):
+                if record.outputs_count and not record.fields:
+                    seen.setdefault(record.id, _Agent(b"", []))
         self._store = OpenMemory(cluster.name)
         ensure_format(self._store, cluster.name, mint=lambda: cluster.identity)
 

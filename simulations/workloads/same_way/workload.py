@@ -207,9 +207,7 @@ class SameWay(WorkloadWithoutTotal):
         """
         job = self.changing.get(turn.message.id)
         # If the old step's end never became durable, the new code finds that step in doubt.
-        if job is None or not (
-            turn.cause == "diverged" or (turn.cause == "in-doubt" and self.judged.may_have_lost(job))
-        ):
+        if job is None or (turn.cause == "in-doubt" and not self.judged.may_have_lost(job)):
             raise Violation("P11", f"with the same code, somebody has to settle a turn: {turn.reason}")
         life.cluster.probes.hit("way.diverged")
         self.put_back.add(job)
