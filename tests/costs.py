@@ -1,17 +1,32 @@
 """Says which files have used the most CPU. The tests are bound by CPU, so this is the list to cut by.
 
-A test is charged with its own process and with the children that ended during it. So a cluster that several tests share is
-charged to the last of them, and a sum for a file is right.
+A test is charged with what its process and all below it have used meanwhile. A child that outlives its parent is not seen.
 """
 
+import contextlib
 import os
 from collections import Counter
+from pathlib import Path
 
 import pytest
 
+TICKS = os.sysconf("SC_CLK_TCK")
+
 
 def cpu_seconds():
-    return sum(os.times()[:4])
+    return sum(os.times()[:4]) + seconds_below(os.getpid())
+
+
+def seconds_below(parent):
+    """What the children that still run have used, such as a server that several tests share. Only Linux tells."""
+    seconds = 0.0
+    with contextlib.suppress(OSError):  # a process or thread has just ended
+        for listed in Path(f"/proc/{parent}/task").glob("*/children"):
+            for child in listed.read_text().split():
+                # Its own times, and those of the children that it has waited for.
+                ticks = Path(f"/proc/{child}/stat").read_text().rpartition(")")[2].split()[11:15]
+                seconds += sum(map(int, ticks)) / TICKS + seconds_below(child)
+    return seconds
 
 
 class Costs:
@@ -19,23 +34,24 @@ class Costs:
         self.files = files
         self.seconds = Counter()
         self.tests = Counter()
-        self.began = 0.0
+        self.counted = 0.0
 
-    def pytest_runtest_logstart(self):
-        self.began = cpu_seconds()
+    def pytest_collection_finish(self):
+        self.counted = cpu_seconds()
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_makereport(self, call):
         report = yield
-        if call.when == "teardown":
-            report.cpu_seconds = cpu_seconds() - self.began  # a worker sends it along with the report
+        if call.when != "setup":
+            before, self.counted = self.counted, cpu_seconds()
+            # The sum shrinks when a teardown kills a tree of processes. A worker sends the figure along with the report.
+            report.cpu_seconds = max(0.0, self.counted - before)
         return report
 
     def pytest_runtest_logreport(self, report):
-        if report.when == "teardown":
-            file = report.nodeid.partition("::")[0]
-            self.seconds[file] += report.cpu_seconds
-            self.tests[file] += 1
+        file = report.nodeid.partition("::")[0]
+        self.seconds[file] += getattr(report, "cpu_seconds", 0.0)
+        self.tests[file] += report.when == "setup"
 
     def pytest_terminal_summary(self, terminalreporter):
         terminalreporter.section(f"CPU with children: {self.seconds.total():.0f} s, most in these files")
