@@ -92,17 +92,32 @@ test-lowest: $(STAMP) ## the README's example and a cluster, with the lowest ver
 	  tests/unit/participant/agents/test_messages.py tests/unit/participant/state/encoding/test_models.py \
 	  "tests/e2e/test_docs.py::test_the_commands_of_a_page_do_what_it_shows[README.md]"
 
-# Other seeds each time: the time in seconds tells which, so that no two runs share any. A seed that fails is
-# printed with the command that runs it again; what it found is then kept in tests/simulation/regress.
+# A seed that fails is printed with the command that runs it again; what it found is then kept in tests/simulation/regress.
+SWEEP := $(VENV)/bin/cleancut simulate sweep --workload all
+
+# The digest of the source tells which. So each change meets new seeds, and the same source meets the same ones again.
+SOURCE_SEEDS ?= 60
+.PHONY: source-seeds
+source-seeds: $(STAMP) ## the seeds that CI runs for this source, about a minute
+	@first=$$($(PY) -c 'from simulations.build import build_digest; print(int(build_digest()[:10], 16) * 1000)'); \
+	echo "$(SOURCE_SEEDS) seeds of this source, from $$first on"; \
+	$(SWEEP) --seeds $$first..$$(( first + $(SOURCE_SEEDS) - 1 )) --jobs 2
+
+# The time in seconds tells which, so that no two runs share any.
 NEW_SEEDS_SECONDS ?= 60
 .PHONY: new-seeds
 new-seeds: $(STAMP) ## seeds that nobody has run before, for a minute (NEW_SEEDS_SECONDS=600 for more)
 	@first=$$(( $$(date +%s) * 100000 )); echo "new seeds, from $$first on, for $(NEW_SEEDS_SECONDS) s"; \
-	$(VENV)/bin/cleancut simulate sweep --seeds $$first..$$(( first + 99999 )) --seconds $(NEW_SEEDS_SECONDS) --jobs 2 --stop-at 1
+	$(SWEEP) --seeds $$first..$$(( first + 99999 )) --seconds $(NEW_SEEDS_SECONDS) --jobs 2 --stop-at 1
 
 .PHONY: sweep
 sweep: $(STAMP) ## a long sweep: every kind of fault, every point, every rare state (SWEEP_ARGS="--seeds 0..99999 --jobs 8")
-	@$(VENV)/bin/cleancut simulate sweep --probes $(or $(SWEEP_ARGS),--seeds 0..1999 --jobs 2)
+	@$(SWEEP) --probes $(or $(SWEEP_ARGS),--seeds 0..4999 --jobs 2)
+
+STATEMENT_SEEDS ?= 300
+.PHONY: statements
+statements: $(STAMP) ## which share of the product's statements the seeds run, by folder (ten minutes; STATEMENT_SEEDS=50 for a look)
+	@$(PY) -m tests.statements $(STATEMENT_SEEDS)
 
 .PHONY: chaos
 chaos: $(STAMP) ## real processes killed, frozen and doubled for two minutes (CHAOS_ARGS="--seconds 3600 --seed 7"; as root, --hosts lets the network fail)

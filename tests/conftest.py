@@ -1,6 +1,7 @@
 """Settings for all tests: the environment of the person who runs them has no effect, and Hypothesis has no time limits."""
 
 import contextlib
+import functools
 import gc
 import os
 import signal
@@ -35,6 +36,7 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--costs", type=int, default=0, metavar="N", help="name the N files that have used the most CPU")
+    parser.addoption("--no-thorough", action="store_true", help="leave out the tests marked `thorough`, as CI does")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -49,6 +51,28 @@ def pytest_configure(config: pytest.Config) -> None:
         from tests.costs import Costs
 
         config.pluginmanager.register(Costs(files))
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if config.getoption("no_thorough"):
+        left_out = {item for item in items if _is_thorough(item)}
+        config.hook.pytest_deselected(items=list(left_out))
+        items[:] = [item for item in items if item not in left_out]
+
+
+def _is_thorough(item: pytest.Item) -> bool:
+    mark = item.get_closest_marker("thorough")
+    if mark is None:
+        return False
+    kept = {f"{item.originalname}[{case}]" for case in mark.kwargs.get("but", ())}
+    if kept and (unknown := kept - _names_beside(item.parent)):
+        raise pytest.UsageError(f"{item.path}: `thorough` keeps cases that are not there: {', '.join(sorted(unknown))}")
+    return item.name not in kept
+
+
+@functools.cache
+def _names_beside(module: pytest.Collector) -> set[str]:
+    return {each.name for each in module.collect()}
 
 
 def pytest_collection_finish() -> None:

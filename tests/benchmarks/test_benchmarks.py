@@ -29,6 +29,7 @@ def _in_an_open_folder(monkeypatch):
         yield
 
 
+@pytest.mark.thorough(but=["call-http"])
 @pytest.mark.parametrize("name", NAMES)
 async def test_each_benchmark_runs_tiny_and_gives_rows_with_their_samples(name, request):
     if name == "call-postgres":
@@ -48,6 +49,7 @@ async def test_each_benchmark_runs_tiny_and_gives_rows_with_their_samples(name, 
         assert all(math.isfinite(value) and value > 0 for sample in row.samples for value in sample)
 
 
+@pytest.mark.thorough(but=["call-http"])
 @pytest.mark.parametrize("name", NAMES)
 def test_each_benchmark_says_what_it_measures_against_what_and_what_is_the_bound(name):
     text = module_of(name).__doc__

@@ -59,6 +59,7 @@ def commit(cluster):
     return cluster.document("epoch", "state", "latest", "worker/a")["fields"]["done"]
 
 
+@pytest.mark.thorough
 def test_a_call_that_holds_the_gil_keeps_its_session_over_a_change_of_leader(cluster):
     with held(cluster, "gil"):
         block_until(lambda: alerts(cluster) == [(None, GIL_HELD)])

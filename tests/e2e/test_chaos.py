@@ -16,6 +16,7 @@ from tests.prerequisites import need_namespaces, program
 pytestmark = pytest.mark.timeout(SECONDS + 300)
 
 
+@pytest.mark.thorough
 def test_whatever_is_killed_or_frozen_nothing_is_lost_and_nothing_happens_twice(tmp_path):
     faulthandler.cancel_dump_traceback_later()  # It would show where we wait after two minutes, which is no news.
     done = subprocess.run(
@@ -35,6 +36,7 @@ def test_whatever_is_killed_or_frozen_nothing_is_lost_and_nothing_happens_twice(
     assert len(ledger) == len({charge["order"] for charge in ledger}) == document["charges"] > 0
 
 
+@pytest.mark.thorough
 def test_whatever_the_network_between_hosts_does_nothing_happens_twice_and_the_views_say_it(tmp_path):
     need_namespaces()
     done = subprocess.run(

@@ -155,6 +155,7 @@ def open_tab(browser, site):
     assert errors == []
 
 
+@pytest.mark.thorough
 def test_an_answer_streams_through_a_reload_and_a_stop_keeps_its_words(site, open_tab):
     tab = open_tab()
     tab.say("slowly")
@@ -175,6 +176,7 @@ def test_an_answer_streams_through_a_reload_and_a_stop_keeps_its_words(site, ope
     block_until(lambda: [call.state for call in site.model.calls] == ["answered", "cut"])
 
 
+@pytest.mark.thorough
 def test_text_stays_text_and_no_trouble_with_the_model_locks_the_user_out(site, open_tab):
     tab, text = open_tab(), "<img src=x onerror=alert(1)> </p><b>Zoë</b> 🎂 \"'\\\nline"
     tab.say("please refuse")
@@ -193,6 +195,7 @@ def test_text_stays_text_and_no_trouble_with_the_model_locks_the_user_out(site, 
     assert [call.said for call in site.model.calls] == ["please refuse", *["anybody?"] * 4, text]
 
 
+@pytest.mark.thorough
 def test_an_answer_that_breaks_off_is_replaced_and_a_handler_that_fails_locks_nobody_out(site, open_tab):
     tab, script = open_tab(), site.model.script
     tab.say("slowly")
@@ -211,6 +214,7 @@ def test_an_answer_that_breaks_off_is_replaced_and_a_handler_that_fails_locks_no
     tab.shows("slowly", "Another answer", "fail", "hello", "You said: hello")
 
 
+@pytest.mark.thorough
 def test_a_declined_or_stopped_approval_sends_nothing_and_another_chat_cannot_give_it(site, open_tab):
     tab, stranger = open_tab(), open_tab()
     tab.say("mail 1")
@@ -235,6 +239,7 @@ def test_a_declined_or_stopped_approval_sends_nothing_and_another_chat_cannot_gi
     assert [role for role, _ in site.model.calls[-1].messages] == ["user", "assistant", "tool", "assistant", "user"]
 
 
+@pytest.mark.thorough
 def test_a_killed_web_worker_costs_the_turn_nothing(site, open_tab):
     tab = open_tab()
     tab.say("slowly")
@@ -270,6 +275,7 @@ def test_an_answer_and_an_approval_go_on_after_a_kill_of_the_agents(site, open_t
     assert [call.said for call in site.model.calls] == ["mail 3", "slowly", "slowly", "mail 3"]
 
 
+@pytest.mark.thorough
 def test_without_a_model_the_stand_in_answers_a_message_that_came_while_the_agents_were_away(site, open_tab):
     site.agents.terminate()
     assert site.agents.wait() == 0

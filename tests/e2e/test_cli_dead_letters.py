@@ -45,6 +45,7 @@ class Mended(Strict, kind="strict"):
         self.paid += pay.cents
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
 async def test_what_was_acknowledged_outlasts_a_crash_and_mended_code_starts_an_agent(tmp_path, durability):
     async with shop(tmp_path, recovery="auto", durability=durability) as world:
@@ -102,6 +103,7 @@ async def test_an_operator_finds_what_has_failed_and_gets_it_going(tmp_path):
         assert (till.paid, strict.paid, one.dead_letters, two.dead_letters) == (1, 8, (), ())
 
 
+@pytest.mark.thorough
 async def test_a_deploy_keeps_dead_letters_and_the_list_says_who_is_away(tmp_path):
     async with shop(tmp_path, recovery="auto") as world:
         one = await world.join("p1", Till("a"), Strict("a"))
@@ -116,6 +118,7 @@ async def test_a_deploy_keeps_dead_letters_and_the_list_says_who_is_away(tmp_pat
         await until(lambda: mended.paid == 8 and len(one.dead_letters) == 1, "both are back")
 
 
+@pytest.mark.thorough
 async def test_a_sender_keeps_what_has_no_channel_and_sends_it_when_there_is_one(tmp_path):
     async with shop(tmp_path, recovery="auto", durability="turn") as world:
         one = await world.join("p1", Till("a"), durability="turn", targets=[])

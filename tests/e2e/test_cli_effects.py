@@ -97,6 +97,7 @@ async def test_an_operator_finds_what_waits_decides_it_and_is_told_when_somebody
         assert buyer.calls == ["o1"]
 
 
+@pytest.mark.thorough
 async def test_a_question_is_answered_once_from_the_command_line(tmp_path: Path) -> None:
     async with shop(tmp_path) as world:
         buyer = Buyer("a")
@@ -114,6 +115,7 @@ async def test_a_question_is_answered_once_from_the_command_line(tmp_path: Path)
         assert (await cleancut(world, "questions", "list")).out == "no question is open\n"
 
 
+@pytest.mark.thorough
 async def test_a_history_is_read_at_any_coordinator_and_from_the_store_when_none_runs(tmp_path: Path) -> None:
     async with shop(tmp_path, 3) as world:
         participant = await world.join("p1", Buyer("a"))
@@ -134,6 +136,7 @@ async def test_a_history_is_read_at_any_coordinator_and_from_the_store_when_none
     assert json.loads((await child.communicate())[0]) == answers[0][1]
 
 
+@pytest.mark.thorough
 async def test_what_an_agent_did_is_read_over_the_api_and_from_the_disk_of_one_that_is_gone(tmp_path: Path) -> None:
     async with shop(tmp_path, keep_history_ms=0) as world:
         await world.join("p1", Buyer("a"))
@@ -162,6 +165,7 @@ async def test_what_an_agent_did_is_read_over_the_api_and_from_the_disk_of_one_t
         await until(said, "the list says whose part is missing")
 
 
+@pytest.mark.thorough
 async def test_without_a_quorum_nobody_says_that_nothing_is_in_doubt(tmp_path: Path) -> None:
     async with shop(tmp_path, 3) as world:
         leader = await world.made.leader()

@@ -27,6 +27,7 @@ def cluster(tmp_path: Path) -> Iterator[CliCluster]:
         made.close()
 
 
+@pytest.mark.thorough
 def test_epochs_of_a_running_cluster_from_trigger_to_offline_proof(cluster: CliCluster) -> None:
     """What is shown online and what is read from the store alone is the same, also when nothing runs any more."""
     first = cluster.document("epoch", "trigger", "--reason", "first")
@@ -79,6 +80,7 @@ def test_damage_is_exit_4_online_and_offline(cluster: CliCluster) -> None:
         assert pack.name in ended.stdout
 
 
+@pytest.mark.thorough
 def test_an_epoch_that_waits_for_a_stopped_participant_aborts_and_names_it(cluster: CliCluster) -> None:
     """SIGSTOP: the process is there and silent. The abort names it, `why` says so, and the next epoch works."""
     assert cluster.cleancut("policy", "set", "--deadline", "1500ms").returncode == 0

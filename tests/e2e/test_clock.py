@@ -76,6 +76,7 @@ async def test_clock_that_jumps_an_hour_back_and_forth_during_epochs_changes_no_
         assert len(set(sessions)) == 1, "no lease was measured by the wall clock"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("offset", [3600, -3600])
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
 async def test_a_durable_timer_keeps_its_time_when_the_clocks_are_set_by_an_hour(tmp_path, durability, offset):
@@ -119,6 +120,7 @@ async def _believes(cluster, offset):
     return abs(told - time.time() - offset) < 300
 
 
+@pytest.mark.thorough
 async def test_two_triggers_at_one_instant_never_share_a_number(tmp_path):
     """Numbers come from the log, not from a clock: one trigger starts an epoch, the other is refused or gets the next number."""
     async with real_cluster(tmp_path, participants=1) as cluster:

@@ -35,6 +35,7 @@ async def test_a_signal_makes_a_participant_leave_however_its_program_is_written
         assert await running.incarnation() == 1
 
 
+@pytest.mark.thorough
 async def test_pid_1_leaves_in_order_and_a_second_signal_ends_it_though_its_loop_is_blocked(tmp_path):
     unshare = [program("unshare"), "--map-root-user", "--pid", "--fork", "--kill-child"]
     if (await asyncio.to_thread(subprocess.run, [*unshare, "true"], capture_output=True)).returncode:
@@ -58,6 +59,7 @@ async def test_pid_1_leaves_in_order_and_a_second_signal_ends_it_though_its_loop
             assert await ended(second) == 128 + signal.SIGTERM
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("manner", ["run", "own"])
 async def test_a_forked_child_has_only_the_programs_own_sockets_and_its_signal_is_its_own(tmp_path, manner):
     async with services(tmp_path) as running, AsyncExitStack() as stack:
@@ -79,6 +81,7 @@ async def test_a_forked_child_has_only_the_programs_own_sockets_and_its_signal_i
         assert await running.states() == {"a": "member", "b": "member"}
 
 
+@pytest.mark.thorough(but=["turn"])
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
 async def test_input_of_a_killed_participant_without_agents_is_handled_once_and_nobody_goes_back(tmp_path, durability):
     async with services(tmp_path, durability) as running:
@@ -108,6 +111,7 @@ async def test_input_of_a_killed_participant_without_agents_is_handled_once_and_
         await until(all_once, "it is handled again after a rollback")
 
 
+@pytest.mark.thorough
 async def test_participants_that_come_and_go_in_one_process_leave_nothing_open_and_send_nothing_again(tmp_path):
     async with services(tmp_path, "turn") as running:
         handler, counts = signal.getsignal(signal.SIGTERM), []
@@ -127,6 +131,7 @@ async def test_participants_that_come_and_go_in_one_process_leave_nothing_open_a
         assert await running.incarnation() == 1
 
 
+@pytest.mark.thorough
 async def test_a_participant_that_was_replaced_at_an_operators_word_is_taken_off_the_lists(tmp_path):
     async with services(tmp_path, takeover_after_ms=0) as running:
         made = running.made

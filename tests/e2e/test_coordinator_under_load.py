@@ -33,6 +33,7 @@ async def _sessions(cluster):
     return {each["id"]: (each["session"], each["state"]) for each in document["participants"]}
 
 
+@pytest.mark.thorough
 async def test_idle_connections_to_the_http_port_do_not_stop_epochs(tmp_path):
     """They are silent, prove nothing and cost nothing to open; and a process starts with 1,024 open files at most."""
     with _few_files(1024):
@@ -54,6 +55,7 @@ async def test_idle_connections_to_the_http_port_do_not_stop_epochs(tmp_path):
         await opened.__aexit__(None, None, None)
 
 
+@pytest.mark.thorough
 async def test_a_flood_of_triggers_starts_one_epoch_after_the_other_and_loses_no_participant(tmp_path):
     async with real_cluster(tmp_path, participants=2) as cluster:
         before = await _sessions(cluster)
@@ -87,6 +89,7 @@ async def _nothing_open(cluster):
     return not (await cluster.call("GET", "/v1/status"))["epochs"]["open"]
 
 
+@pytest.mark.thorough
 async def test_leader_that_sleeps_longer_than_all_leases_costs_nobody_its_session(tmp_path):
     """Participants go over to the next leader within their leases; the sleeper wakes up with old clocks and fences nobody."""
     async with real_cluster(tmp_path, coordinators=3, participants=3) as cluster:

@@ -20,6 +20,7 @@ def damage(word):
         each.write_bytes(each.read_bytes().replace(word, word.upper()))
 
 
+@pytest.mark.thorough(but=["turn"])
 @pytest.mark.parametrize("durability", ["turn", "epoch"])
 def test_a_restart_goes_back_behind_the_damage_in_one_step(start, cleancut, durability):  # noqa: F811
     program = start(durability, program=PROGRAM)

@@ -41,6 +41,7 @@ def processes_naming(text: str) -> list[int]:
     return found
 
 
+@pytest.mark.thorough
 def test_two_demos_side_by_side_commit_epochs_survive_every_kill_and_conserve_money(tmp_path):
     """Both run at once, so that neither may depend on fixed ports or folders."""
     other = subprocess.Popen(
@@ -89,6 +90,7 @@ def test_a_demo_that_charges_without_a_step_finds_its_duplicates_and_fails(tmp_p
     assert set(document["totals"]) == {document["total_expected"]}
 
 
+@pytest.mark.thorough
 def test_the_demo_over_mqtt_is_consistent(tmp_path):
     program("mosquitto")
     code, document, errors = run_demo("--seconds", "6", "--transport", "mqtt", "--dir", str(tmp_path / "d"))
@@ -99,6 +101,7 @@ def test_the_demo_over_mqtt_is_consistent(tmp_path):
     assert document["epochs_committed"] >= 2
 
 
+@pytest.mark.thorough
 def test_ctrl_c_ends_every_process_and_removes_the_temporary_folder(tmp_path):
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
     child = subprocess.Popen(
@@ -119,6 +122,7 @@ def test_ctrl_c_ends_every_process_and_removes_the_temporary_folder(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.thorough
 def test_a_killed_demo_leaves_no_process_behind(tmp_path):
     child = subprocess.Popen(
         demo_command("--seconds", "100", "--dir", str(tmp_path / "d")),
@@ -136,6 +140,7 @@ def test_a_killed_demo_leaves_no_process_behind(tmp_path):
     block_until(lambda: processes_naming(str(tmp_path)) == [], "children end with their parent", 10)
 
 
+@pytest.mark.thorough(but=["2nodes-simple"])
 @pytest.mark.parametrize("case", ["ring", *OTHERS])
 def test_a_script_runs_on_real_processes_and_every_cut_holds_the_files_tokens(case, tmp_path):
     top = script_file(OTHERS[case][0] if case in OTHERS else f"{case}.top")
@@ -153,6 +158,7 @@ def test_a_script_runs_on_real_processes_and_every_cut_holds_the_files_tokens(ca
     assert document["total_expected"] == sum(int(words[1]) for words in tokens[1 : 1 + int(tokens[0][0])])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("top", "events", "expected"),
     [
@@ -194,6 +200,7 @@ def test_a_folder_that_is_not_empty_is_refused_and_untouched(tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["mine.txt"]
 
 
+@pytest.mark.thorough
 def test_a_demo_that_is_kept_starts_its_processes_again_after_a_full_disk(tmp_path):
     output = tmp_path / "output"
     with small_disk(tmp_path / "disk", "96m") as disk, output.open("w") as file:

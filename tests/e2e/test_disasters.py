@@ -46,6 +46,7 @@ def crash(*processes):
         each.crash()
 
 
+@pytest.mark.thorough
 def test_a_program_whose_ledger_is_old_or_lost_refuses_and_then_goes_on_with_all_that_it_had(start, cleancut):
     program = start("shop")
     program.order("a")
@@ -77,6 +78,7 @@ def test_a_program_whose_ledger_is_old_or_lost_refuses_and_then_goes_on_with_all
     assert lines("charges") == lines("receipts") == list("abcde")
 
 
+@pytest.mark.thorough
 def test_one_of_three_coordinators_rejoins_and_two_that_lost_their_data_refuse(start, cleancut, capsys):
     coordinators = cluster(start, cleancut, 3)
     running = coordinators(0, 1, 2)
@@ -137,6 +139,7 @@ def test_without_the_stores_copy_of_the_ledger_the_epochs_are_enough_and_all_are
     assert lines("charges") == ["a", "b"]
 
 
+@pytest.mark.thorough
 def test_a_backup_copies_what_has_changed_and_comes_back_after_retention_has_removed_its_epochs(start, cleancut):
     program = start("shop")
     program.order("a")
@@ -206,6 +209,7 @@ def test_a_slow_backup_keeps_its_epoch_and_a_cluster_that_runs_goes_back_to_it(s
     cleancut("store check")
 
 
+@pytest.mark.thorough
 def test_a_backup_and_a_recovery_refuse_the_wrong_folder(start, cleancut):
     for name in ("shop", "other"):
         start(name).end()

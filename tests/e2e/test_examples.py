@@ -44,6 +44,7 @@ def project(tmp_path):
     return tmp_path / "my team"
 
 
+@pytest.mark.thorough
 def test_the_demo_of_a_new_project_asks_its_model_again_only_after_a_refusal(project):
     prompts = []
 
@@ -67,6 +68,7 @@ def test_the_demo_of_a_new_project_asks_its_model_again_only_after_a_refusal(pro
     assert [prompt.split()[-1] for prompt in prompts] == ["birthday", "birthday", "wedding"]
 
 
+@pytest.mark.thorough
 def test_the_tests_of_a_new_project_pass_and_its_simulation_finds_a_lost_order(project):
     assert "5 passed" in said("make", "test", cwd=project)
     agents = project / "agents.py"

@@ -115,6 +115,7 @@ async def test_a_fork_goes_on_by_itself_while_the_original_goes_on(tmp_path: Pat
             await fork.stop()
 
 
+@pytest.mark.thorough
 async def test_whoever_mixes_up_fork_and_original_is_refused(tmp_path: Path) -> None:
     (tmp_path / "original").mkdir()
     (tmp_path / "fork").mkdir()

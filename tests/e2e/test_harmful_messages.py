@@ -39,6 +39,7 @@ def until_it_lives(tmp_path, *arguments, deaths_max):
     raise AssertionError(f"it still dies after {deaths_max} deaths")
 
 
+@pytest.mark.thorough(but=["step-turn", "thread-epoch"])
 @pytest.mark.parametrize(
     ("way", "durability"),
     [
@@ -64,6 +65,7 @@ def test_a_message_that_kills_the_process_is_put_aside_and_can_be_retried(tmp_pa
     assert (retried["dead"], retried["stopped"]) == ({}, {})
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("way", "agent"), [("on_start", "worker/bad"), ("stop", "ordered/bad")])
 def test_an_agent_that_must_not_skip_the_message_stops(tmp_path, way, agent):
     _, (report,) = until_it_lives(tmp_path, "killer", way, deaths_max=3)
@@ -71,6 +73,7 @@ def test_an_agent_that_must_not_skip_the_message_stops(tmp_path, way, agent):
     assert "has killed the process 3 times" in report["stopped"][agent]
 
 
+@pytest.mark.thorough
 def test_a_turn_that_computes_beside_the_killer_is_not_blamed(tmp_path):
     _, (first, _) = until_it_lives(tmp_path, "killer and busy", "step", deaths_max=8)
     assert list(first["dead"]) == ["worker/bad"]
@@ -102,6 +105,7 @@ def assert_turn_ends_well(tmp_path, *arguments):
     assert (code, said[-2:]) == (0, [{"reply": "done"}, {"dead": {}, "stopped": {}, "questions": 0}])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("way", ["sleeps", "holds the loop", "busy"])
 def test_a_long_turn_outlives_many_kills_from_outside(tmp_path, way):
     if way == "busy" and _memory_kills() is None:
@@ -111,11 +115,13 @@ def test_a_long_turn_outlives_many_kills_from_outside(tmp_path, way):
     assert_turn_ends_well(tmp_path, "long", way)
 
 
+@pytest.mark.thorough
 def test_the_exit_of_a_signal_handler_ends_the_process_also_in_the_middle_of_a_turn(tmp_path):
     assert interrupt(tmp_path, signal.SIGTERM, "signal", "holds the loop") == 5
     assert_turn_ends_well(tmp_path, "signal", "holds the loop")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("way", ["run", "never closed", "exit"])
 def test_a_program_that_ends_by_cancelling_all_tasks_fails_no_turn_and_undoes_nothing(tmp_path, way):
     waiting = {"dead": {}, "stopped": {}, "questions": 2}

@@ -17,6 +17,7 @@ AGENT = "notebook/main"
 NOTES = ["one", "two", "three"]
 
 
+@pytest.mark.thorough
 async def test_who_comes_back_after_others_took_its_agents_replays_what_it_had_acknowledged(tmp_path):
     """Also behind an epoch that they have committed without it. Who has the agent now knows the tokens then."""
     async with notes_acknowledged_and_taken_over(tmp_path) as cluster:

@@ -37,6 +37,7 @@ async def cluster(tmp_path_factory):
         yield made
 
 
+@pytest.mark.thorough(but=["start.applied", "seal.applied", "commit.before_propose"])
 @pytest.mark.parametrize("step", STEPS)
 async def test_leader_killed_at_this_step_costs_time_and_nothing_else(cluster, step):
     """D7: the next leader finishes the epoch, or aborts it with a reason; the one after works; history is all there."""
@@ -58,6 +59,7 @@ async def test_leader_killed_at_this_step_costs_time_and_nothing_else(cluster, s
     await cluster.judge()
 
 
+@pytest.mark.thorough
 async def test_leader_killed_before_the_trigger_is_logged_leaves_no_trace_of_it(cluster):
     """Nothing was promised: the number is the next epoch's."""
     victim = await cluster.leader()
@@ -70,6 +72,7 @@ async def test_leader_killed_before_the_trigger_is_logged_leaves_no_trace_of_it(
     await cluster.judge()
 
 
+@pytest.mark.thorough
 async def test_leader_killed_when_an_abort_is_logged_and_told_to_nobody(cluster):
     """The next leader tells it; participants hold on to nothing, and the reason is the one that was logged."""
     victim = await cluster.leader()

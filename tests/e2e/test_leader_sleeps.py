@@ -14,6 +14,7 @@ from tests.waiting import until
 pytestmark = pytest.mark.timeout(240)
 
 
+@pytest.mark.thorough
 async def test_leader_that_sleeps_after_all_reports_wakes_up_deposed(tmp_path):
     """SIGSTOP with all reports in, and again with the seal logged: the next leader commits that epoch and one more, then SIGCONT.
 
@@ -76,6 +77,7 @@ async def _never_answers_as_leader(cluster, sleeper, newest):
     raise AssertionError("it does not follow")
 
 
+@pytest.mark.thorough
 async def test_coordinator_that_dies_at_a_step_of_its_journal_comes_back_with_all_that_was_acknowledged(tmp_path):
     """One coordinator, so that nobody else knows: what was committed before the crash is what it starts with (I34)."""
     points = ["journal.before_sync", "journal.after_sync", "journal.before_vote_sync"]

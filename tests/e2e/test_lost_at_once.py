@@ -35,6 +35,7 @@ async def test_killed_participants_are_lost_by_what_their_addresses_say(tmp_path
         await cluster.judge()
 
 
+@pytest.mark.thorough
 async def test_frozen_participant_is_not_taken_for_a_dead_one(tmp_path):
     """It takes no message, but its machine still takes connections for it."""
     async with real_cluster(tmp_path, policy=AUTO) as cluster:

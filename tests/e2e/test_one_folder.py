@@ -69,6 +69,7 @@ def epoch(cleancut):
     cleancut("epoch trigger")
 
 
+@pytest.mark.thorough(but=["turn"])
 @pytest.mark.parametrize("durability", ["turn", "epoch"])
 def test_it_goes_on_after_each_kill_also_with_more_agents_and_a_new_version(start, cleancut, durability):
     def again(*more):
@@ -97,6 +98,7 @@ def test_it_goes_on_after_each_kill_also_with_more_agents_and_a_new_version(star
     assert lines("charges") == sorted(lines("receipts")) == ["o1", "o2", "o3", "o4"]
 
 
+@pytest.mark.thorough
 def test_a_second_process_is_refused_and_neither_a_held_loop_nor_a_forked_child_is_in_the_way(start, cleancut):
     folder = "a long name " * 12
     program = start(folder)
@@ -113,6 +115,7 @@ def test_a_second_process_is_refused_and_neither_a_held_loop_nor_a_forked_child_
     assert list(start(folder).order()["buyer/a"]) == ["block"]
 
 
+@pytest.mark.thorough
 def test_the_commands_say_the_same_whether_it_runs_or_not(start, cleancut):
     def look():
         assert cleancut("epoch verify gold")["ok"]
@@ -154,6 +157,7 @@ def test_the_commands_say_the_same_whether_it_runs_or_not(start, cleancut):
     ]
 
 
+@pytest.mark.thorough
 def test_an_agent_that_is_missing_after_a_kill_is_named_with_the_way_out(start, cleancut):
     program = start("shop", "agents=b,a")
     program.order("o1")
@@ -165,6 +169,7 @@ def test_an_agent_that_is_missing_after_a_kill_is_named_with_the_way_out(start, 
     assert list(program.order()["buyer/a"]) == ["o1"]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("count", "durability", "end"), [(1, "epoch", Process.end), (3, "turn", Process.crash)])
 def test_it_grows_into_a_cluster_with_its_epochs_steps_and_questions(start, cleancut, count, durability, end):
     ports = free_ports(2 * count)
@@ -209,6 +214,7 @@ def test_the_first_example_goes_on_where_it_was_killed(start):
     assert int(start(program=example).stdout.readline().split()[-1]) in {last, last + 1}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", ["snapshots", "packs"])
 def test_damage_that_many_idle_epochs_share_is_survived_by_the_epoch_before_them(start, cleancut, kind):
     def objects():

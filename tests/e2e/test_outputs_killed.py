@@ -135,6 +135,7 @@ async def shop(folder: Path, **policy):
             await one.end()
 
 
+@pytest.mark.thorough(but=["input.durable@3", "output.after_deliver", "sink.file_written"])
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("point", POINTS)
 async def test_a_process_that_dies_at_any_point_sells_everything_once(tmp_path: Path, point: str) -> None:
@@ -166,6 +167,7 @@ async def test_a_process_that_dies_at_any_point_sells_everything_once(tmp_path: 
         assert sorted(one.lines()) == expected
 
 
+@pytest.mark.thorough
 @pytest.mark.timeout(180)
 async def test_a_frozen_twin_that_wakes_after_its_successor_began_writes_nothing_and_ends_with_a_clear_error(
     tmp_path: Path,

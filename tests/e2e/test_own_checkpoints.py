@@ -64,6 +64,7 @@ def files(pattern="*"):
     return sorted(Path("shop/local").glob(f"*/checkpoint/{pattern}"))
 
 
+@pytest.mark.thorough
 def test_a_restart_replays_little_and_a_damaged_checkpoint_only_costs_time(shop, capsys):
     shop.start()
     shop.count("old", 5)
@@ -86,6 +87,7 @@ def test_a_restart_replays_little_and_a_damaged_checkpoint_only_costs_time(shop,
     assert "its own checkpoint is of no use" in shop.program.end()
 
 
+@pytest.mark.thorough
 def test_damage_in_the_log_before_a_checkpoint_undoes_no_turn_and_is_said(shop):
     shop.start()
     shop.command("policy set --keep-history 0s")
@@ -103,6 +105,7 @@ def test_damage_in_the_log_before_a_checkpoint_undoes_no_turn_and_is_said(shop):
     assert "its log is damaged; no turn is undone" in shop.program.end()
 
 
+@pytest.mark.thorough
 def test_an_idle_one_is_encrypted_as_the_store_is_and_the_next_epoch_does_not_need_it(shop):
     shop.start()
     shop.program.crash()
@@ -116,6 +119,7 @@ def test_an_idle_one_is_encrypted_as_the_store_is_and_the_next_epoch_does_not_ne
     assert len(shop.command("epoch state latest book/a")["fields"]["lines"]["pairs"]) == 300
 
 
+@pytest.mark.thorough(but=["checkpoint.written"])
 @pytest.mark.parametrize("point", ["checkpoint.pack_written", "checkpoint.written"])
 def test_death_in_the_middle_of_one_loses_and_repeats_nothing(shop, point):
     shop.start(points=f"{point}=exit?halfway")
@@ -145,6 +149,7 @@ def test_an_equal_step_after_a_restart_is_not_taken_for_one_from_before_the_chec
     assert len(lines("charges")) == 4
 
 
+@pytest.mark.thorough
 def test_doctor_names_a_checkpoint_that_fails_and_the_agents_go_on(shop):
     shop.start("off")
     Path("shop/local/main/checkpoint").touch()

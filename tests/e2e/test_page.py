@@ -198,6 +198,7 @@ def test_a_link_logs_one_browser_in_and_other_sites_get_nothing(open_tab, shop, 
         assert request(shop.url, path, body, **headers)[1]["error"]["code"] == code, (path, headers)
 
 
+@pytest.mark.thorough
 def test_a_question_is_answered_in_a_form_that_fits_its_type(shop, tab):
     shop.place(4701, "piano", wait=False)
     shop.give("order/4700", "Complain", "complaint", text="It flickers.")
@@ -243,6 +244,7 @@ def test_a_step_in_doubt_or_that_has_diverged_is_settled(shop, tab):
     block_until(lambda: shop.api("inputs/tip?wait=5s")["reply"] == "ch_tip_100")
 
 
+@pytest.mark.thorough
 def test_a_dead_letter_is_retried_or_dropped_and_a_stopped_agent_resumed(shop, tab):
     total = shop.field("books/main", "total")
     (shop.folder / "flooded").touch()
@@ -263,6 +265,7 @@ def test_a_dead_letter_is_retried_or_dropped_and_a_stopped_agent_resumed(shop, t
     tab.shows("All is well", tab.card("Health"))
 
 
+@pytest.mark.thorough
 def test_a_running_turn_is_watched_live_and_another_is_cancelled(shop, tab):
     for name in ("ann", "bo"):
         shop.give(f"assistant/{name}", "Chat", f"chat-{name}", text="Any lamps?")
@@ -289,6 +292,7 @@ def test_a_running_turn_is_watched_live_and_another_is_cancelled(shop, tab):
     )
 
 
+@pytest.mark.thorough
 def test_an_agent_is_found_by_keyboard_and_shown_now_and_at_any_epoch(shop, tab):
     shop.place(4711, "lamp", "chair")
     before = shop.epoch()
@@ -321,6 +325,7 @@ def test_an_agent_is_found_by_keyboard_and_shown_now_and_at_any_epoch(shop, tab)
     tab.shows("There is no such agent")
 
 
+@pytest.mark.thorough
 def test_an_order_is_followed_from_its_history_to_its_task_and_the_team(shop, tab):
     shop.place(4712, "piano", wait=False)
     tab.follow("task o-4712")
@@ -353,6 +358,7 @@ def test_an_order_is_followed_from_its_history_to_its_task_and_the_team(shop, ta
     tab.expect(tab.page.locator("tbody a")).to_have_text(["payments/main"])
 
 
+@pytest.mark.thorough
 def test_the_turns_of_one_message_are_shown_as_its_parts(shop, tab):
     shop.give("assistant/cy", "Complain", "late", wait=True, text="It came late.")
     tab.open("agents/assistant/cy?tab=history")
@@ -360,6 +366,7 @@ def test_the_turns_of_one_message_are_shown_as_its_parts(shop, tab):
     tab.expect(turns).to_have_text([re.compile("part 2"), re.compile("It came late")])
 
 
+@pytest.mark.thorough
 def test_large_state_and_many_agents_come_in_pages(shop, tab):
     shop.give("stock/main", "Restock", "restock", wait=True, count=1_200)
     tab.open("agents/stock/main")
@@ -384,6 +391,7 @@ def test_large_state_and_many_agents_come_in_pages(shop, tab):
     tab.expect(tab.page.locator("tbody a")).to_have_text(["books/main"])
 
 
+@pytest.mark.thorough
 def test_an_epoch_is_drawn_with_its_messages_in_flight_which_open(shop, tab):
     shop.give("assistant/kiosk", "Rush", "rush", items=["desk"] * 24 + ["piano"])
     (shop.folder / "block").touch()
@@ -412,6 +420,7 @@ def test_an_epoch_is_drawn_with_its_messages_in_flight_which_open(shop, tab):
     tab.shows("Sound: signature")
 
 
+@pytest.mark.thorough
 def test_going_back_and_forking_show_first_what_would_happen(shop, tab):
     number = shop.epoch()
     tab.open(f"epochs/{number}")
@@ -475,6 +484,7 @@ VIEWS = {
 }
 
 
+@pytest.mark.thorough
 def test_at_a_coordinator_a_viewer_on_a_dark_phone_sees_all_as_text_and_changes_nothing(open_tab, cluster, shop):
     shop.place(4730, "piano", wait=False, customer=f"{MARKUP}\u202e")
     shop.place(4731, "lamp", customer=MARKUP)
@@ -532,6 +542,7 @@ def test_at_a_coordinator_a_viewer_on_a_dark_phone_sees_all_as_text_and_changes_
     shop.api("agents/order/4730/cancel", {})
 
 
+@pytest.mark.thorough
 def test_a_cluster_that_does_not_run_is_shown_from_its_files_or_from_its_store(cluster, shop, tab):
     """It ends the cluster, so it is the last one that uses it."""
     shop.place(4740, "lamp")
@@ -558,6 +569,7 @@ def test_a_cluster_that_does_not_run_is_shown_from_its_files_or_from_its_store(c
         assert len(elsewhere.api("questions")["unanswered"]) == 3
 
 
+@pytest.mark.thorough
 def test_over_https_the_page_outlasts_the_one_coordinator_that_was_named_and_its_lead(tmp_path):
     with closing(CliCluster(tmp_path / "shop", 3, "--https")) as made, ExitStack() as cleanup:
         for name in ("c1", "c2", "c3"):
@@ -574,6 +586,7 @@ def test_over_https_the_page_outlasts_the_one_coordinator_that_was_named_and_its
         assert ui.api("status")["through"] != through
 
 
+@pytest.mark.thorough
 def test_a_folder_is_shown_while_its_program_ends_and_starts_again(open_tab, tmp_path):
     with ExitStack() as cleanup:
 

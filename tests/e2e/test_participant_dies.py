@@ -35,6 +35,7 @@ async def cluster(tmp_path_factory):
         yield made
 
 
+@pytest.mark.thorough(but=["local.frozen", "snapshot.after_put", "report.after_send"])
 @pytest.mark.parametrize("step", STEPS)
 async def test_participant_killed_at_this_step_aborts_its_epoch_by_name_and_may_come_back(cluster, step):
     """The epoch ends as soon as the lease does, long before its deadline; a new life under the old name is in the next one."""
@@ -90,6 +91,7 @@ async def _why(cluster, number):
     return (await cluster.call("GET", f"/v1/epochs/{number}/why"))["sentences"]
 
 
+@pytest.mark.thorough
 async def test_participant_that_sleeps_past_its_lease_is_fenced_and_ends_with_a_clear_error(cluster):
     """SIGSTOP in the middle of an epoch, SIGCONT when it is lost: it has no effect any more and says why."""
     frozen = cluster.participants[VICTIM]

@@ -89,6 +89,7 @@ def test_from_a_wheel_a_team_of_all_frameworks_pays_twice_only_without_cleancut(
     }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("number", "line"), [(signal.SIGINT, "With Cleancut"), (signal.SIGTERM, "kill -9"), (signal.SIGKILL, "kill -9")]
 )
@@ -105,6 +106,7 @@ def test_a_signal_leaves_nothing_behind(newcomer, number, line):
         assert not newcomer.left_behind()
 
 
+@pytest.mark.thorough
 def test_a_reader_that_goes_away_ends_it_quietly(newcomer):
     with newcomer.start("--framework", "plain") as process:
         assert any("Without Cleancut" in each for each in process.stdout)
@@ -113,6 +115,7 @@ def test_a_reader_that_goes_away_ends_it_quietly(newcomer):
     assert not newcomer.left_behind()
 
 
+@pytest.mark.thorough
 def test_the_first_installed_framework_is_taken_and_a_broken_one_is_named(newcomer):
     (newcomer.site / "langgraph").mkdir()
     (newcomer.site / "langgraph/__init__.py").touch()

@@ -90,6 +90,7 @@ async def test_kill_in_the_middle_of_an_epoch_aborts_it_and_goes_back_to_the_one
     await cluster.judge()
 
 
+@pytest.mark.thorough
 async def test_frozen_twin_that_wakes_after_its_successor_has_started_ends_with_a_clear_error(cluster):
     """A8: everything that it still does is refused; its successor and the others never notice."""
     before = await incarnation_of(cluster)
@@ -111,6 +112,7 @@ async def test_frozen_twin_that_wakes_after_its_successor_has_started_ends_with_
     await cluster.judge()
 
 
+@pytest.mark.thorough(but=["restore.halted", "restore.loaded", "restored.after_send"])
 @pytest.mark.parametrize("step", STEPS)
 async def test_another_one_that_is_killed_at_this_step_of_the_restore(cluster, step):
     before = await incarnation_of(cluster)
@@ -129,6 +131,7 @@ async def test_another_one_that_is_killed_at_this_step_of_the_restore(cluster, s
     await cluster.judge()
 
 
+@pytest.mark.thorough
 async def test_all_participants_at_once(cluster):
     before = await incarnation_of(cluster)
     epoch = (await cluster.commit_one())["epoch"]
@@ -155,6 +158,7 @@ async def test_operator_goes_back_by_the_command(cluster):
     await cluster.judge()
 
 
+@pytest.mark.thorough
 async def test_agents_of_one_that_stays_away_go_to_the_others(tmp_path):
     policy = {**AUTO, "takeover_after_ms": 1_000}
     async with real_cluster(tmp_path, policy=policy, lease_ms=LEASE_MS, takes=True) as cluster:
@@ -174,6 +178,7 @@ async def test_agents_of_one_that_stays_away_go_to_the_others(tmp_path):
         await cluster.judge()
 
 
+@pytest.mark.thorough
 async def test_agent_is_moved_with_its_money_by_the_command(tmp_path):
     async with real_cluster(tmp_path, policy=AUTO, lease_ms=LEASE_MS, takes=True) as cluster:
         await cluster.commit_one()
@@ -196,6 +201,7 @@ async def test_agent_is_moved_with_its_money_by_the_command(tmp_path):
         await cluster.judge()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("step", ["rollback.applied", "fence.after_raise", "restore.sent", "restored.applied"])
 async def test_leader_that_is_killed_at_this_step_of_the_restore(tmp_path, step):
     points = {step: "exit"}

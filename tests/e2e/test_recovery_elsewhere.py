@@ -20,6 +20,7 @@ pytestmark = pytest.mark.timeout(300)
 AUTO = {"recovery": "auto", "takeover_after_ms": 0, "max_rollbacks": 0}
 
 
+@pytest.mark.thorough
 async def test_what_was_taken_on_six_hosts_is_restored_on_two_and_then_on_twelve(tmp_path):
     """In-flight messages come once, in order per original channel: every sum holds, and every cut verifies offline."""
     async with real_cluster(tmp_path, participants=6, policy=AUTO, takes=True, busy=True) as cluster:
@@ -88,6 +89,7 @@ HELD = pytest.mark.parametrize("held", [True, False], ids=["held by an epoch", "
 LATE = "notebook/late"
 
 
+@pytest.mark.thorough
 @HELD
 async def test_host_that_comes_back_has_what_it_was_given_and_nobody_waits_for_anybody_else(tmp_path, held):
     """Its own program does not name the agent, and no other host takes agents over, so a wait would last for ever."""
@@ -101,6 +103,7 @@ async def test_host_that_comes_back_has_what_it_was_given_and_nobody_waits_for_a
         await cluster.judge()
 
 
+@pytest.mark.thorough
 @HELD
 async def test_agent_is_at_home_again_if_the_host_that_it_was_given_to_never_comes_back(tmp_path, held):
     """If no epoch holds the agent, the rollback goes back to before it began, and it begins at home."""
@@ -129,6 +132,7 @@ async def a_newcomer_gives_its_agent_to(cluster, name, *, held):
     await recovered(cluster, 2)
 
 
+@pytest.mark.thorough
 async def test_charges_of_one_that_never_comes_back_are_found_out_by_who_takes_its_agents(tmp_path):
     """It is killed inside a charge, after others since the epoch. Nobody can read the effect ledger on its disk any more."""
     cluster = LocalCluster(tmp_path, coordinator_count=1)

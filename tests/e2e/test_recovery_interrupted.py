@@ -52,6 +52,7 @@ async def sessions_of(cluster, name):
     return max((each["session"] for each in known if each["id"] == name), default=0)
 
 
+@pytest.mark.thorough(but=["restore.entered"])
 @pytest.mark.parametrize("step", PARTICIPANT_STEPS)
 async def test_participant_that_freezes_at_this_step_of_a_restore_and_wakes_after_its_successor_has_no_effect(
     cluster, step
@@ -83,6 +84,7 @@ async def test_participant_that_freezes_at_this_step_of_a_restore_and_wakes_afte
     await cluster.judge()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("step", LEADER_STEPS)
 async def test_leader_that_freezes_at_this_step_of_a_rollback_wakes_as_a_follower(tmp_path, step):
     """Its successor finishes the rollback; what the old one still sends when it wakes is refused by term."""
@@ -117,6 +119,7 @@ async def test_leader_that_freezes_at_this_step_of_a_rollback_wakes_as_a_followe
         await cluster.judge()
 
 
+@pytest.mark.thorough
 async def test_participant_and_leader_that_are_killed_in_the_same_restore(tmp_path):
     points = {"restore.sent": "exit", "restore.loaded": "exit"}
     async with real_cluster(tmp_path, coordinators=3, policy=AUTO, points=points, lease_ms=LEASE_MS) as cluster:
@@ -136,6 +139,7 @@ async def test_participant_and_leader_that_are_killed_in_the_same_restore(tmp_pa
         await cluster.judge()
 
 
+@pytest.mark.thorough
 async def test_crash_loop_ends_as_recovery_stopped_which_the_command_shows_and_resumes(tmp_path):
     """One participant dies of every restore. After three rollbacks in a row nobody tries again by himself."""
     policy = {**AUTO, "max_rollbacks": 3, "rollback_window_ms": 600_000}

@@ -70,6 +70,7 @@ def test_a_damaged_epoch_stops_all_deletes_until_it_is_given_up(start, cleancut)
     cleancut("doctor")
 
 
+@pytest.mark.thorough
 def test_an_epoch_stays_while_a_fork_copies_it(start, cleancut, monkeypatch):
     def copy_late(*given, **named):
         cleancut(f"policy set {FEW}")
@@ -94,6 +95,7 @@ def test_steps_from_before_a_rollback_still_expire_after_a_restart(start, cleanc
     assert [entry.closed_after >= 0 for entry in read_effects(local).entries.values()] == [True] * 3
 
 
+@pytest.mark.thorough
 def test_a_full_disk_is_freed_although_the_ledger_lies_on_it(start, cleancut, tmp_path):
     with small_disk(tmp_path / "disk", "2m") as disk:
         program = start("disk/shop")
@@ -108,6 +110,7 @@ def test_a_full_disk_is_freed_although_the_ledger_lies_on_it(start, cleancut, tm
         assert (len(state["buyer/a"]), state["incarnation"]) == (8, 1)
 
 
+@pytest.mark.thorough
 async def test_the_next_leader_finishes_a_collection_and_the_one_that_slept_does_no_harm(tmp_path):
     points = {"retire.applied": "exit", "collector.before_delete": "sleep:1500"}
     async with real.real_cluster(tmp_path, coordinators=3, participants=2, points=points) as cluster:
@@ -150,6 +153,7 @@ async def test_the_next_leader_finishes_a_collection_and_the_one_that_slept_does
         assert stored == {each.key for epoch in kept for each in walk_epoch(store, epoch)}
 
 
+@pytest.mark.thorough
 async def test_a_new_cluster_begins_with_the_rules_in_its_configuration(tmp_path):
     async with real.real_cluster(tmp_path, participants=1, policy={"keep_last": 5, "keep_within_ms": "2h"}) as cluster:
         shown = await cluster.call("GET", "/v1/policy")

@@ -22,6 +22,7 @@ pytestmark = pytest.mark.timeout(600)
 COUNT = int(os.environ.get("DEPLOY_PARTICIPANTS", "3"))
 
 
+@pytest.mark.thorough(but=["turn"])
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
 async def test_a_rolling_deploy_keeps_all_state_and_input_and_rolls_nobody_back(tmp_path, durability):
     names = [f"p{number}" for number in range(COUNT)]

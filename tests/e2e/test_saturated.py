@@ -11,6 +11,7 @@ pytestmark = pytest.mark.timeout(180)
 PROGRAM = str(Path(__file__).with_name("restless_program.py"))
 
 
+@pytest.mark.thorough(but=["turn-plain"])
 @pytest.mark.parametrize(("durability", "turns"), [("turn", "plain"), ("epoch", "plain"), ("epoch", "awaits")])
 def test_commands_get_answers_and_epochs_commit(start, cleancut, durability, turns):  # noqa: F811
     start(durability, turns, program=PROGRAM).order()

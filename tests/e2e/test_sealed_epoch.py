@@ -90,6 +90,7 @@ async def test_an_epoch_whose_part_has_rotted_is_named_given_up_and_followed_by_
     await goes_on(cluster, number, victim)
 
 
+@pytest.mark.thorough
 async def test_an_operator_aborts_at_once_what_would_be_given_up(cluster):
     number, victim = await orphaned(cluster, Path.unlink)
     leader = await cluster.leader()
@@ -105,6 +106,7 @@ async def test_an_operator_aborts_at_once_what_would_be_given_up(cluster):
     await goes_on(cluster, number, victim)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("point", sorted(each for each in POINTS if not each.startswith("seal.")))
 async def test_a_leader_that_dies_while_it_gives_up_an_epoch_leaves_that_to_the_next(cluster, point):
     number, victim = await orphaned(cluster, flip)

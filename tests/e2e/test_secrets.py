@@ -24,6 +24,7 @@ def holding(text, folder):
     return [str(path) for path, data in contents(folder).items() if text.encode() in data]
 
 
+@pytest.mark.thorough
 def test_a_folder_is_encrypted_rotated_while_it_runs_and_moved_by_an_export(start, cleancut):
     program = start("shop", program=VAULT)
     assert program.order(f"a={CANARY}")["last"] == "a with sk-***"

@@ -193,6 +193,7 @@ def test_a_key_makes_no_token_and_no_signature(url, cleancut):
         assert status(f"{url}/v1/status", ClusterKeys.from_secret(part).token("operator")) == 401
 
 
+@pytest.mark.thorough
 def test_pods_share_a_key_load_no_pickle_of_another_and_end_when_it_is_revoked(
     url, start, cleancut, monkeypatch, capsys
 ):
@@ -292,6 +293,7 @@ def test_a_host_gets_only_tickets_that_are_good_nowhere_else(start, cleancut):
     block_until(lambda: status(host, ticket) == 401)
 
 
+@pytest.mark.thorough
 def test_the_folder_has_the_keyring_and_wrong_names_are_refused(start, cleancut):
     init(cleancut)
     cleancut("keys encrypt --timeout 0.5")

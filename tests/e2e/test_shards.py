@@ -18,6 +18,7 @@ from tests.waiting import until
 pytestmark = pytest.mark.timeout(600)
 
 
+@pytest.mark.thorough(but=["turn"])
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
 async def test_each_posted_job_is_done_once_whichever_host_has_its_agent(tmp_path, durability):
     expected, jobs, over = defaultdict(dict), [], asyncio.Event()
@@ -66,6 +67,7 @@ async def test_each_posted_job_is_done_once_whichever_host_has_its_agent(tmp_pat
         assert await running.incarnation() == (1 if durability == "turn" else 2)
 
 
+@pytest.mark.thorough
 async def test_a_fork_of_one_folder_goes_on_with_its_agents_on_two_hosts(tmp_path):
     shop, fork = str(tmp_path / "shop"), str(tmp_path / "fork")
     async with Participant(hosts=[Customer], folder=shop) as alone:

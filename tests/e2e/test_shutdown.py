@@ -34,6 +34,7 @@ def log(cluster, name):
     return (cluster.folder / f"{name}.log").read_text()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("count", [1, 3])
 def test_coordinators_wait_until_the_participants_have_left_in_order(tmp_path, count):
     coordinators = [f"c{number + 1}" for number in range(count)]

@@ -16,6 +16,7 @@ pytestmark = pytest.mark.timeout(180)
 PROGRAM = str(Path(__file__).with_name("sleep_program.py"))
 
 
+@pytest.mark.thorough(but=["turn"])
 @pytest.mark.parametrize("durability", ["turn", "epoch"])
 def test_sleepers_go_on_after_a_kill_and_the_forgotten_stay_gone(start, cleancut, durability):  # noqa: F811
     def listed(options=""):
@@ -46,6 +47,7 @@ def test_sleepers_go_on_after_a_kill_and_the_forgotten_stay_gone(start, cleancut
     assert listed("--kind chat") == "a b c new ё"
 
 
+@pytest.mark.thorough
 def test_a_forgotten_agent_leaves_the_store_that_it_shares_with_sleepers(start, cleancut):  # noqa: F811
     def stored():
         return any(b"s3cret" in data for data in contents("shop/store").values())
@@ -64,6 +66,7 @@ def test_a_forgotten_agent_leaves_the_store_that_it_shares_with_sleepers(start, 
     assert program.order("x a") == [["hi", "x"]]
 
 
+@pytest.mark.thorough
 def test_filed_sleepers_outlast_a_kill_encryption_a_collection_and_an_import(start, cleancut, monkeypatch):  # noqa: F811
     names = [str(number) for number in range(SLEEPERS_FILED_AT + 20)]
 

@@ -62,6 +62,7 @@ def server(tmp_path: Path) -> Iterator[RedisServer]:
     server.stop()
 
 
+@pytest.mark.thorough(but=["effect.claimed-nothing", "effect.called-token", "effect.called-resolve"])
 @pytest.mark.parametrize(("point", "mode"), DEATHS)
 def test_a_process_that_dies_in_a_step_charges_once_or_asks(tmp_path: Path, point: str, mode: str):
     """A3: before the claim is durable, after it, after the call, after the result. Never 2, never silent."""
@@ -78,6 +79,7 @@ def test_a_process_that_dies_in_a_step_charges_once_or_asks(tmp_path: Path, poin
     assert found["parked"] == []
 
 
+@pytest.mark.thorough(but=["effect.called"])
 @pytest.mark.parametrize("point", ["effect.claimed", "effect.called"])
 def test_the_same_with_the_ledger_in_redis(tmp_path: Path, server: RedisServer, point: str):
     dies(tmp_path, "resolve", server.url, point)

@@ -52,6 +52,7 @@ async def test_full_disk_aborts_with_errno_while_agents_work_on_and_room_heals_i
             await cluster.judge()
 
 
+@pytest.mark.thorough
 async def test_folder_that_cannot_be_written_aborts_with_errno_and_the_next_epoch_works_once_it_can(tmp_path):
     """The folder of the packs is a file for a while: no permission stops root, this does."""
     points = {"manifest.before_put": "error:ENOSPC"}
@@ -76,6 +77,7 @@ async def test_folder_that_cannot_be_written_aborts_with_errno_and_the_next_epoc
         await cluster.judge()
 
 
+@pytest.mark.thorough
 async def test_upload_that_ends_after_its_epoch_was_aborted_changes_nothing(tmp_path):
     """A9: the upload of N stalls, N is aborted by its deadline, N+1 commits, then the upload ends. Latest stays N+1."""
     points = {"pack.before_put": "sleep:3000"}

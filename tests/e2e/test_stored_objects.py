@@ -100,6 +100,7 @@ def grow(path):
 DAMAGE = {"missing": Path.unlink, "torn": tear, "flipped": flip, "empty": empty, "longer": grow}
 
 
+@pytest.mark.thorough
 async def test_undamaged_epochs_are_good_in_a_copy_too(stored, copy):
     """Manifests are complete in themselves: a copied folder is as good, without any coordinator."""
     for epoch in stored.epochs:
@@ -107,6 +108,7 @@ async def test_undamaged_epochs_are_good_in_a_copy_too(stored, copy):
         assert (code, document["ok"], document["signature"]) == (0, True, "verified"), errors
 
 
+@pytest.mark.thorough(but=["pack"])
 @pytest.mark.parametrize("kind", ["pack", "snapshot", "manifest"])
 async def test_damaged_object_is_named_and_the_epoch_before_it_stays_good(stored, copy, kind):
     """Missing, torn, flipped, empty, longer: exit code 4, the object's key and what is wrong; never a traceback."""

@@ -153,6 +153,7 @@ async def test_first_messages_of_strangers_are_refused(cluster, wire, unharmed):
     await rises(cluster, unharmed, "transport_refused", len(firsts) + 2)
 
 
+@pytest.mark.thorough
 async def test_bytes_that_are_no_http_and_connections_that_hang_harm_nothing(cluster, wire, unharmed):
     """Raw sockets: noise, half a request, a header without end, a hundred that say nothing."""
     hanging = []
@@ -178,6 +179,7 @@ async def test_bytes_that_are_no_http_and_connections_that_hang_harm_nothing(clu
         writer.transport.abort()
 
 
+@pytest.mark.thorough
 async def test_a_captured_connection_that_is_played_again_is_refused(cluster, wire, unharmed):
     """The bytes of a real peer are sent again, with its handshake. They are refused because the challenge is a new one."""
     captured = await until(lambda: next((bytes(each) for each in wire.captured if len(each) > 2_000), None), "traffic")
@@ -264,6 +266,7 @@ async def _introduce(session, cluster, wire):
     return socket
 
 
+@pytest.mark.thorough
 async def test_the_address_that_peers_are_told_is_the_one_of_the_wire(cluster, wire):
     """Otherwise the tests above would have captured nothing."""
     rows = (await cluster.call("GET", "/v1/participants"))["participants"]

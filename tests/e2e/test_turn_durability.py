@@ -63,6 +63,7 @@ async def test_participant_that_is_killed_goes_on_and_nobody_else_notices(cluste
         await comes_back(cluster, before)
 
 
+@pytest.mark.thorough(but=["log.after_sync", "log.before_sync", "turns.base_written"])
 @pytest.mark.parametrize("point", sorted(POINTS))
 async def test_death_at_this_step_loses_and_repeats_nothing(cluster, point):
     before = await sessions(cluster)
@@ -92,6 +93,7 @@ async def test_frozen_twin_acknowledges_nothing_more_and_ends(cluster):
     await cluster.judge()
 
 
+@pytest.mark.thorough
 async def test_lost_disk_takes_everybody_to_the_newest_epoch(cluster):
     await kill(cluster, VICTIM)
     (cluster.folder / "local" / VICTIM / "turns.json").unlink()
@@ -101,6 +103,7 @@ async def test_lost_disk_takes_everybody_to_the_newest_epoch(cluster):
     await cluster.judge()
 
 
+@pytest.mark.thorough
 async def test_who_was_given_an_agent_goes_on_with_it_and_who_gave_it_without(tmp_path):
     """Neither takes anybody else back, though their programs name the same agents as ever."""
     policy = {**AUTO, "durability": "turn"}

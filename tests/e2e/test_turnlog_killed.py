@@ -55,6 +55,7 @@ def recovered(folder: Path) -> tuple[int, int]:
     return log.turns.extent.next - 1, found.turns
 
 
+@pytest.mark.thorough
 def test_what_was_acknowledged_is_there_after_kill_9_again_and_again(tmp_path: Path):
     before = 0
     for session in range(1, 4):
@@ -71,6 +72,7 @@ def test_what_was_acknowledged_is_there_after_kill_9_again_and_again(tmp_path: P
     assert len(list((tmp_path / "p1" / "log").iterdir())) > 3, "it has gone on in new segments meanwhile"
 
 
+@pytest.mark.thorough(but=["log.before_sync", "log.after_sync", "log.after_rotate"])
 @pytest.mark.parametrize("point", POINTS)
 def test_a_death_at_any_point_of_a_write_loses_nothing_acknowledged(tmp_path: Path, point: str):
     process = started(tmp_path, 1, CLEANCUT_ALLOW_FAILPOINTS="1", CLEANCUT_FAILPOINTS=f"{point}=exit@2")
@@ -87,6 +89,7 @@ def test_a_death_at_any_point_of_a_write_loses_nothing_acknowledged(tmp_path: Pa
     assert recovered(tmp_path)[0] >= last
 
 
+@pytest.mark.thorough
 def test_a_twin_that_slept_acknowledges_nothing_and_is_not_read(tmp_path: Path):
     """Suspended in the middle; its successor takes the folder over and goes on; it wakes up, and is told to stop."""
     twin = started(tmp_path, 1)

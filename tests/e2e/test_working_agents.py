@@ -33,6 +33,7 @@ def reader_of(cluster, number):
     return EpochReader(store, summary.read_manifest(store, number))
 
 
+@pytest.mark.thorough
 async def test_money_is_conserved_in_each_of_thirty_epochs_under_traffic(cluster):
     """A1: the sum of balances and of money on its way is the same in every cut; the agents never stop for one."""
     numbers = []
@@ -82,6 +83,7 @@ async def test_epoch_commits_while_a_handler_awaits_what_never_comes(cluster):
     await cluster.judge()
 
 
+@pytest.mark.thorough
 async def test_epoch_holds_the_list_as_it_was_at_the_cut_however_it_grows_during_a_slow_upload(cluster):
     """A7: one object, changed in place two hundred times a second; its upload takes two seconds."""
     grown = 0
@@ -134,6 +136,7 @@ async def test_state_that_cannot_be_saved_aborts_its_epoch_by_name_and_nothing_e
     await cluster.judge()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("how", ["none", "lambda", "lock"])
 async def test_value_that_does_not_fit_its_field_is_refused_where_it_is_set_and_no_epoch_notices(cluster, how):
     """A11: None in list[str], a lambda, a lock: the turn fails and leaves nothing; the message is put aside with the reason."""

@@ -75,6 +75,7 @@ async def test_secret_that_is_missing_or_short_or_readable_by_all_is_told_with_i
         assert str(path) in said
 
 
+@pytest.mark.thorough
 async def test_id_that_is_taken_is_refused_and_the_first_one_stays(cluster):
     """Long enough to be sure that it is no predecessor whose lease still runs."""
     before = (await cluster.commit_one())["members"]["bank-2"]["session"]
@@ -83,12 +84,14 @@ async def test_id_that_is_taken_is_refused_and_the_first_one_stays(cluster):
     assert (await cluster.commit_one())["members"]["bank-2"]["session"] == before
 
 
+@pytest.mark.thorough
 async def test_agent_that_lives_elsewhere_is_refused_by_name(cluster):
     [(kind, name), *_] = cluster.specs["bank-2"].agents
     said = await refused(cluster, agents=((kind, name),))
     assert f"{kind}/{name}" in said
 
 
+@pytest.mark.thorough
 async def test_wrong_cluster_is_refused_by_name(cluster, tmp_path):
     (tmp_path / "store").mkdir()
     said = await refused(cluster, cluster="shop", store=str(tmp_path / "store"))
@@ -96,6 +99,7 @@ async def test_wrong_cluster_is_refused_by_name(cluster, tmp_path):
     assert "demo" in said or "cluster" in said
 
 
+@pytest.mark.thorough
 async def test_hostile_names_are_refused_before_anything_is_connected(cluster):
     """Paths, NUL, 300 characters, escape codes, markup, nothing, other letters: each by a sentence that is safe to print."""
     names = [
@@ -123,6 +127,7 @@ async def test_port_in_use_is_named(cluster):
     assert str(port) in said
 
 
+@pytest.mark.thorough
 async def test_store_that_is_no_folder_is_named(cluster, tmp_path):
     said = await refused(cluster, store=str(tmp_path / "nowhere"))
     assert str(tmp_path / "nowhere") in said
@@ -150,6 +155,7 @@ async def test_failpoints_in_a_process_that_must_not_have_them_are_refused(clust
     assert expected in said
 
 
+@pytest.mark.thorough
 async def test_after_all_that_nothing_is_wrong(cluster):
     history = await cluster.judge()
     assert all(each["state"] == "committed" for each in history)

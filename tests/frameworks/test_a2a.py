@@ -121,6 +121,7 @@ def error(name, text=None):
     return pytest.raises(getattr(errors, f"{name}Error"), match=text)
 
 
+@pytest.mark.thorough(but=["turn"])
 @pytest.mark.parametrize("durability", ["turn", "epoch"])
 async def test_a_task_outlasts_kills_of_the_web_workers_and_of_the_agents(rig, worker, durability):
     from a2a.client import A2AClientError

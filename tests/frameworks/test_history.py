@@ -191,6 +191,7 @@ async def ask_each_api(folder, stream):
     await talk(Desk, folder)
 
 
+@pytest.mark.thorough(but=["True"])
 @pytest.mark.parametrize("stream", [False, True])
 def test_recorded_requests_of_each_api(tmp_path, stream):
     # `record_model_calls` holds for the rest of its process.

@@ -107,6 +107,7 @@ async def test_pruning_keeps_what_a_delta_channel_is_made_of(lg, host):
     assert len(texts(output)) == 10
 
 
+@pytest.mark.thorough
 @pytest.mark.timeout(600)
 def test_200_turns_write_under_2_percent_of_the_bytes_of_the_sqlite_saver(rig):
     process = rig.start("tests.frameworks.langgraph_programs:cost")

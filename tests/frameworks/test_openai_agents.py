@@ -18,6 +18,7 @@ def test_killed_in_each_call_a_turn_pays_for_each_once(rig):
     assert rig.tool_calls() == rig.tool_calls("cut") == {"buy tea": 1, "buy milk": 1, "refund tea": 1}
 
 
+@pytest.mark.thorough
 def test_an_agent_as_a_tool_with_an_approval_survives_a_kill_in_each_call(rig):
     def script(call):
         if call.results[1:] or (call.results and "clerk" in call.tools):

@@ -112,6 +112,7 @@ def test_killed_in_each_call_the_team_makes_only_that_call_again(rig, stack):
         assert said[called][-1].text in [line.text for line in said[caller] if line.role == "result"]
 
 
+@pytest.mark.thorough
 def test_an_epoch_of_the_whole_team_is_looked_into_gone_back_to_and_forked(rig, stack):
     team = Team(rig, stack, "shop", "turn")
     team.begin()

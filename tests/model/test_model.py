@@ -25,6 +25,7 @@ def search(switches: str, folder: Path, *, timeout_s: float, expected: int = 0) 
         leave_out(str(error))
 
 
+@pytest.mark.thorough(but=["cut", "commit", "rollback"])
 @pytest.mark.timeout(2 * SEARCH_S)
 @pytest.mark.parametrize("case", [case for case in CONFIGURATIONS if case.quick], ids=lambda case: case.name)
 def test_the_complete_search_finds_no_error(case: Configuration, tmp_path: Path) -> None:
@@ -45,6 +46,7 @@ def test_a_broken_rule_is_caught_by_the_invariant_named(case: Mutant, tmp_path: 
     assert got.invariant == case.invariant
 
 
+@pytest.mark.thorough(but=["EVERYTHING"])
 @pytest.mark.timeout(SEARCH_S)
 @pytest.mark.parametrize("case", PROBES, ids=lambda case: case.name)
 def test_a_rare_state_is_reached(case: Probe, tmp_path: Path) -> None:

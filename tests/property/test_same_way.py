@@ -27,6 +27,7 @@ def judge(seeds: range, runs: int) -> None:
     assert [what for what, count in done.items() if count > 1] == []
 
 
+@pytest.mark.thorough(but=["turn-0"])
 @pytest.mark.parametrize(("durability", "first"), [("turn", 0), ("epoch", 100)])
 async def test_after_orderly_ends(tmp_path, durability, first):
     seeds = range(FIRST + first, FIRST + first + COUNT)
@@ -61,6 +62,7 @@ async def killed_and_started_again(folder: Path, durability: str, seeds: range, 
     judge(seeds, 2)
 
 
+@pytest.mark.thorough(but=["turn-300"])
 @pytest.mark.parametrize(("durability", "first"), [("turn", 300), ("epoch", 400)])
 async def test_after_a_kill(tmp_path, durability, first):
     await killed_and_started_again(tmp_path, durability, range(FIRST + first, FIRST + first + COUNT))

@@ -9,6 +9,7 @@ from simulations.sweeps.seeds import drawn
 pytestmark = pytest.mark.simulation
 
 
+@pytest.mark.thorough(but=["2"])
 @pytest.mark.parametrize("seed", [2, 16])  # with one effect ledger for all, and with one for each
 def test_a_host_that_is_cut_off_and_replaced_charges_nothing_twice(seed):
     outcome = run(draw_cut_off(seed))

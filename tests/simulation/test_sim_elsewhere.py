@@ -53,11 +53,13 @@ def carried_out(what: Run):
     return outcome.probes
 
 
+@pytest.mark.thorough(but=["0"])
 @pytest.mark.parametrize("seed", range(5))
 def test_a_seed_in_which_agents_go_elsewhere_finds_nothing(seed):
     assert carried_out(draw_run(seed, recovery=True, elsewhere=True))
 
 
+@pytest.mark.thorough
 def test_orders_that_customers_give_again_anywhere_are_charged_once_wherever_their_desks_go():
     seen = Counter()
     for seed in (3_000_014, 3_000_021, 3_000_028, 3_000_030, 3_000_031, 3_000_033):

@@ -61,6 +61,7 @@ def test_who_dies_at_this_point_of_a_step_an_output_or_an_input_does_nothing_twi
     pytest.fail("nobody died there")
 
 
+@pytest.mark.thorough(but=["True"])
 @pytest.mark.parametrize("turns", [False, True])
 def test_who_is_away_while_all_go_back_to_an_epoch_without_it_loses_no_input(turns):
     """It comes after the first epoch, takes input, and is away when all go back there; who has a log of turns is not waited for when an operator says so."""
@@ -105,6 +106,7 @@ def test_damaged_newest_epoch_is_passed_over_and_nothing_is_charged_again():
     assert outcome.probes["restore.older_epoch"] == 1
 
 
+@pytest.mark.thorough
 def test_a_run_with_orders_is_the_same_each_time():
     what = world(6, crash(3.0), crash(4.5, "p2"))
     assert run(what).digest == run(what).digest

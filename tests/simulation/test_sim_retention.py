@@ -48,6 +48,7 @@ def test_a_planted_bug_is_caught(bug):
     assert any(run_seed(seed, bug).violation.startswith(invariant) for seed in range(first, first + 1000))
 
 
+@pytest.mark.thorough
 def test_store_and_ledger_stop_growing_within_a_month():
     days = list(month(48))
     assert days[-1].epochs > 1_400

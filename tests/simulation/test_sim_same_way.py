@@ -35,6 +35,7 @@ def test_drawn_handlers_of_every_form_take_the_same_way_in_every_kind_of_world()
     assert len(worlds) == 4
 
 
+@pytest.mark.thorough
 def test_a_seed_gives_the_same_run_under_other_hash_seeds():
     code = (
         "from simulations.sweeps.seeds import run_seed\n"

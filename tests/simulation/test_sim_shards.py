@@ -8,6 +8,7 @@ from simulations.run import run
 pytestmark = pytest.mark.simulation
 
 
+@pytest.mark.thorough(but=["True"])
 @pytest.mark.parametrize("turns", [False, True])
 def test_shards_move_and_a_seed_gives_one_run(turns):
     first, second = (run(draw_run(1, workload="customers", turns=turns)) for _ in range(2))

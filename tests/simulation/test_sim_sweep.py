@@ -90,6 +90,7 @@ def test_whoever_stops_early_leaves_no_process_behind():
     assert not any(process.is_alive() for process in processes)
 
 
+@pytest.mark.thorough
 def test_two_processes_do_what_one_does():
     one, two = Totals(), Totals()
     for each in outcomes(range(2, 6), jobs=2, run_one=run_seed):

@@ -104,6 +104,7 @@ def document(ran):
     return found
 
 
+@pytest.mark.thorough
 def test_a_cluster_gives_the_same_numbers_as_this_machine(tree, tmp_path):
     here = sweep(tree, "--seeds", QUICK_SEEDS, "--json")
     assert here.returncode == 0, here.stderr
@@ -128,6 +129,7 @@ def test_a_cluster_gives_the_same_numbers_as_this_machine(tree, tmp_path):
         assert list((tmp_path / "failures").glob("seed-*.json"))
 
 
+@pytest.mark.thorough
 def test_seeds_of_a_worker_that_dies_are_run_by_another(tree, tmp_path):
     here = sweep(tree, "--seeds", SEEDS, "--json")
     with scheduler(tree, tmp_path) as (_, address), worker(tree, address, tmp_path / "one"):
@@ -165,6 +167,7 @@ def busy(address):
     return int(ran.stdout or 0)
 
 
+@pytest.mark.thorough
 def test_a_scheduler_that_goes_away_ends_the_sweep_with_what_there_is(tree, tmp_path):
     with (
         scheduler(tree, tmp_path) as (process, address),
@@ -179,6 +182,7 @@ def test_a_scheduler_that_goes_away_ends_the_sweep_with_what_there_is(tree, tmp_
     assert "Traceback" not in errors
 
 
+@pytest.mark.thorough
 def test_without_a_scheduler_or_workers_it_says_so(tree, tmp_path):
     ran = sweep(tree, "--seeds", "0..1", "--dask", "tcp://127.0.0.1:1", command=impatient)
     assert ran.returncode == 5
@@ -202,6 +206,7 @@ def test_a_worker_of_another_build_is_refused_by_name(tree, tmp_path):
     assert "install this very commit there" in ran.stderr
 
 
+@pytest.mark.thorough
 def test_a_worker_without_cleancut_is_refused_by_name(tree, tmp_path):
     empty = tmp_path / "empty"
     for package in PACKAGES:

@@ -141,6 +141,7 @@ def test_a_failure_is_kept_beside_the_test_and_says_so(failed):
     assert "user_report.py" not in ran.stdout, "the traceback ends in the user's own test"
 
 
+@pytest.mark.thorough(but=["."])
 @pytest.mark.parametrize("cwd", [".", "tests"])
 def test_the_printed_command_replays_it_from_wherever_it_is_typed(failed, cwd):
     shell, ran = failed
@@ -155,6 +156,7 @@ def test_the_printed_command_replays_it_from_wherever_it_is_typed(failed, cwd):
     assert again.stderr == ""
 
 
+@pytest.mark.thorough
 def test_its_trace_and_its_picture_can_be_had(failed, tmp_path):
     shell, ran = failed
     picture = tmp_path / "picture.svg"
@@ -174,6 +176,7 @@ def test_its_trace_and_its_picture_can_be_had(failed, tmp_path):
     assert "there is no epoch 4711" in wrong.stderr
 
 
+@pytest.mark.thorough
 def test_it_becomes_smaller_and_the_smaller_one_replays(failed):
     shell, ran = failed
     shrunk = shell(command_of("shrink", ran.stdout))
@@ -194,6 +197,7 @@ def test_it_becomes_smaller_and_the_smaller_one_replays(failed):
     assert f"digest {after.digest}" in replayed.stdout
 
 
+@pytest.mark.thorough
 def test_variables_do_the_same_without_the_command(failed, tmp_path):
     shell, ran = failed
     said = re.search(r"(SIM_SEED=\d+) pytest (\S.*)$", ran.stdout, re.MULTILINE)
@@ -212,6 +216,7 @@ def test_variables_do_the_same_without_the_command(failed, tmp_path):
     assert "no_money_comes_from_nowhere is broken" in again.stdout
 
 
+@pytest.mark.thorough
 def test_a_test_that_has_changed_or_gone_is_said_by_name(failed, tmp_path):
     shell, ran = failed
     place = shell.folder / "tests" / "test_money.py"
@@ -407,6 +412,7 @@ def test_a_point_that_nobody_comes_past_is_reported_as_not_fired():
     assert tried.crash_points == {}
 
 
+@pytest.mark.thorough
 def test_each_seed_has_its_share_of_the_points_also_when_it_runs_alone(monkeypatch):
     together = simulate(counters, crash_points="all", faults=[], seeds=range(40, 44))
     assert len(together.crash_points) > 24

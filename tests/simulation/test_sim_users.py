@@ -78,6 +78,7 @@ def test_agents_that_await_keep_their_invariant_under_the_faults_of_each_seed():
     assert sum(running) > 2
 
 
+@pytest.mark.thorough
 def test_the_same_seed_is_the_same_run_here_and_in_processes_with_other_hash_seeds():
     """The agents walk through sets of tasks, whose order is that of addresses."""
     code = (
@@ -186,6 +187,7 @@ def test_money():
 '''
 
 
+@pytest.mark.thorough
 def test_a_bug_of_a_users_agent_is_found_and_the_printed_command_runs_it_again(tmp_path):
     """A message that is sent outside of the context goes out although its turn was rolled back."""
     (tmp_path / "test_bank.py").write_text(BUG)

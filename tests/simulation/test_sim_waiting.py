@@ -58,6 +58,7 @@ def said_of(work, **options):
     return str(caught.value)
 
 
+@pytest.mark.thorough
 def test_a_handler_that_waits_for_an_event_that_nobody_sets_is_named_with_the_line_it_stands_at():
     async def asks(agent, ctx):
         await the_answer()

@@ -41,6 +41,7 @@ def world(workload, **changes):
     return options
 
 
+@pytest.mark.thorough(but=["conversation"])
 @pytest.mark.parametrize("workload", sorted(REACHED))
 def test_nothing_breaks_under_the_faults_of_some_seeds_and_rare_states_are_reached(workload):
     reached = set()

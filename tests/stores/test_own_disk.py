@@ -53,6 +53,7 @@ def status(disk, capsys):
     return status
 
 
+@pytest.mark.thorough(but=["turn"])
 @pytest.mark.parametrize("durability", ["turn", "epoch"])
 def test_a_program_waits_goes_on_and_ends_by_sigterm_with_all_that_it_acknowledged(
     tmp_path, disk, status, cleancut, durability
@@ -268,6 +269,7 @@ async def test_participants_and_a_single_coordinator_wait(tmp_path, disk):
         await cluster.judge()
 
 
+@pytest.mark.thorough
 async def test_a_leader_that_waits_hands_its_participants_over_and_comes_back(tmp_path):
     with ExitStack() as stack:
         disks = {name: stack.enter_context(small_disk(tmp_path / name, "2m")) for name in ("c1", "c2", "c3")}
@@ -293,6 +295,7 @@ async def test_a_leader_that_waits_hands_its_participants_over_and_comes_back(tm
             await cluster.judge()
 
 
+@pytest.mark.thorough
 async def test_a_coordinator_starts_on_a_full_store_and_cleans_it(tmp_path, disk):
     async with real.real_cluster(tmp_path, participants=1, store=disk / "store") as cluster:
         leader = await cluster.leader()

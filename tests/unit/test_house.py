@@ -85,9 +85,9 @@ def run_ci(tree: Path, failing: list[str]) -> subprocess.CompletedProcess[str]:
 
 
 def test_ci_fails_with_a_check_that_runs_in_the_background(tmp_path: Path) -> None:
-    done = run_ci(tmp_path / "tree", ["test-lowest"])
+    done = run_ci(tmp_path / "tree", ["source-seeds"])
     assert done.returncode == 1
-    assert "FAILED in test-lowest" in done.stdout
+    assert "FAILED in source-seeds" in done.stdout
 
 
 @pytest.mark.parametrize("failing", [[], ["test"], ["test-long"], ["test", "test-long"]], ids=" ".join)
@@ -96,7 +96,9 @@ def test_ci_runs_both_tiers_shows_all_failures_and_ends_with_a_closing_line(fail
     done = run_ci(tree, failing)
     assert done.returncode == bool(failing), done.stderr
     called = re.findall(r"(?<!\S)[a-z][a-z-]+", (tree / "calls").read_text())
-    assert called == ["venv", "debian", "check", "seaweedfs", "test-lowest", "new-seeds", "test", "test-long"]
+    assert called == ["venv", "debian", "check", "seaweedfs", "test-lowest", "source-seeds", "test", "test-long"]
+    timed = re.findall(r"^(?: +\d+ s){2}  (.+)$", done.stdout, re.MULTILINE)
+    assert {"install", "make test", "make test-long"} <= set(timed)
     summary = done.stdout[re.search(r"^make test.*:$", done.stdout, re.MULTILINE).start() :].splitlines()
     assert [line for line in summary if line.startswith("FAILED")] == [f"FAILED in {tier}" for tier in failing]
     assert summary[-1] == ("1 failed in 2s" if failing else "9 passed in 2s")

@@ -1,19 +1,39 @@
-"""The table in tests/README.md that says which test covers what names tests that exist."""
+"""The table in tests/README.md that says which test covers what names tests that exist, and CI runs some for each promise."""
 
 import ast
 import re
+from functools import cache
 from pathlib import Path
 
 TESTS = Path(__file__).resolve().parents[1]
 NAMED = re.compile(r"`([a-z0-9_/]+\.py)::(test_\w+)`")
 
 
-def names_in(path: Path) -> set[str]:
+@cache
+def names_in(path: Path) -> dict[str, bool]:
+    """The tests of a file, and whether CI runs each, or some of its cases."""
     return {
-        each.name
+        each.name: "pytest.mark.thorough" not in map(ast.unparse, each.decorator_list)
         for each in ast.parse(path.read_text(encoding="utf-8")).body
-        if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef)
+        if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef) and each.name.startswith("test_")
     }
+
+
+def test_ci_runs_a_test_of_each_row() -> None:
+    pages = (page.read_text(encoding="utf-8") for page in (TESTS / "README.md", TESTS.parent / "SECURITY.md"))
+    rows = [row for page in pages for row in page.splitlines() if NAMED.search(row)]
+    assert [row for row in rows if not any(names_in(TESTS / name)[test] for name, test in NAMED.findall(row))] == []
+
+
+def test_ci_runs_a_test_of_each_file() -> None:
+    """The invariants name files, so none of them loses its tests. Only a function may be marked, or this would not see it."""
+    texts = {file: file.read_text(encoding="utf-8") for file in TESTS.rglob("test_*.py") if file != Path(__file__)}
+    marked = [file for file, text in texts.items() if "mark.thorough" in text]
+    assert marked
+    assert [file.name for file in marked if not any(names_in(file).values())] == []
+    assert [
+        file.name for file in marked if re.search(r"(?<!^@pytest\.)mark\.thorough", texts[file], re.MULTILINE)
+    ] == []
 
 
 def test_every_test_that_the_table_names_exists() -> None:

@@ -221,6 +221,7 @@ async def calm(where: str, parallel: int) -> int:
     return World.passed
 
 
+@pytest.mark.thorough(but=["before-1-in one turn", "there-1-over many turns"])
 @pytest.mark.parametrize("where", ["in one turn", "over many turns"])
 @pytest.mark.parametrize("parallel", [1, 3])
 @pytest.mark.parametrize("cut", ["before", "there"])

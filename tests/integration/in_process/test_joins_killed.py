@@ -314,6 +314,7 @@ def epoch_due(epoch: EpochView, clock: ManualClock) -> int:
     return clock.now() + round(left * 1_000) * MS
 
 
+@pytest.mark.thorough
 async def test_a_brother_that_takes_the_process_down_around_the_end_of_a_charge_charges_once_and_joins_once() -> None:
     """A2: 101 moments from 50 ms before the end of Pay to 50 ms behind it, and 99 at its very end, between any two turns."""
     moments = [(offset, 1) for offset in range(-50, 51)] + [(0, turns) for turns in range(99)]

@@ -153,6 +153,7 @@ KINDS: list[tuple[type[Join], list[str]]] = [
 ]
 
 
+@pytest.mark.thorough(but=["local-Last-done0", "local-Equal-done3", "shared-First-done1", "shared-Numbered-done2"])
 @pytest.mark.parametrize(("join", "done"), KINDS)
 @pytest.mark.parametrize("ledger", ["shared", "local", "local, turns"])
 async def test_in_whatever_order_parts_come_again_nothing_is_done_twice(

@@ -21,6 +21,7 @@ def coordinators(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cli
         group.close()
 
 
+@pytest.mark.thorough
 def test_one_coordinator_from_keys_to_an_orderly_end(coordinators: CliCluster, tmp_path: Path) -> None:
     """Made, started, looked at, changed, refused, ended; each with the exit code that scripts rely on."""
     cleancut = coordinators.cleancut

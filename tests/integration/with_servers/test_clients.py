@@ -149,6 +149,7 @@ async def test_a_client_does_everything_with_addresses_and_a_token(tmp_path):
                 assert refused.value.code == code
 
 
+@pytest.mark.thorough
 async def test_hundreds_of_streams_and_calls_wait_at_once_and_hold_up_no_other(tmp_path):
     folder, gate, begun = tmp_path / "chat", tmp_path / "gate", []
 
@@ -206,6 +207,7 @@ def test_threads_share_a_blocking_client_through_a_kill_of_the_program(tmp_path)
             assert team.cancel("talker/cy")
 
 
+@pytest.mark.thorough
 def test_streams_and_calls_go_on_when_the_leader_is_killed_and_then_all_coordinators(tmp_path):
     folder, gate = tmp_path / "cluster", tmp_path / "gate"
     with (
@@ -234,6 +236,7 @@ def test_streams_and_calls_go_on_when_the_leader_is_killed_and_then_all_coordina
             assert team.call("talker/bob", History())[2] == Line(3, "alone")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("settings", "said"),
     [

@@ -102,6 +102,7 @@ async def slow_link(port, bytes_per_second):
             await asyncio.gather(*tasks, return_exceptions=True)
 
 
+@pytest.mark.thorough(but=["websocket-turn"])
 @pytest.mark.parametrize(("transport", "durability"), [("websocket", "turn"), ("mqtt", "epoch")])
 async def test_16_mb_are_posted_sent_worked_on_answered_and_restored(tmp_path, transport, durability):
     async with AsyncExitStack() as stack:

@@ -423,6 +423,7 @@ async def test_participants_wait_out_a_crash_of_the_server_also_at_their_start(p
         await fleet.coordinator.wait_members("a", "b")
 
 
+@pytest.mark.thorough
 async def test_a_failover_to_a_synchronous_standby_loses_nothing(
     postgres, log_url, in_database, tmp_path, monkeypatch, caplog
 ):
@@ -489,6 +490,7 @@ async def test_participants_share_two_connections_of_pgbouncer(postgres, log_url
     assert sorted(charges) == ["b", "c", *orders]
 
 
+@pytest.mark.thorough
 async def test_commands_name_the_database(postgres, log_url, tmp_path):
     def cleancut(*words):
         command = [sys.executable, "-m", "coordinator.cli", *map(str, words), "--dir", cluster.folder]

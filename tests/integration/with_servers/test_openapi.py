@@ -19,6 +19,7 @@ class Careless(Buyer, kind="careless"):
     failure = DeadLetter()
 
 
+@pytest.mark.thorough
 @pytest.mark.timeout(600)
 async def test_each_route_answers_as_the_document_says(tmp_path):
     async with shop(tmp_path, durability="turn") as world:

@@ -100,6 +100,7 @@ async def test_killing_leaders_under_load_loses_no_acknowledged_command_and_doub
     assert max(times) < FAILOVER_SECONDS_MAX
 
 
+@pytest.mark.thorough
 async def test_killing_a_follower_inside_compactions_loses_nothing_it_acknowledged(tmp_path):
     """I34. With its own journal, 5 of 120 kills of the stock library forgot acknowledged entries."""
     async with raft_processes(tmp_path, compact_entries=60) as group:
@@ -179,6 +180,7 @@ async def test_a_leader_without_quorum_stops_answering_within_its_fallback_time(
         assert "nobody-hears" not in await group.wait_equal()
 
 
+@pytest.mark.thorough
 async def test_a_rejoining_coordinator_with_a_long_backlog_catches_up(tmp_path):
     """The stock library's pipelined rejections overwrite each other, for ever."""
     async with raft_processes(tmp_path) as group:

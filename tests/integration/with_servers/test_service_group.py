@@ -27,6 +27,7 @@ async def trigger(running, *, at, wait=True):
     return document
 
 
+@pytest.mark.thorough
 async def test_an_epoch_goes_on_when_its_leader_is_killed_in_the_middle(tmp_path):
     """D7: one report is in, the leader is killed, the other report goes to the next leader, which commits."""
     async with cluster(tmp_path, 3, deadline_ms=20_000) as running:
@@ -56,6 +57,7 @@ async def test_an_epoch_goes_on_when_its_leader_is_killed_in_the_middle(tmp_path
             assert (await trigger(running, at=leader))["state"] == "committed"
 
 
+@pytest.mark.thorough
 async def test_an_epoch_whose_leader_dies_before_any_report_ends_with_a_reason_or_commits(tmp_path):
     async with cluster(tmp_path, 3, deadline_ms=3_000) as running:
         leader = await running.leader()
@@ -72,6 +74,7 @@ async def test_an_epoch_whose_leader_dies_before_any_report_ends_with_a_reason_o
             assert (await trigger(running, at=new))["state"] == "committed"
 
 
+@pytest.mark.thorough(but=["epoch-sealed"])
 @pytest.mark.parametrize("step", ["epoch-started", "epoch-reported", "epoch-sealed", "epoch-committed"])
 async def test_a_leader_that_is_killed_right_after_a_step_leaves_one_manifest_or_a_reason(tmp_path, step):
     """D7: what a follower sees in the log is the signal; participants answer at once, so later steps may be under way."""
@@ -111,6 +114,7 @@ async def _commits(running, at):
     return document if status == 201 and document["state"] == "committed" else None
 
 
+@pytest.mark.thorough
 async def test_a_leader_that_slept_steps_down_and_there_is_one_manifest(tmp_path):
     """D6: the leader is stopped with an epoch open, another one finishes it and one more, then it wakes up."""
     async with cluster(tmp_path, 3, deadline_ms=20_000) as running:
@@ -188,6 +192,7 @@ async def test_a_leader_that_is_cut_off_from_the_others_lets_go_and_the_epoch_go
             assert manifests(running) == [manifest_key(number)]
 
 
+@pytest.mark.thorough
 async def test_followers_answer_reads_and_pass_writes_on(tmp_path):
     async with cluster(tmp_path, 3) as running:
         leader = await running.leader()
@@ -209,6 +214,7 @@ async def test_followers_answer_reads_and_pass_writes_on(tmp_path):
             assert (status, document["error"]["code"]) == (404, "no-epoch")
 
 
+@pytest.mark.thorough
 async def test_a_request_is_passed_on_once_and_never_again(tmp_path):
     async with cluster(tmp_path, 3) as running:
         leader = await running.leader()
@@ -219,6 +225,7 @@ async def test_a_request_is_passed_on_once_and_never_again(tmp_path):
             assert (await response.json())["error"]["code"] == "no-leader"
 
 
+@pytest.mark.thorough
 async def test_a_follower_points_participants_to_the_leader(tmp_path):
     async with cluster(tmp_path, 3) as running:
         leader = await running.leader()
@@ -260,6 +267,7 @@ async def test_without_a_quorum_nothing_is_claimed_and_nothing_hangs(tmp_path):
         assert (status, document) == (200, {"ready": True, "reasons": []})
 
 
+@pytest.mark.thorough
 async def test_a_coordinator_whose_folder_is_lost_rejoins_and_then_counts_for_the_quorum(tmp_path):
     """It has all epochs again, and with it and one other the group goes on when the third one dies."""
     async with cluster(tmp_path, 3) as running:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import signal
 
+import pytest
+
 from tests.integration.coordinators import Scripted, cluster
 from tests.waiting import until
 
@@ -17,6 +19,7 @@ async def trigger(running, *, at, wait=True):
     return document
 
 
+@pytest.mark.thorough
 async def test_a_coordinator_that_cannot_catch_up_answers_no_read_but_readiness_and_doctor(tmp_path):
     async with cluster(tmp_path, 3) as running:
         leader = await running.leader()
@@ -70,6 +73,7 @@ async def test_a_restarted_follower_never_answers_without_the_newest_epochs(tmp_
             assert answers[-1][1]["epochs"][0]["epoch"] == newest == 4
 
 
+@pytest.mark.thorough
 async def test_all_coordinators_killed_at_once_keep_history_and_numbers(tmp_path):
     async with cluster(tmp_path, 3) as running:
         leader = await running.leader()
@@ -92,6 +96,7 @@ async def test_all_coordinators_killed_at_once_keep_history_and_numbers(tmp_path
             assert after["epoch"] == kept["epoch"] + 1
 
 
+@pytest.mark.thorough
 async def test_a_coordinator_whose_journal_finds_the_disk_full_at_its_fsync_says_so_and_goes_on(tmp_path):
     async with cluster(tmp_path, 3) as running:
         leader = await running.leader()
@@ -116,6 +121,7 @@ async def test_a_coordinator_whose_journal_finds_the_disk_full_at_its_fsync_says
             assert (await running.epoch(newest, "committed", at=full))["state"] == "committed"
 
 
+@pytest.mark.thorough
 async def test_live_facts_are_the_leaders_whoever_is_asked(tmp_path):
     async with cluster(tmp_path, 3, deadline_ms=20_000) as running:
         leader = await running.leader()
@@ -136,6 +142,7 @@ async def test_live_facts_are_the_leaders_whoever_is_asked(tmp_path):
             assert listed["epochs"][0]["duration_ms"] is not None
 
 
+@pytest.mark.thorough
 async def test_a_leader_that_does_not_answer_does_not_keep_a_follower_from_answering(tmp_path):
     async with cluster(tmp_path, 3) as running:
         leader = await running.leader()

@@ -177,6 +177,7 @@ async def join(fleet: Fleet) -> None:
     await fleet.coordinator.wait_members(*names)
 
 
+@pytest.mark.thorough
 async def test_a_thousand_epochs_leave_nothing_behind(tmp_path: Path) -> None:
     async with Fleet("memory", tmp_path) as fleet:
         await join(fleet)
@@ -204,6 +205,7 @@ async def test_epochs_on_a_disk_leave_no_temporary_files(tmp_path: Path) -> None
         assert sum(1 for path in (tmp_path / "store").rglob("*") if path.is_file()) <= files + 40
 
 
+@pytest.mark.thorough
 async def test_epochs_that_all_abort_leave_nothing_behind(tmp_path: Path) -> None:
     """A store that is away for long: what was changed meanwhile is kept as keys, and each at most once."""
     async with Fleet("memory", tmp_path) as fleet:
@@ -229,6 +231,7 @@ async def test_epochs_that_all_abort_leave_nothing_behind(tmp_path: Path) -> Non
         await fleet.coordinator.epoch()
 
 
+@pytest.mark.thorough
 async def test_epochs_of_a_cluster_in_virtual_time_leave_nothing_behind() -> None:
     async with Cluster(Keeper("a"), Keeper("b")) as cluster:
 

@@ -70,6 +70,7 @@ async def test_all_views_of_all_coordinators_name_a_lost_participant_and_a_lost_
         assert "cleancut_participants_up" not in text
 
 
+@pytest.mark.thorough
 async def test_frequent_elections_are_a_problem_though_a_leader_is_there(tmp_path):
     async with cluster(tmp_path, 3) as made:
         leader = await made.leader()
@@ -91,6 +92,7 @@ async def freeze_until_replaced(made, leader):
     return await made.leader(other_than=leader.name)
 
 
+@pytest.mark.thorough
 async def test_a_coordinator_with_another_secret_ends_whether_it_starts_last_or_first(tmp_path):
     async with cluster(tmp_path, 3) as made:
         odd, *others = made.coordinators
@@ -121,6 +123,7 @@ class Index(Agent, kind="index"):
         self._filled = True
 
 
+@pytest.mark.thorough
 async def test_large_state_comes_in_pages_and_a_changed_secret_is_told_from_damage(tmp_path):
     async with cluster(tmp_path) as made:
         at, index = await made.leader(), Index("a")

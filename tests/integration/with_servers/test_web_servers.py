@@ -27,6 +27,7 @@ SERVERS = {
 }  # fmt: skip
 
 
+@pytest.mark.thorough(but=["uvicorn"])
 @pytest.mark.parametrize("name", SERVERS)
 async def test_the_workers_of_a_web_server_outlive_a_restart_of_the_program(tmp_path, name):
     def get(number):
