@@ -291,6 +291,7 @@ class Driver:
                 hooks=self.program.hooks,
                 lease=self.lease,
                 input_durable=self.log.inputs.wait_durable if self.log is not None and waits else None,
+                before_open=self._check_folder,
             )
             self.steps.extras.follow(lambda: self.machine.topology is not None)
         self.output_delivery = OutputDelivery(
@@ -307,6 +308,11 @@ class Driver:
             delivered=self._outputs_delivered,
             lease=self.lease,
         )
+
+    async def _check_folder(self) -> None:
+        """An operator who lists steps opens the ledger before this is a member. Afterwards nothing would give a copy away."""
+        if self.folder_check is not None and self.machine.folder_lacks:
+            await self.folder_check.check(late=self.machine.returning)
 
     def _make_turns(self, resources: Resources, boot_id: str) -> None:
         """The parts that run turns, bring their input, and save what they did."""

@@ -70,6 +70,8 @@ class LedgerClient:
         """The participant ends, so failures are not reported any more."""
         self.input_durable: Callable[[], Awaitable[None]] | None = None
         """Set if turns run on input that is not durable yet, and the ledger is not in the same log."""
+        self.before_open: Callable[[], Awaitable[None]] | None = None
+        """Awaited first, because opening the ledger takes the participant's folder over."""
         self._clock = clock
         self._listener = listener
         self._opened: FencingToken | None = None
@@ -129,6 +131,8 @@ class LedgerClient:
             raise Refused(
                 "no-member", f"{fence.participant} is no member of the cluster yet: wait_member() comes first"
             )
+        if self.before_open is not None:
+            await self.before_open()
         try:
             await self.backend.open(fence)
         except FencedError:

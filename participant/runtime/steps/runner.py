@@ -103,6 +103,7 @@ class StepRunner(Part):
         hooks: The program's hooks.
         lease: Says when a step that must not be repeated may begin; None: always.
         input_durable: See `LedgerClient.input_durable`.
+        before_open: See `LedgerClient.before_open`.
     """
 
     def __init__(
@@ -118,6 +119,7 @@ class StepRunner(Part):
         hooks: Hooks | None = None,
         lease: LeaseKeeper | None = None,
         input_durable: Callable[[], Awaitable[None]] | None = None,
+        before_open: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self.backend = backend
         self._hosts = hosts
@@ -127,7 +129,7 @@ class StepRunner(Part):
         self._clock = clock
         self._listener = listener
         self._ledger = LedgerClient(backend, fence=fence, epoch=epoch, clock=clock, listener=listener)
-        self._ledger.input_durable = input_durable
+        self._ledger.input_durable, self._ledger.before_open = input_durable, before_open
         self.extras = self._ledger.extras
         """What only some effect ledgers have."""
         self.search = self._ledger.search

@@ -84,6 +84,22 @@ async def test_a_copy_from_after_the_newest_epoch_lacks_what_the_leader_has_hear
     assert "an older copy" in shop.alerts()[0]
 
 
+async def test_a_process_that_only_shows_its_steps_and_dies_does_not_hide_the_copy(shop):
+    shop.copy()
+    await shop.give(2, "charge")
+    await shop.heard()
+    await shop.crash("a")
+    shop.put_back()
+    waiting = await shop.host("a", Customer("ann"), hosts=(), wait=False)
+    await until(lambda: waiting._driver.machine.session)
+    await waiting.effects()
+    await shop.crash("a")
+    await shop.open()
+    await shop.give(2, "charge")
+    assert CHARGED[ANN, 2] == 1
+    assert [each.cause for each in shop.one.parked] == ["in-doubt"]
+
+
 async def test_a_copy_is_dealt_with_once(shop, caplog):
     shop.copy()
     await shop.coordinator.epoch()
