@@ -114,7 +114,7 @@ class KeyRequests:
             found.append(check("audit", ok=False, detail=detail, hint=hint))
         if self._audit.lost:
             detail = f"the store has failed for too long, and {self._audit.lost} orders or hours of refusals are lost"
-            hint = "the coordinator's log has a line for each; a restart of it ends this finding"
+            hint = "mend the store; a restart of the coordinator ends this finding"
             found.append(check("audit", ok=False, detail=detail, hint=hint))
         return found
 

@@ -174,9 +174,8 @@ class Audit:
             except Exception as error:  # noqa: BLE001 - a store of the user's may raise anything
                 log.log(logging.DEBUG if said else logging.WARNING, "the audit waits for the store: %s", error)
                 self.trouble, said = str(error) or repr(error), True
-                self._unwritten[key] = self._unwritten.pop(
-                    key
-                )  # one object that is refused must not hold up the others
+                # It goes to the end, so that one object that is refused does not hold up the others.
+                self._unwritten[key] = self._unwritten.pop(key)
             else:
                 self.trouble = ""
                 if self._unwritten[key] is entries:
