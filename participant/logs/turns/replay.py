@@ -227,6 +227,8 @@ class Replay:
         self._has_history = False
         self._stepped: set[tuple[int, bytes]] = set()
         self._last: LifeRecord | None = None
+        # A restore may have placed an agent where messages waited for it. The router hands them over without a record.
+        self._resumed([], [], [] if shards is None else shards.tokens)
 
     def batch(self, body: memoryview | bytes, first: int, *, after: int = 0) -> None:
         """Apply the records of one batch.
