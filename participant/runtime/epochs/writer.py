@@ -229,12 +229,18 @@ class EpochWriter(Part):
         epoch = part.record.epoch
         phase = "encode"
         try:
-            await self._encode(part, part.frozen.slices())
-            self._note(part, "encode")
-            fp("local.encoded")
-            self._listener.local_progressed(LocalProgressed(epoch=epoch, phase="encode"))
-            await part.channels_closed.wait()
-            await self._encode(part, part.frozen.channel_slices(part.channels))
+            async with self._encoding:
+                await self._encode(part, part.frozen.slices())
+                self._note(part, "encode")
+                fp("local.encoded")
+                self._listener.local_progressed(LocalProgressed(epoch=epoch, phase="encode"))
+                # Behind the agents of the next epoch this one would take twice as long, and so would each after it.
+                if part.channels_closed.is_set():
+                    await self._encode(part, part.frozen.channel_slices(part.channels))
+            if not part.frozen.finished:
+                await part.channels_closed.wait()
+                async with self._encoding:
+                    await self._encode(part, part.frozen.channel_slices(part.channels))
             phase = "upload"
             event = await self._finish(part)
             if self._before_report is not None:
@@ -263,18 +269,17 @@ class EpochWriter(Part):
 
     async def _encode(self, part: _Part, slices: Generator[Pack | None, None, None]) -> None:
         """Run slices, each for `CAPTURE_SLICE_NS` of real time. Meanwhile threads write finished packs."""
-        async with self._encoding:
-            began = self._stopwatch()
-            for pack in slices:
-                if pack is not None:
-                    part.uploads.append(self._upload(part, pack.key, pack.parts))
-                    if await self._bound_uploads(part):
-                        began = self._stopwatch()
-                took = self._stopwatch() - began
-                if took >= CAPTURE_SLICE_NS:
-                    self._slice_ns_max = max(self._slice_ns_max, took)
-                    await asyncio.sleep(0)
+        began = self._stopwatch()
+        for pack in slices:
+            if pack is not None:
+                part.uploads.append(self._upload(part, pack.key, pack.parts))
+                if await self._bound_uploads(part):
                     began = self._stopwatch()
+            took = self._stopwatch() - began
+            if took >= CAPTURE_SLICE_NS:
+                self._slice_ns_max = max(self._slice_ns_max, took)
+                await asyncio.sleep(0)
+                began = self._stopwatch()
 
     async def in_slices(self, steps: Generator[None, None, _T]) -> _T:
         """Run small steps in slices of `CAPTURE_SLICE_NS` of real time, and return their result."""
