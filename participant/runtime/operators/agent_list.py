@@ -41,7 +41,9 @@ async def list_agents(core: Core, scheduler: TurnScheduler, sleepers: Sleepers, 
         hosts = (host for host in core.roster.hosts if _current(host) is not None)
         what = replace(what, asleep=False)
     elif what.declared:
-        hosts = (host for host in core.roster.declared if host.turn is not None or host.questions)
+        # The host of an agent that a restore has placed elsewhere still has the questions that it had here.
+        here = (host for host in core.roster.declared if core.roster.get(host.id) is host)
+        hosts = (host for host in here if host.turn is not None or host.questions)
         what = replace(what, asleep=False)
     else:
         hosts = (host for host in core.roster.hosts if host.on_demand and not host.forgotten)
