@@ -407,10 +407,12 @@ class Order:
                 self._pauses[lane] += 1
                 if self._pauses[lane] > PAUSES_RECORDED_MAX or len(self.trail.sights) >= SIGHTS_MAX:
                     continue
-                raced = kind == LIMIT or bool(self.calls) or len(self.timers) > 1
+                raced = kind == LIMIT or bool(self.calls or self.unplaced) or len(self.timers) > 1
             else:
                 self._pauses.clear()
-                raced = bool(wait.error) or len(self.calls) > 1 or (wait.racy and (wait.limited or bool(self.timers)))
+                # A call that has no place yet is open, too, and its recorded end may come first the next time.
+                others = len(self.calls) > 1 or bool(self.unplaced)
+                raced = bool(wait.error) or others or (wait.racy and (wait.limited or bool(self.timers)))
                 # A lane that pauses may come to its own next step earlier the next time.
                 raced = raced or wait.of is MARK or (bool(self.timers) and any(of[0] == PAUSE for of in self.timers))
             sight = Sight(wait.of, self.begun, raced, joins, wait.error, wait.seconds)
