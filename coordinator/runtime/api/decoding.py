@@ -31,6 +31,8 @@ from protocol.offline.verify import verify_epoch
 from protocol.storage import open_store
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from aiohttp import web
 
     from protocol.epochs.manifest import Manifest
@@ -105,8 +107,8 @@ def has_child(job: Job) -> bool:
     return bool(sys.executable) and not getattr(sys, "frozen", False) and not job.store.startswith("memory:")
 
 
-async def answer_by_child(request: web.Request, job: Job) -> web.StreamResponse:
-    """Do a job in a child, and hand its answer on piece by piece."""
+async def answer_by_child(request: web.Request, job: Job, if_damaged: Callable[[], object]) -> web.StreamResponse:
+    """Do a job in a child, and hand its answer on piece by piece. `if_damaged` is called before a report with findings."""
     from aiohttp import web
 
     pipe, environment = asyncio.subprocess.PIPE, {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
@@ -123,6 +125,8 @@ async def answer_by_child(request: web.Request, job: Job) -> web.StreamResponse:
             if not head:
                 problem = f"the process that decodes the epoch has ended with code {await child.wait()}"
                 raise ApiError(500, "internal", problem, "it may lack memory; use --offline on a larger machine")
+            if head[2] == b"False":
+                if_damaged()
             headers = {
                 "Content-Type": "application/json",
                 "Cache-Control": "no-store",
@@ -153,7 +157,7 @@ def main() -> None:
         assert known is not None
         status, answer = known.status, {"error": {"code": known.code, "message": known.message, "hint": known.hint}}
     body = json.dumps(answer, separators=(",", ":")).encode()
-    sys.stdout.buffer.writelines((f"{status} {len(body)}\n".encode(), body))
+    sys.stdout.buffer.writelines((f"{status} {len(body)} {answer.get('ok')}\n".encode(), body))
 
 
 if __name__ == "__main__":

@@ -117,17 +117,29 @@ class StoredEpochs:
                 429, "busy", "too many verifications and large reads wait already", headers={"Retry-After": "5"}
             )
         self._waiting += 1
+        demand_kept = partial(self._demand_kept, job.epoch)
         try:
             async with self._decoding:
-                return await answer_by_child(request, job) if large and has_child(job) else await self._in_thread(job)
+                if large and has_child(job):
+                    return await answer_by_child(request, job, demand_kept)
+                found = await self._in_thread(job)
+            if found.get("ok") is False:
+                demand_kept()
+            return json_answer(found)
         finally:
             self._waiting -= 1
 
-    async def _in_thread(self, job: Job) -> web.Response:
+    def _demand_kept(self, epoch: int) -> None:
+        """An epoch that the rules of retention have removed during its verification only looks damaged."""
+        record = self._service.ledger.epochs.get(epoch)
+        if record is None or not record.kept:
+            raise ApiError(409, "not-committed", f"epoch {epoch} was removed while it was verified")
+
+    async def _in_thread(self, job: Job) -> dict[str, Any]:
         from coordinator.runtime.api.decoding import SECONDS_MAX, document
 
         service, seconds = self._service, READ_SECONDS_MAX if job.agent else SECONDS_MAX
-        return json_answer(await service.driver.in_thread(lambda: document(job, service.store, service.keys), seconds))
+        return await service.driver.in_thread(lambda: document(job, service.store, service.keys), seconds)
 
     async def agents(self, request: web.Request) -> web.Response:
         """Agents of a committed epoch.
@@ -249,9 +261,9 @@ class StoredEpochs:
         size = await self._service.driver.in_thread(
             lambda: sum(self._bytes_of(each, agent) for each in (record, since) if each is not None), READ_SECONDS_MAX
         )
-        return (
-            await self._in_turn(request, job, large=True) if size > IN_THREAD_BYTES_MAX else await self._in_thread(job)
-        )
+        if size > IN_THREAD_BYTES_MAX:
+            return await self._in_turn(request, job, large=True)
+        return json_answer(await self._in_thread(job))
 
     def _bytes_of(self, record: EpochRecord, agent: str) -> int:
         """Size of an agent in the store, before compression. Blocks."""

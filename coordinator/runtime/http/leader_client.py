@@ -60,6 +60,7 @@ class LeaderClient:
         self._leader_url = leader_url
         self._seconds_max = seconds_max
         self._sessions: dict[bool, aiohttp.ClientSession] = {}
+        self._closed = False
         self.forwarded = 0
         """Requests passed on since the start."""
 
@@ -133,7 +134,7 @@ class LeaderClient:
     async def events(self, request: web.Request, path: str, silence_max: float) -> AsyncGenerator[bytes, None]:
         """The leader's server-sent events as they come, each whole. It ends when the leader is not reached any more."""
         url, token = self._leader_url(), bearer_token(request)
-        if url is None or not token:
+        if url is None or not token or self._closed:
             return
         self.forwarded += 1
         with suppress(TimeoutError, aiohttp.ClientError, OSError):
@@ -153,6 +154,8 @@ class LeaderClient:
                         yield whole
 
     def _client(self, *, lasting: bool) -> aiohttp.ClientSession:
+        if self._closed:
+            raise no_leader()  # nothing was sent, so the client may ask another coordinator
         if lasting not in self._sessions:
             self._sessions[lasting] = aiohttp.ClientSession(
                 auto_decompress=False,
@@ -165,7 +168,8 @@ class LeaderClient:
         return self._sessions[lasting]
 
     async def close(self) -> None:
-        """End all exchanges."""
+        """End all exchanges. Requests that are still being served get no new one."""
+        self._closed = True
         for session in list(self._sessions.values()):
             await session.close()
 
