@@ -150,7 +150,7 @@ class Fleet:
     def has_lost_log(self, ghost: GhostLife) -> bool:
         """Whether that process was the writer of its log, and another one is now."""
         writers = self.server.writers.get(ghost.name, [])
-        return any(life.ghost is ghost for life in writers[:-1])
+        return any(life.ghost is ghost for life in writers) and writers[-1].ghost is not ghost
 
     def heal(self) -> None:
         """End all faults."""

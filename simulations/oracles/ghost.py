@@ -264,10 +264,11 @@ class GhostLife:
             raise Violation("I19", f"{self.name} passes over input {message.id.hex()}, which no agent here has had")
         if stream is None:
             return
-        at = self._ahead(stream, data, stream.delivered)
+        at = stream.delivered
         if message.id not in self.had:
-            at = self._ahead(stream, data, at + 1)  # the first of the two still has to be delivered
-        stream.passed_over[at] = None
+            # The first of the two still has to be delivered. Its bytes differ if it was taken in another incarnation.
+            at += 1 + next(ahead for ahead, each in enumerate(together) if message.id in each)
+        stream.passed_over[self._ahead(stream, data, at)] = None
         self._pass(stream)
 
     def came_early(self, effect: AnnounceEarly) -> None:

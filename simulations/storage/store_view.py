@@ -82,8 +82,8 @@ class StoreView:
         return len(self._get(key))
 
     def list(self, prefix: str) -> Iterator[str]:
-        """All keys that begin so, sorted."""
-        keys = {key for source in (self._keys(), *self._over) for key in source}
+        """All keys that begin so, sorted. As in a real store, the temporary file of a put is no key."""
+        keys = {key for source in (self._keys(), *self._over) for key in source if ".tmp-" not in key}
         return iter(sorted(key for key in keys if key.startswith(prefix)))
 
     def put(self, key: str, data: bytes) -> PutResult:

@@ -72,9 +72,16 @@ class CallJudge:
         states = [reader.state(agent).fields for agent in reader.agents()]
         given = [(name, n) for state in states for name, numbers in state.get("given", {}).items() for n in numbers]
         self._saved.update(given)
-        twice = [name for name, count in Counter(name for name, _ in given).items() if count > 1]
+        # Once two agents have swapped names, a caller that asks the same name again may reach the other one.
+        swapped = any(each.renames.keys() & each.renames.values() for each in cluster.placements.begun.values())
+        givers = Counter(name for state in states for name in state.get("given", {}))
+        twice = [
+            name
+            for name, count in Counter(name for name, _ in given).items()
+            if count > (givers[name] if swapped else 1)
+        ]
         self.expect(not twice, f"{where}: {twice} were handled twice")
-        for name, number in given:
+        for name, number in (each for each in given if givers[each[0]] == 1):
             reply = self._replies.get((reader.manifest.incarnation, name), number)
             self.expect(reply == number, f"{where} has {number} for {name}, and the reply was {reply}", "I45")
         # Otherwise the other side may be suspended, which this reader does not see.

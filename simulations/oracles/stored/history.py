@@ -94,6 +94,8 @@ class TurnHistory:
         self._of: dict[ParticipantLife, _Line] = {}
         self._replayed: dict[str, int] = {}
         """Participant -> the last record that all replays of its log have found, since its agents last started."""
+        self._found: dict[ParticipantLife, int] = {}
+        """The same for one process. A twin may have started the agents since its replay."""
         self._puts: dict[ParticipantLife, _Puts] = {}
         self._order: list[_Happened] = []
         self.began_from: dict[int, int] = {}
@@ -130,6 +132,7 @@ class TurnHistory:
             return  # the process that has taken it may have begun already, and this one writes nothing more
         if recovered is None:
             return  # it goes on from no log, and another process may still begin one
+        self._found[life] = number
         self._replayed[life.name] = min(number, self._replayed.get(life.name, number))
         base = recovered.base
         line = self._lines.get((base.incarnation, base.line))
@@ -144,7 +147,7 @@ class TurnHistory:
             return
         newest = max(self._cluster.oracles.history.started, default=0)
         line = self._lines.setdefault((life.ghost.incarnation, life.ghost.line), _Line(newest))
-        replayed = self._replayed.pop(life.name, 0)
+        replayed = self._replayed.pop(life.name, self._found.get(life, 0))
         if resumed:
             for each in line.happened:
                 each.lost |= each.logged > replayed

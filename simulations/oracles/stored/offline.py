@@ -263,6 +263,10 @@ class _Tools:
         _same("epochs", sorted(share.name for share in usage.epochs), self.epochs)
         _same("bytes of orphans", usage.orphan_bytes, len(_ORPHAN))
         agents = {agent for seen in self._seen.values() for agent in seen}
+        for epoch in self.epochs:
+            # An epoch keeps the whole last snapshot of a member that has left, also for agents that have moved on since.
+            left = {row.participant for row in EpochReader.open(self._store, epoch).manifest.members if row.left}
+            agents |= {each.agent for each in walk_epoch(self._store, epoch) if each.participant in left}
         _same("agents that no epoch has", sorted({share.name for share in usage.agents} - agents), [])
 
     def _damage(self) -> list[int]:
