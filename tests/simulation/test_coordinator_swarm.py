@@ -119,6 +119,7 @@ def play(seed: int) -> World:
     return world
 
 
+@pytest.mark.thorough(but=["0", "1", "2", "3", "4", "5"])
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", SEEDS)
 def test_epochs_go_on_after_any_trouble(seed):

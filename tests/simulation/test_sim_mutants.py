@@ -18,8 +18,15 @@ pytestmark = [pytest.mark.simulation, pytest.mark.timeout(600)]
 
 KNOWN = read_table((Path(__file__).parents[2] / "docs" / "design" / "simulator.md").read_text(encoding="utf-8"))
 SEEDS = 200
+OF_THE_EDGES = ("edges", "refusals", "api")
+IN_CI = {
+    *{caught.by: name for name, caught in KNOWN.items()}.values(),
+    *(name for name, mutant in MUTANTS.items() if getattr(mutant.patch, "__module__", "").endswith(OF_THE_EDGES)),
+}
+"""One bug for each oracle shows that it still judges. The edges have no oracles of their own, so all of their bugs run."""
 
 
+@pytest.mark.thorough(but=sorted(IN_CI))
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_planted_bug_is_caught_by_the_oracle_that_is_there_for_it(name):
     caught = search(name, KNOWN[name].seed if name in KNOWN else 0, SEEDS)

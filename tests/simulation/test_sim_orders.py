@@ -35,6 +35,7 @@ def crash(at_s: float, who: str = "p1") -> Fault:
     return Fault(kind="crash", at_ns=round(at_s * SECOND), for_ns=300 * MS, who=who)
 
 
+@pytest.mark.thorough(but=["0"])
 @pytest.mark.parametrize("seed", range(4))
 def test_orders_are_charged_once_under_the_faults_of_a_seed(seed):
     outcome = run(draw_run(seed, recovery=True, workload="orders"))

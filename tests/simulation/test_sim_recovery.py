@@ -26,6 +26,7 @@ def crash(at_s: float, who: str = "p1", *, back_s: float = 0.3) -> Fault:
     return Fault(kind="crash", at_ns=round(at_s * SECOND), for_ns=round(back_s * SECOND), who=who)
 
 
+@pytest.mark.thorough(but=["0", "1"])
 @pytest.mark.parametrize("seed", range(6))
 def test_a_seed_of_the_swarm_that_recovers_finds_nothing(seed):
     outcome = run(draw_run(seed, recovery=True))

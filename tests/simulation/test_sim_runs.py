@@ -16,6 +16,7 @@ from tests.simulation.hash_seeds import run_under_two_hash_seeds
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 
+@pytest.mark.thorough(but=["0", "1", "2"])
 @pytest.mark.parametrize("seed", range(10))
 def test_nothing_breaks_under_the_faults_of_a_seed(seed):
     """A failure prints the command that runs it again."""

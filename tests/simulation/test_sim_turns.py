@@ -51,6 +51,7 @@ def crash(at_s: float, who: str = "p1", *, back_s: float = 0.2, kind: str = "cra
     return Fault(kind=kind, at_ns=round(at_s * SECOND), for_ns=round(back_s * SECOND), who=who, rate=rate)
 
 
+@pytest.mark.thorough(but=["0", "1"])
 @pytest.mark.parametrize("seed", range(5))
 def test_a_seed_of_the_swarm_that_logs_turns_finds_nothing(seed):
     outcome = run(draw_run(seed, turns=True))

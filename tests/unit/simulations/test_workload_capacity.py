@@ -55,6 +55,7 @@ def test_narrow_channels_are_drawn_all_the_same_and_wide_ones_slow_nobody_down()
     assert narrow >= 5
 
 
+@pytest.mark.thorough(but=["bank-mesh", "pipeline-line", "growth-star"])
 @pytest.mark.parametrize("topology", ["line", "mesh", "star", "one-way", "isolated"])
 @pytest.mark.parametrize("workload", ["bank", "pipeline", "growth"])
 def test_what_agents_say_is_about_what_is_computed(workload, topology):
@@ -64,6 +65,7 @@ def test_what_agents_say_is_about_what_is_computed(workload, topology):
     assert 0.6 * computed < given < 1.4 * computed
 
 
+@pytest.mark.thorough(but=["3000000-1000000"])
 @pytest.mark.parametrize("turn_ns", [1000, MS])
 @pytest.mark.parametrize("jitter_ns", [10_000, 3 * MS])
 def test_a_window_of_one_frame_carries_at_least_what_is_computed(turn_ns, jitter_ns):

@@ -42,6 +42,7 @@ def crash(world, name):
     return world.ledger.state.rollback
 
 
+@pytest.mark.thorough(but=["0", "1", "2", "3"])
 @pytest.mark.parametrize("seed", range(12))
 def test_one_without_agents_that_comes_and_goes_stops_no_epochs(seed):
     policy = replace_struct(RECOVERING, kind="periodic", interval_ns=SECOND)

@@ -158,13 +158,14 @@ def test_a_log_that_is_written_and_cut_off_at_its_beginning_meanwhile_is_read_wh
     log = LogFiles(FolderFiles.made(folder), LogIdentity("shop", "p1"), segment_bytes=4_000)
     log.begin(Life(1, 1))
     stop = threading.Event()
+    cuts = threading.Semaphore(0)  # a reader that is disturbed `TRIES` times in a row rightly gives up
 
     def write() -> None:
         while not stop.is_set():
             first = log.extent(PartName.TURNS).next
             data = b"".join(turn_record("buyer/a", first + more) for more in range(3))
             log.write({PartName.TURNS: Run(first, 3, data)}, sync=True)
-            if first % 30 == 1:
+            if first % 30 == 1 and cuts.acquire(blocking=False):
                 log.drop(PartName.TURNS, first - 40)
 
     writer = threading.Thread(target=write)
@@ -172,6 +173,9 @@ def test_a_log_that_is_written_and_cut_off_at_its_beginning_meanwhile_is_read_wh
     try:
         newest = reads = 0
         while newest < 1_500 or reads <= 5:
+            while cuts.acquire(blocking=False):
+                pass
+            cuts.release(folder_reader.TRIES // 4)
             page = folder_reader.history_page(tmp_path / "p1", "buyer/a", limit=60)
             numbers = [turn["number"] for turn in page.rows]
             if not numbers:
