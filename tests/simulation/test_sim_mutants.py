@@ -23,7 +23,7 @@ IN_CI = {
     *{caught.by: name for name, caught in KNOWN.items()}.values(),
     *(name for name, mutant in MUTANTS.items() if getattr(mutant.patch, "__module__", "").endswith(OF_THE_EDGES)),
 }
-"""One bug for each oracle shows that it still judges. The edges have no oracles of their own, so all of their bugs run."""
+"""One bug for each oracle, and all bugs of the transports, the log's reader, the operator's refusals and the API."""
 
 
 @pytest.mark.thorough(but=sorted(IN_CI))

@@ -130,10 +130,12 @@ class StoredEpochs:
             self._waiting -= 1
 
     def _demand_kept(self, epoch: int) -> None:
-        """An epoch that the rules of retention have removed during its verification only looks damaged."""
-        record = self._service.ledger.epochs.get(epoch)
-        if record is None or not record.kept:
-            raise ApiError(409, "not-committed", f"epoch {epoch} was removed while it was verified")
+        """Refuse if retention has removed the epoch during its verification, since it then only looks damaged.
+
+        An epoch that the ledger no longer lists may still be in the store, so its findings stand.
+        """
+        if (record := self._service.ledger.epochs.get(epoch)) is not None:
+            self._kept(record)
 
     async def _in_thread(self, job: Job) -> dict[str, Any]:
         from coordinator.runtime.api.decoding import SECONDS_MAX, document

@@ -234,7 +234,7 @@ class EpochWriter(Part):
                 self._note(part, "encode")
                 fp("local.encoded")
                 self._listener.local_progressed(LocalProgressed(epoch=epoch, phase="encode"))
-                # Behind the agents of the next epoch this one would take twice as long, and so would each after it.
+                # Keep the lock if the channels are known. Waiting behind the next epoch would double the time of each.
                 if part.channels_closed.is_set():
                     await self._encode(part, part.frozen.channel_slices(part.channels))
             if not part.frozen.finished:
@@ -268,7 +268,10 @@ class EpochWriter(Part):
         part.timings[phase] = self._clock.now() - part.began
 
     async def _encode(self, part: _Part, slices: Generator[Pack | None, None, None]) -> None:
-        """Run slices, each for `CAPTURE_SLICE_NS` of real time. Meanwhile threads write finished packs."""
+        """Run slices, each for `CAPTURE_SLICE_NS` of real time. Meanwhile threads write finished packs.
+
+        The caller holds `_encoding`.
+        """
         began = self._stopwatch()
         for pack in slices:
             if pack is not None:

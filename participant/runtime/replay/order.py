@@ -410,7 +410,7 @@ class Order:
                 raced = kind == LIMIT or bool(self.calls or self.unplaced) or len(self.timers) > 1
             else:
                 self._pauses.clear()
-                # A call that has no place yet is open, too, and its recorded end may come first the next time.
+                # A call that is not yet matched with one of an earlier run is open, too, and may end first next time.
                 others = len(self.calls) > 1 or bool(self.unplaced)
                 raced = bool(wait.error) or others or (wait.racy and (wait.limited or bool(self.timers)))
                 # A lane that pauses may come to its own next step earlier the next time.

@@ -81,9 +81,10 @@ class CallJudge:
             if count > (givers[name] if swapped else 1)
         ]
         self.expect(not twice, f"{where}: {twice} were handled twice")
-        for name, number in (each for each in given if givers[each[0]] == 1):
+        pairs = set(given)
+        for name, number in given:
             reply = self._replies.get((reader.manifest.incarnation, name), number)
-            self.expect(reply == number, f"{where} has {number} for {name}, and the reply was {reply}", "I45")
+            self.expect((name, reply) in pairs, f"{where} has {number} for {name}, and the reply was {reply}", "I45")
         # Otherwise the other side may be suspended, which this reader does not see.
         if len(states) == self._agents and not cluster.handovers.suspended_in(reader.manifest.epoch):
             # An agent that was given up takes along its list of answers, and the requests in its mailbox.

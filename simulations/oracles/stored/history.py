@@ -95,7 +95,7 @@ class TurnHistory:
         self._replayed: dict[str, int] = {}
         """Participant -> the last record that all replays of its log have found, since its agents last started."""
         self._found: dict[ParticipantLife, int] = {}
-        """The same for one process. A twin may have started the agents since its replay."""
+        """Process -> the last record that its own replay has found. It counts if a twin has started the agents since."""
         self._puts: dict[ParticipantLife, _Puts] = {}
         self._order: list[_Happened] = []
         self.began_from: dict[int, int] = {}

@@ -1,0 +1,34 @@
+"""A large epoch is verified in a child process. The coordinator may still refuse before it sends a report with findings."""
+
+import secrets
+from functools import partial
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestClient, TestServer
+
+from coordinator.runtime.api.decoding import Job, answer_by_child
+from protocol.storage import ensure_format, open_store
+
+
+@pytest.mark.parametrize(("removed", "agent", "status"), [(False, "", 200), (True, "", 409), (True, "desk/a", 404)])
+async def test_findings_are_sent_unless_the_epoch_was_removed_meanwhile(tmp_path, removed, agent, status):
+    secret = tmp_path / "secret"
+    secret.write_text(secrets.token_hex(32))
+    secret.chmod(0o600)
+    (tmp_path / "store").mkdir()
+    url = (tmp_path / "store").as_uri()
+    ensure_format(open_store(url, "shop", writable=True), "shop", mint=lambda: "ab" * 16)
+    job = Job(store=url, cluster="shop", secret_file=str(secret), epoch=3, manifest="b3:" + "0" * 64, agent=agent)
+
+    def demand_kept():
+        if removed:
+            raise web.HTTPConflict
+
+    app = web.Application()
+    app.router.add_post("/", partial(answer_by_child, job=job, if_damaged=demand_kept))
+    async with TestClient(TestServer(app)) as client:
+        response = await client.post("/")
+        assert response.status == status, await response.text()
+        if status == 200:
+            assert [each["kind"] for each in (await response.json())["findings"]] == ["missing"]
