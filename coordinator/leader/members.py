@@ -29,7 +29,7 @@ from coordinator.ledger import (
     TopologyCommand,
 )
 from coordinator.ledger.commands import agents_that_fit, command_bytes, sentence, word
-from coordinator.ledger.records import JOINING, LEFT
+from coordinator.ledger.records import JOINING
 from protocol.control.messages import (
     Fenced,
     Left,
@@ -206,7 +206,7 @@ class Members:
                 del self._waiting[connection]
                 self._refuse(connection, "fenced", f"no order lets this process stand in for {message.participant}")
                 continue
-            if known is not None and known.state == LEFT and known.hands_over and known.boot_id == message.boot_id:
+            if known is not None and known.has_handed_over and known.boot_id == message.boot_id:
                 del self._waiting[connection]
                 self._refuse(connection, "left", f"{known.id} has left in order")  # `Left` did not reach it
                 continue

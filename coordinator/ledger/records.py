@@ -143,6 +143,11 @@ class ParticipantRecord(msgspec.Struct, kw_only=True):
     """The epoch with which it has left in order. A rollback to an earlier one makes this 0 again."""
 
     @property
+    def has_handed_over(self) -> bool:
+        """It has left with a last epoch. One that was dismissed while it waited for that epoch has not."""
+        return self.state == LEFT and self.hands_over and not self.cause
+
+    @property
     def log_waits(self) -> bool:
         """The session has ended, and its log may have acknowledged input that nobody else has."""
         undone = self.state == LEFT and (bool(self.cause) or (self.hands_over and not self.last_epoch))

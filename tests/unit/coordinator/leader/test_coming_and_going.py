@@ -12,6 +12,7 @@ from coordinator.leader.members import Members
 from coordinator.ledger.participants import Participants
 from coordinator.ledger.records import ParticipantRecord
 from coordinator.ledger.rollbacks import Rollbacks
+from protocol.control.messages import Suspend
 from protocol.ids import IDENTITY_CHARS
 from tests.coordinator_world import MS, RECOVERING, SECOND, cluster, replace_struct
 
@@ -63,6 +64,26 @@ def test_one_without_agents_that_comes_and_goes_stops_no_epochs(seed):
             world.restart(old)
             world.elect(world.random.choice(world.coordinators))
     assert world.replicas_agree()
+
+
+@pytest.mark.parametrize("last_epoch", [True, False], ids=["committed", "dismissed-before"])
+def test_only_one_whose_last_epoch_has_committed_hears_that_it_has_left_in_order(last_epoch):
+    world = with_epoch("a", identity="5" * IDENTITY_CHARS)
+    guest = world.add("guest", reports=last_epoch)
+    guest.agents = ()
+    world.run(until=lambda: guest.runs and world.ready())
+    guest.say(Suspend(session=guest.session, incarnation=guest.runs, holds_messages=True))
+    world.run(until=lambda: world.ledger.state.participants["guest"].hands_over)
+    guest.silent = not last_epoch
+    world.run(until=lambda: not world.ledger.state.participants["guest"].live)
+    assert bool(world.ledger.state.participants["guest"].last_epoch) == last_epoch
+
+    # The leader's last message was lost, so the same process asks again.
+    guest.disconnect()
+    guest.silent, guest.left, guest.fenced = False, False, ""
+    guest.connect()
+    world.run(until=lambda: guest.refused)
+    assert guest.refused == ["left" if last_epoch else "fenced"]
 
 
 def test_an_operator_gets_an_epoch_beside_one_that_never_accepts_a_topology():
