@@ -333,16 +333,17 @@ class SimulatedCluster:
 
     def participant_ended(self, life: ParticipantLife) -> None:
         """A process has ended by itself."""
+        replaced = life.host is not None or life in self.fleet.beside
+        if life.ended == "left" and not self.options.deploys and not replaced:
+            self.have_left[life.name] = None
         if life in self.frozen:
             self.probes.hit("twin.ended")
             self._over(life, "closed")
             return
-        if life.host is not None or life in self.fleet.beside:
+        if replaced:
             self._over(life, "closed")
             self.world.after(20 * MS + self._random.below(500 * MS), self._random, self.start_participant, life.name)
             return
-        if life.ended == "left" and not self.options.deploys:
-            self.have_left[life.name] = None
         self._gone(life, "closed")
         back_ns = self.back_after.pop(life.name, 20 * MS + self._random.below(500 * MS))
         self.world.after(back_ns, self._random, self.start_participant, life.name)

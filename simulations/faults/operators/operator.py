@@ -279,7 +279,10 @@ class Operator:
                 return None
             epoch = there[-1]
         renames = self._map(ledger, epoch)
-        if not any(new in record.agents for _, new in renames):
+        # A swap that is still under way may give another agent of the epoch the name that the program has dropped.
+        under_way = None if ledger.state.incarnation_begun else ledger.state.rollback
+        swapped = {first_of(new) for _, new in under_way.renames if new not in record.agents} if under_way else set()
+        if not any(new in record.agents for _, new in renames) and swapped.isdisjoint(map(first_of, record.agents)):
             self._wishes.remove(wish)  # the agents have come back in another way
             return None
         return {"epoch": self._named(epoch), "renames": renames}
