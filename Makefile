@@ -64,11 +64,11 @@ format: $(STAMP) ## put all files into the project's format and mend what the li
 	$(PY) -m ruff check --fix .
 
 # The folder decides the tier. These need no other program and no root; tests/README.md says what belongs in each.
-QUICK := $(addprefix tests/,smoke integration/in_process unit paper conformance golden)
+QUICK := $(addprefix tests/,smoke unit paper conformance golden)
 
 # More workers than cores, since tests of clusters wait more than they compute. tests/scheduling.py shares the files out.
 .PHONY: test
-test: $(STAMP) ## the quick tests: a few minutes, no root, no other program (PYTEST_ARGS="tests/unit -k frame" for some)
+test: $(STAMP) ## the quick tests: under three minutes, no root, no other program (PYTEST_ARGS="tests/unit -k frame" for some)
 	$(PY) -m pytest -q -n 3 -o testpaths="$(QUICK)" $(PYTEST_ARGS)
 
 .PHONY: test-all

@@ -30,7 +30,7 @@ def with_blocks(language: str) -> list[Path]:
     return [page for page in pages() if blocks(page, language)]
 
 
-@pytest.mark.thorough(but=["README.md", "docs/agents.md", "docs/calls.md"])
+@pytest.mark.thorough(but=["README.md", "docs/calls.md"])
 @pytest.mark.parametrize("page", with_blocks("python"), ids=named)
 def test_the_programs_of_a_page_run(page, tmp_path):
     text = program(page)

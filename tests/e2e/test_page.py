@@ -218,6 +218,7 @@ def test_a_question_is_answered_in_a_form_that_fits_its_type(shop, tab):
     block_until(lambda: shop.field("order/4700", "status") == """refunded 9007199254740993 late True ['a "lamp"'] """)
 
 
+@pytest.mark.thorough
 def test_a_step_in_doubt_or_that_has_diverged_is_settled(shop, tab):
     shop.place(4702, "lamp", express=True)
     tab.shows("1 step in doubt", tab.card("Health"))

@@ -14,6 +14,7 @@ def rounds(text, count):
     return {f"{text} #{n}": 1 for n in range(count)}
 
 
+@pytest.mark.thorough
 def test_pydantic_ais_suite_for_durable_engines_passes_whole(rig):
     process = rig.start(P + "conformance")
     block_until(process.ended, "the suite ends", 110)
@@ -172,6 +173,7 @@ def test_the_agents_own_fallback_sees_a_refusal_also_after_a_crash(rig):
     assert rig.model_calls("failed") == rig.model_calls() == {"hello #0": 1}
 
 
+@pytest.mark.thorough(but=["5-5"])
 @pytest.mark.parametrize(("window", "sent"), [(0, 59), (5, 5)])
 def test_a_turn_writes_only_what_it_adds(rig, window, sent):
     written, got, lines = rig.run(P + "long_talk", 30, window)

@@ -142,6 +142,7 @@ def test_epochs_go_on_after_any_trouble(seed):
             assert record.abort.cause
 
 
+@pytest.mark.thorough
 @pytest.mark.simulation
 def test_same_seed_gives_the_same_log_whatever_the_hash_seed():
     code = (

@@ -58,7 +58,7 @@ def test_the_stock_library_diverges_under_cuts_and_restarts():
     assert first_violation("stock-faults", range(1, 10), "another sequence")
 
 
-@pytest.mark.thorough(but=["faults", "storage", "bad-minority"])
+@pytest.mark.thorough(but=["storage", "bad-minority"])
 @pytest.mark.parametrize("kind", [kind for kind, options in KINDS.items() if options.guarded])
 def test_our_shell_loses_and_doubles_nothing_over_the_same_seeds(kind):
     results = outcomes(kind)
@@ -66,6 +66,7 @@ def test_our_shell_loses_and_doubles_nothing_over_the_same_seeds(kind):
     assert all(each.acknowledged > 0 for each in results)
 
 
+@pytest.mark.thorough
 def test_the_schedules_reach_every_rule():
     used: dict[str, int] = {}
     for each in outcomes("storage", range(8)) + outcomes("storage-five", range(4)):

@@ -75,11 +75,13 @@ def test_agents_of_those_that_never_come_back_are_taken_by_the_others():
     assert probes["restore.elsewhere"]
 
 
+@pytest.mark.thorough
 def test_what_was_taken_on_six_goes_on_on_two():
     probes = carried_out(world(3, fault("gone", 4.0), nodes=6, workload="pipeline"))
     assert probes["restore.elsewhere"]
 
 
+@pytest.mark.thorough
 def test_what_was_taken_on_six_goes_on_on_twelve():
     probes = carried_out(world(4, fault("grow", 3.0), nodes=6, spares=6))
     assert probes["operator.spread"]

@@ -21,6 +21,7 @@ def test_seeds_that_meet_no_known_fault_pass():
     assert [probe for probe in wanted if not reached[probe]] == []
 
 
+@pytest.mark.thorough
 def test_a_seed_with_real_threads_gives_the_same_run_under_other_hash_seeds():
     code = (
         "from simulations.sweeps.seeds import run_seed\n"

@@ -19,8 +19,9 @@ pytestmark = [pytest.mark.simulation, pytest.mark.timeout(600)]
 KNOWN = read_table((Path(__file__).parents[2] / "docs" / "design" / "simulator.md").read_text(encoding="utf-8"))
 SEEDS = 200
 OF_THE_EDGES = ("edges", "refusals", "api")
+SLOW = ("old-read-counts", "failed-step-stays", "lease-not-outwaited")
 IN_CI = {
-    *{caught.by: name for name, caught in KNOWN.items()}.values(),
+    *{caught.by: name for name, caught in KNOWN.items() if name not in SLOW}.values(),
     *(name for name, mutant in MUTANTS.items() if getattr(mutant.patch, "__module__", "").endswith(OF_THE_EDGES)),
 }
 """One bug for each oracle, and all bugs of the transports, the log's reader, the operator's refusals and the API."""
@@ -31,6 +32,10 @@ IN_CI = {
 def test_a_planted_bug_is_caught_by_the_oracle_that_is_there_for_it(name):
     caught = search(name, KNOWN[name].seed if name in KNOWN else 0, SEEDS)
     assert caught, f"{name}: {MUTANTS[name].what}: not caught as {MEANT_FOR.get(name)} within {SEEDS} seeds"
+
+
+def test_ci_plants_a_bug_for_each_oracle():
+    assert {KNOWN[name].by for name in IN_CI} == {caught.by for caught in KNOWN.values()}
 
 
 def test_a_patch_is_undone_when_the_run_is_over():

@@ -49,6 +49,7 @@ def test_everything_of_the_outside_is_reached_and_comes_back():
         assert outcome.probes[probe], probe
 
 
+@pytest.mark.thorough(but=["log.after_sync", "input.durable", "effect.called"])
 @pytest.mark.parametrize("point", OUTSIDE_POINTS)
 def test_who_dies_at_this_point_of_a_step_an_output_or_an_input_does_nothing_twice(point):
     deaths = [Fault(kind="crash-at", at_ns=SECOND, for_ns=400 * MS, point=point, nth=nth) for nth in (2, 7)]
@@ -85,6 +86,7 @@ def test_who_is_away_while_all_go_back_to_an_epoch_without_it_loses_no_input(tur
         assert outcome.probes["rollback.applied"]
 
 
+@pytest.mark.thorough(but=["2"])
 @pytest.mark.parametrize("seed", [0, 2])
 def test_a_disk_comes_back_as_an_older_copy_and_nothing_is_charged_again(seed):
     older = Fault(kind="disk-lost", at_ns=2 * SECOND, for_ns=300 * MS, who="p1", rate=1)

@@ -54,6 +54,7 @@ def test_what_was_in_flight_comes_back():
     assert outcome.probes["restore.in_flight"] >= 1
 
 
+@pytest.mark.thorough(but=["rollback.applied", "fence.before_raise", "restore.loaded"])
 @pytest.mark.parametrize("point", RECOVERY_POINTS)
 def test_whoever_dies_at_this_point_of_a_rollback_harms_nobody(point):
     """A leader or a participant, whoever passes it; twice, so that it hits the second failure, too."""

@@ -16,7 +16,7 @@ from tests.simulation.hash_seeds import run_under_two_hash_seeds
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 
-@pytest.mark.thorough(but=["0", "1", "2"])
+@pytest.mark.thorough(but=["0", "2"])
 @pytest.mark.parametrize("seed", range(10))
 def test_nothing_breaks_under_the_faults_of_a_seed(seed):
     """A failure prints the command that runs it again."""
@@ -64,6 +64,7 @@ def test_one_seed_in_twenty_has_no_fault_and_three_have_exactly_one_kind():
     assert 240 <= found[1] <= 360
 
 
+@pytest.mark.thorough
 def test_as_many_seeds_in_a_row_as_there_are_points_force_a_crash_at_nearly_each_of_them():
     """Those that have no fault, or one kind only, force none: the next ones of the same remainder do."""
     every = {*POINTS, *SEALED_POINTS, *RECOVERY_POINTS}
@@ -77,6 +78,7 @@ def forced_of(seed):
     return [fault for fault in what.faults if fault.kind == "crash-at" and fault not in without]
 
 
+@pytest.mark.thorough
 def test_a_replay_file_is_the_same_run_whatever_it_says_of_runtimes():
     what = draw_run(13)
     what.options.runtimes = True

@@ -7,7 +7,7 @@ from simulations.faults.scenarios.catalog import SCENARIOS, play
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 
-@pytest.mark.thorough(but=["D1", "D2", "D3", "D6", "D7", "D14", "D15"])
+@pytest.mark.thorough(but=["D1", "D2", "D3", "D14", "D15"])
 @pytest.mark.parametrize("name", sorted(SCENARIOS))
 def test_a_scenario_comes_out_right(name):
     """What is right is said in the scenario."""

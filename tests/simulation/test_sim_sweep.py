@@ -56,6 +56,7 @@ def outcomes(seeds, **options):
     return [each for each in run_here(iter(seeds), **options) if each is not None]
 
 
+@pytest.mark.thorough(but=["1"])
 @pytest.mark.parametrize("jobs", [1, 3])
 def test_a_process_that_is_killed_is_named_with_its_seed_and_the_others_go_on(jobs):
     found = {each.seed: each for each in outcomes(range(8), jobs=jobs, run_one=killed_at_three)}
@@ -71,6 +72,7 @@ def test_a_process_that_ends_by_itself_is_named_with_its_exit_code():
     assert found == {0: "", 1: "", 2: "ProcessLost: the process that ran it ended with exit code 7", 3: ""}
 
 
+@pytest.mark.thorough
 def test_processes_that_end_before_they_begin_end_the_sweep():
     with pytest.raises(Failure, match="ended with exit code 9 before it began"):
         outcomes(range(4), jobs=2, run_one=Unready())

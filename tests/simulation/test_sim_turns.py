@@ -51,13 +51,14 @@ def crash(at_s: float, who: str = "p1", *, back_s: float = 0.2, kind: str = "cra
     return Fault(kind=kind, at_ns=round(at_s * SECOND), for_ns=round(back_s * SECOND), who=who, rate=rate)
 
 
-@pytest.mark.thorough(but=["0", "1"])
+@pytest.mark.thorough(but=["0"])
 @pytest.mark.parametrize("seed", range(5))
 def test_a_seed_of_the_swarm_that_logs_turns_finds_nothing(seed):
     outcome = run(draw_run(seed, turns=True))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
 
 
+@pytest.mark.thorough(but=["102", "103"])
 @pytest.mark.parametrize("seed", range(101, 104))
 def test_a_seed_of_the_swarm_whose_agents_go_elsewhere_finds_nothing(seed):
     outcome = run(draw_run(seed, turns=True, elsewhere=True))
@@ -100,6 +101,7 @@ def test_all_crash_in_one_instant_and_go_on_from_where_all_were():
     assert "rollback.applied" not in outcome.probes
 
 
+@pytest.mark.thorough(but=["log.before_sync", "log.after_sync", "turns.base_written"])
 @pytest.mark.parametrize("point", [*LOG_POINTS, *TURN_POINTS])
 def test_who_dies_at_this_point_of_its_log_loses_nothing_that_anybody_saw(point):
     deaths = [Fault(kind="crash-at", at_ns=SECOND, for_ns=200 * MS, point=point, nth=nth) for nth in (1, 3, 7)]

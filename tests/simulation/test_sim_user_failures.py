@@ -281,6 +281,7 @@ def nobody_was_lost(cut):
     return cut.losses == 0
 
 
+@pytest.mark.thorough
 def test_messages_from_outside_go_unless_the_invariant_rests_on_them(monkeypatch, tmp_path):
     def b_was_called_and_nobody_was_lost(cut):
         called = cut.seconds < 3 or cut.state("counter/b").get("calls", 0) > 0
@@ -350,6 +351,7 @@ def test_a_picture_that_cannot_be_written_takes_nothing_from_the_message(monkeyp
     assert "the invariant is broken (safety)" in said
 
 
+@pytest.mark.thorough
 def test_a_seed_that_passes_can_be_drawn_too(monkeypatch, tmp_path):
     monkeypatch.setenv("SIM_EXPLAIN", str(tmp_path / "calm.svg"))
     monkeypatch.setenv("SIM_SEED", "1")

@@ -61,6 +61,7 @@ def run_one(work, **options):
 # --- whole clusters -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.thorough
 def test_agents_that_await_keep_their_invariant_under_the_faults_of_each_seed():
     """Sleeps, timeouts, inner tasks, queues and retries; cuts come in the middle of turns and record the state before."""
     running = []
@@ -119,6 +120,7 @@ def test_agents_that_crash_come_back_with_their_money():
     assert max(incarnations) > 1
 
 
+@pytest.mark.thorough
 def test_all_agents_on_two_participants_keep_the_invariant_too():
     found = simulate(accounts, invariant=conserved, seeds=range(2), participants=2, faults=["cut", "slow"])
     assert found.cuts > 2

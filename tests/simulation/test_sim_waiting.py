@@ -91,6 +91,7 @@ def test_a_task_that_is_awaited_is_followed_to_where_it_stands():
     assert "in never: await asyncio.get_running_loop().create_future()" in said
 
 
+@pytest.mark.thorough
 def test_a_lock_that_is_held_for_ever_is_shown_where_it_is_wanted():
     async def locks(agent, ctx):
         lock = asyncio.Lock()
@@ -102,6 +103,7 @@ def test_a_lock_that_is_held_for_ever_is_shown_where_it_is_wanted():
     assert "in locks: async with lock:" in said
 
 
+@pytest.mark.thorough
 def test_a_handler_that_asks_again_and_again_waits_for_ever_as_well():
     async def polls(agent, ctx):
         while agent.calls == 0:  # noqa: ASYNC110 - the bug
@@ -143,6 +145,7 @@ def test_it_is_found_under_faults_too_and_crashes_are_not_taken_for_it():
     assert "waiter/w: Waiter.on_go, on a Go since " in said
 
 
+@pytest.mark.thorough(but=["10"])
 @pytest.mark.parametrize("seconds", [PATIENCE - 2, 500])
 def test_a_handler_that_takes_long_or_sleeps_longer_than_the_patience_is_left_alone(seconds):
     async def sleeps(agent, ctx):
@@ -161,6 +164,7 @@ def test_a_handler_that_is_answered_in_time_is_left_alone():
     run(asks)
 
 
+@pytest.mark.thorough
 def test_the_patience_is_the_users_choice():
     async def works(agent, ctx):
         for _ in range(15):

@@ -55,6 +55,7 @@ def test_nothing_breaks_under_the_faults_of_some_seeds_and_rare_states_are_reach
     assert REACHED[workload] <= reached
 
 
+@pytest.mark.thorough(but=["conversation-isolated", "conversation-ring", "hot-spot-one-way", "hot-spot-random"])
 @pytest.mark.parametrize("topology", ["isolated", "one-way", "line", "ring", "random"])
 @pytest.mark.parametrize("workload", ["conversation", "hot-spot"])
 def test_a_workload_lives_on_any_topology(workload, topology):
@@ -113,6 +114,7 @@ def test_users_agents_run_on_any_topology_and_what_has_no_channel_is_put_aside(t
     assert all("has no channel" in reason for reason in seen[-1])
 
 
+@pytest.mark.thorough
 def test_a_topology_is_drawn_for_each_seed_if_asked_for_and_one_that_is_not_there_is_refused():
     found = simulate(peers, faults=[], seeds=range(6), topology="any")
     assert found.statistics()["seeds"] == 6

@@ -168,6 +168,7 @@ def test_an_interrupt_gives_the_seeds_so_far(cli, monkeypatch):
     assert "Interrupted after 1 of 2 seeds" in out
 
 
+@pytest.mark.thorough
 def test_the_literature_is_shown_where_it_agrees_and_where_it_differs(cli, monkeypatch):
     dataflow = literature.dataflow
     monkeypatch.setattr(literature, "dataflow", lambda load: dataflow(load)._replace(interval=1, mtbf=0.5))

@@ -21,7 +21,7 @@ ROOT = Path(__file__).parents[2]
 FENCE = re.compile(r"^(```|~~~).*?^\1", re.MULTILINE | re.DOTALL)
 CODE = re.compile(r"`[^`\n]+`")
 LINK = re.compile(r"\]\(([^)\s]+)\)")
-DOCUMENT = re.compile(r"[\w./-]*\w\.md\b")
+DOCUMENT = re.compile(r"(?<![\w./-])[\w./-]*\w\.md\b")
 IDENTIFIER = re.compile(r"\b([PRILTDA]\d{1,2})\b")
 
 

@@ -104,7 +104,7 @@ def test_ci_runs_both_tiers_shows_all_failures_and_ends_with_a_closing_line(fail
     assert summary[-1] == ("1 failed in 2s" if failing else "9 passed in 2s")
 
 
-def test_no_quick_test_needs_another_program_or_root() -> None:
+def test_no_quick_test_and_none_in_process_needs_another_program_or_root() -> None:
     """Such a test belongs in integration/with_servers, e2e or stores."""
     folders = re.search(r"^QUICK := .*,(.*)\)$", (ROOT / "Makefile").read_text(encoding="utf-8"), re.MULTILINE)[1]
     needs = re.compile(
@@ -112,7 +112,11 @@ def test_no_quick_test_needs_another_program_or_root() -> None:
         r"|^from tests\.prerequisites .*\b(program|small_disk)\b",
         re.MULTILINE,
     )
-    files = [file for folder in folders.split() for file in (ROOT / "tests" / folder).rglob("*.py")]
+    files = [
+        file
+        for folder in (*folders.split(), "integration/in_process")
+        for file in (ROOT / "tests" / folder).rglob("*.py")
+    ]
     assert len(files) > 100
     assert [file.name for file in files if needs.search(file.read_text(encoding="utf-8"))] == ["test_prerequisites.py"]
 

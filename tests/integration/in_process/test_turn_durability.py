@@ -235,7 +235,7 @@ async def test_epochs_go_on_over_a_crash_and_shorten_the_log(turned) -> None:
         world.judge(total=3000 + 40)
 
 
-@pytest.mark.thorough(but=["0", "1"])
+@pytest.mark.thorough(but=["0"])
 @pytest.mark.parametrize("seed", range(6))
 async def test_crash_in_the_middle_of_everything_loses_and_repeats_nothing(turned, seed: int) -> None:
     random = Random(seed)

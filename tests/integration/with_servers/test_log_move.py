@@ -93,6 +93,7 @@ def redis_url(request, tmp_path):
     server.stop()
 
 
+@pytest.mark.thorough(but=["local-turn"])
 @pytest.mark.parametrize(
     ("redis_url", "durability"), [("local", "turn"), ("local", "epoch"), ("redis", "turn")], indirect=["redis_url"]
 )

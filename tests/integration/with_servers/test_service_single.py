@@ -180,6 +180,15 @@ async def test_an_id_that_is_held_by_another_process_is_refused(tmp_path):
         assert (await trigger(running))["state"] == "committed"
 
 
+@pytest.mark.thorough(
+    but=[
+        "changes0-wrong-cluster",
+        "changes1-bad-name",
+        "changes6-wrong-version",
+        "changes7-fenced",
+        "changes8-agent-taken",
+    ]
+)
 @pytest.mark.parametrize(
     ("changes", "code"),
     [

@@ -289,6 +289,7 @@ async def test_what_is_not_host_and_port_is_refused(listen: str) -> None:
         WebSocketTransport(cluster=CLUSTER, participant=participant_id("a"), keys=KEYS, listen=listen)
 
 
+@pytest.mark.thorough(but=["0", "3"])
 @pytest.mark.parametrize("turns", range(6))
 async def test_closing_leaves_no_socket_of_whoever_came_in_that_moment(turns: int) -> None:
     """So many turns of the loop after the connection: it is in the queue, taken, or being made."""

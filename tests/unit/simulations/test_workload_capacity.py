@@ -55,7 +55,7 @@ def test_narrow_channels_are_drawn_all_the_same_and_wide_ones_slow_nobody_down()
     assert narrow >= 5
 
 
-@pytest.mark.thorough(but=["bank-mesh", "pipeline-line", "growth-star"])
+@pytest.mark.thorough(but=["bank-mesh"])
 @pytest.mark.parametrize("topology", ["line", "mesh", "star", "one-way", "isolated"])
 @pytest.mark.parametrize("workload", ["bank", "pipeline", "growth"])
 def test_what_agents_say_is_about_what_is_computed(workload, topology):

@@ -500,7 +500,7 @@ def test_a_long_run_of_aborted_epochs_is_not_remembered_one_by_one(encoded: bool
     assert world.new_bytes < 10_000
 
 
-@pytest.mark.thorough(but=["0", "1", "2", "3", "4", "5", "6", "7"])
+@pytest.mark.thorough(but=["0", "1", "2"])
 @pytest.mark.parametrize("seed", range(25))
 def test_what_is_kept_of_the_past_is_enough_whatever_epochs_do(seed: int):
     """Epochs that overlap, commit, abort before or after they are encoded, in any order, against whole copies."""
