@@ -302,6 +302,8 @@ class CoordinatorLife(Process):
         """See `Process`."""
         super().die()
         self.loop.drop()
+        unwritten = (self.driver._ages or {}).keys() - self.cluster.ages.get(self.name, {})  # noqa: SLF001 - on their way to its disk
+        self.cluster.oracles.history.notes_lost(self.name, unwritten)
         # Coroutines are closed at the end of the run. What they do then must not begin anything.
         self.driver._dead = True  # noqa: SLF001 - a process that is gone takes no events
 

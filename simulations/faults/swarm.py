@@ -268,14 +268,14 @@ def fit_workload(options: Options) -> None:
     elif options.workload in {"failing", "calls", "customers", "guests"}:
         if options.workload != "failing":
             options.topology = "mesh"  # an answer needs a channel back
-        if options.workload in {"customers", "guests"} and options.piece_bytes < 64:
-            # Sleeper files are cut into pieces, too. With a pack for each byte, no epoch would meet its deadline.
-            options.pack_bytes = max(options.pack_bytes, 200)
         options.nodes, options.coordinators = min(options.nodes, 3), min(options.coordinators, 3)
         options.interval_ns = max(options.interval_ns, 300 * MS)
         options.faults_ns = min(options.faults_ns, 8 * SECOND)
     elif options.workload == "hot-spot":
         options.topology = random.pick(("star", "star", options.topology))
+    if options.workload in {"orders", "customers", "guests"} and options.piece_bytes < 64:
+        # Their states and sleeper files grow to thousands of pieces. With a pack for each, no epoch would meet its deadline.
+        options.pack_bytes = max(options.pack_bytes, 200)
 
 
 def _draw_limits(options: Options, random: Prng) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
+from coordinator.leader.ages import epoch_started
 from protocol.epochs.digests import digest, manifest_key
 from protocol.epochs.documents import decode_manifest
 from protocol.epochs.tombstones import decode_tombstone
@@ -62,6 +63,12 @@ class EpochHistory:
         """Commands that were applied."""
         self._digests: dict[int, str] = {}
         self._results: dict[int, dict[str, Any]] = {}
+
+    def notes_lost(self, coordinator: str, notes: set[str]) -> None:
+        """A coordinator has died while it wrote these notes of when things happened. It has only its wall clock for them."""
+        for epoch, names in self.heard.items():
+            if epoch_started(epoch) in notes:
+                names.discard(coordinator)
 
     def entry_applied(self, coordinator: CoordinatorLife, command: dict[str, Any], result: dict[str, Any]) -> None:
         """A replica has applied the entry `coordinator.applied`."""
