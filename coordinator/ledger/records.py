@@ -144,7 +144,7 @@ class ParticipantRecord(msgspec.Struct, kw_only=True):
 
     @property
     def has_handed_over(self) -> bool:
-        """It has left with a last epoch. One that was dismissed while it waited for that epoch has not."""
+        """It asked to hand over, and was let go in order. One that was dismissed while it waited has a `cause`."""
         return self.state == LEFT and self.hands_over and not self.cause
 
     @property

@@ -20,6 +20,7 @@ KNOWN = read_table((Path(__file__).parents[2] / "docs" / "design" / "simulator.m
 SEEDS = 200
 OF_THE_EDGES = ("edges", "refusals", "api")
 SLOW = ("old-read-counts", "failed-step-stays", "lease-not-outwaited")
+"""Each takes about ten seconds to catch, and its oracle has a quicker bug."""
 IN_CI = {
     *{caught.by: name for name, caught in KNOWN.items() if name not in SLOW}.values(),
     *(name for name, mutant in MUTANTS.items() if getattr(mutant.patch, "__module__", "").endswith(OF_THE_EDGES)),

@@ -16,7 +16,6 @@ SLOW = {
     "base-of-a-peer-that-the-log-does-not-know",
     "disk-that-fails-at-the-join",
     "disks-that-fail-in-the-healed-world",
-    "epoch-behind-the-next-one",
     "first-visit-that-becomes-the-second",
     "folder-lost-in-a-failed-fsync",
     "forgotten-agent-whose-outputs-wait",
@@ -45,7 +44,7 @@ SLOW = {
     "usage-of-an-agent-that-moved-on",
     "write-of-the-dead-after-a-power-loss",
 }
-"""Each takes over two seconds, and together they take three times as long as all others."""
+"""CI leaves these out. Each takes over two seconds, and together they take longer than all others."""
 
 
 @pytest.mark.thorough(but=[file.stem for file in FILES if file.stem not in SLOW])

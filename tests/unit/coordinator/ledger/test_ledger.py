@@ -771,7 +771,6 @@ def test_snapshot_that_is_not_one_is_refused_and_changes_nothing(spoil):
     assert ledger.dump() == before
 
 
-@pytest.mark.thorough
 def test_dump_of_a_full_history_takes_less_time_than_an_election_timeout():
     """The dump is made on the thread that sends Raft's heartbeats, so 0.5 s would depose the leader at each compaction."""
     log = Log()
