@@ -68,6 +68,9 @@ def draw_fleet(seed: int) -> Run:
     if workload != "calls" and in_step.chance(1, 3):
         at_ns, for_ns = in_step.below(options.faults_ns // 2), in_step.between(50 * MS, 700 * MS)
         faults.append(Fault(kind="restore-in-step", at_ns=at_ns, for_ns=for_ns))
+    in_claim = stream(seed, "fleet moves")
+    if workload == "orders" and turns and in_claim.chance(1, 2):
+        faults.append(Fault(kind="move-in-claim", at_ns=in_claim.below(options.faults_ns // 2), for_ns=300 * MS))
     run = Run(options=options, faults=faults)
     if turns and random.chance(1, 4):
         add_checkpoints(run)

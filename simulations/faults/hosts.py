@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
 from coordinator.leader.events import RestoreRequested
+from protocol.errors import SnapshotError
 from simulations.faults.operators.operator import REASON
 from simulations.world.event_queue import MS
 
 if TYPE_CHECKING:
     from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.coordinator import CoordinatorLife
     from simulations.cluster.fleet import StandInLife
+    from simulations.cluster.participant import ParticipantLife
     from simulations.faults.injection import Injector
     from simulations.options import Fault
 
@@ -98,10 +102,10 @@ def _restore_in_step(cluster: SimulatedCluster, fault: Fault, injector: Injector
         cluster.probes.arm("effect.claimed", 1, lambda who: cluster.world.after(0, cluster.fleet.random, strike, who))
 
     def strike(who: str) -> None:
-        leader = cluster.log.leader
+        leader = _leader_that_restores(cluster)
         if cluster.healing:
             return
-        if leader is None or not leader.alive or not leader.machine.leading or not cluster.oracles.history.recoverable:
+        if leader is None:
             wait()
             return
         others = [name for name in cluster.participants if name != who]
@@ -117,6 +121,57 @@ def _restore_in_step(cluster: SimulatedCluster, fault: Fault, injector: Injector
 
     wait()
     return False
+
+
+def _move_in_claim(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
+    """An operator moves all agents of a host while its database holds back a claim, and lists the steps there.
+
+    The database answers once the host has its restore order, or after the fault's time. So the step begins in the middle of
+    the rollback, and may still run when its agent comes to it at the other host.
+    """
+    world, random = cluster.world, cluster.fleet.random
+
+    def wait() -> None:
+        cluster.probes.arm("effect.before_claim", 1, lambda who: world.after(0, random, strike, who))
+
+    def strike(who: str) -> None:
+        leader, life = _leader_that_restores(cluster), cluster.participant(who)
+        if cluster.healing:
+            return
+        members = () if leader is None else leader.ledger.state.topology.members
+        others = [each.id for each in members if each.id != who]
+        moves = tuple((agent, to) for to in others[:1] for each in members if each.id == who for agent in each.agents)
+        if leader is None or life is None or life.host is not None or not moves:
+            wait()
+            return
+        _down(cluster, replace(fault, who=who), None)
+        request = RestoreRequested(request=f"move-in-claim-{fault.at_ns}", epoch=None, reason=REASON, moves=moves)
+        leader.enter(leader.feed, request)
+        injector.count(fault.kind)
+        look(life, life.machine.incarnation, world.now + fault.for_ns)
+
+    def look(life: ParticipantLife, incarnation: int, until: int) -> None:
+        if cluster.healing:
+            return
+        if life.alive and life.machine.incarnation == incarnation and world.now < until:
+            world.after(5 * MS, random, look, life, incarnation, until)
+            return
+        life.enter(lambda: life.run(_list_steps(life), name="an operator lists the steps"))
+        _end_down(cluster, replace(fault, who=life.name))
+
+    wait()
+    return False
+
+
+async def _list_steps(life: ParticipantLife) -> None:
+    with suppress(SnapshotError):  # another fault may end the host meanwhile
+        await life.participant.effects()
+
+
+def _leader_that_restores(cluster: SimulatedCluster) -> CoordinatorLife | None:
+    leader = cluster.log.leader
+    leads = leader is not None and leader.alive and leader.machine.leading
+    return leader if leads and cluster.oracles.history.recoverable else None
 
 
 def _cut_off(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
@@ -156,6 +211,7 @@ FLEET_KINDS: Final[dict[str, tuple[Any, Any]]] = {
     "vanish-arriving": (_vanish_arriving, None),
     "vanish-joining": (_vanish_joining, None),
     "restore-in-step": (_restore_in_step, None),
+    "move-in-claim": (_move_in_claim, None),
     "cut-off": (_cut_off, _end_cut_off),
     "database-down": (_down, _end_down),
     "database-unheard": (_unheard, _end_unheard),

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
+from participant.effects.entries import Entry
 from participant.runtime.postgres import database, step_rows
 from participant.runtime.postgres.step_rows import Change
 from protocol.limits import MIB
@@ -21,7 +22,8 @@ if TYPE_CHECKING:
 
 Values: TypeAlias = dict[str, Any]
 Rows: TypeAlias = list[tuple[Any, ...]]
-FENCED: Final = "has ended in an incarnation that the effect ledger refuses"
+REFUSED: Final = "the effect ledger refuses"
+"""In the reason for which a process ends, unless somebody has settled its step."""
 
 
 class Failed(Exception):
@@ -157,13 +159,22 @@ class StepTables:
             else:
                 outcome, amount = "count", _sweep(rows, change)
             if change.what == "end" and outcome is not None:
-                raise Failed(f"step {change.token} {FENCED if outcome == 'fenced' else 'has changed'}")
+                raise Failed(f"step {change.token} {_why_no_end(outcome, rows.get(change.token or ''))}")
             if outcome is not None:
                 answers.append((number, outcome, amount, *columns, data))
         self.rows[name] = rows
         if fence:
             ledger.fences[name] = fence
         return answers
+
+
+def _why_no_end(outcome: str, row: Step | None) -> str:
+    """The server has one sentence for all causes. The oracle has to tell them apart."""
+    if outcome == "fenced":
+        return f"has ended in an incarnation that {REFUSED}"
+    if row is not None and msgspec.msgpack.decode(row.data, type=Entry).settled:
+        return "was settled"
+    return f"has changed, and {REFUSED} its end, although nobody has settled it"
 
 
 def _put(rows: dict[str, Step], change: Any, entries: bytes) -> bool:  # noqa: ANN401 - a `Change` with all columns

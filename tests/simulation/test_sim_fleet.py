@@ -1,10 +1,13 @@
 """Hosts with their logs in a database vanish, and others stand in for them."""
 
 from collections import Counter
+from pathlib import Path
 
 import pytest
 
+from participant.runtime.steps import postgres_ledger
 from simulations.faults.hosts import FLEET_KINDS
+from simulations.options import decode_run
 from simulations.run import run
 from simulations.sweeps.seeds import drawn
 
@@ -24,3 +27,19 @@ def test_nothing_is_lost_or_undone_in_any_kind_of_world():
     troubles = ("refused", "silent", "statement_lost", "statement_late", "answer_lost")
     assert {f"database.{each}" for each in troubles} <= reached.keys()
     assert {"stand_in.lost_with_host", *(f"fault.{kind}" for kind in FLEET_KINDS)} <= reached.keys()
+
+
+def test_a_run_fails_if_the_end_of_a_step_that_nobody_has_settled_ends_a_host(monkeypatch):
+    class NeverCleared(dict):
+        def clear(self):
+            pass
+
+    def keeping(self, *arguments, init=postgres_ledger.PostgresEffects.__init__, **options):
+        init(self, *arguments, **options)
+        self._held = NeverCleared()
+
+    monkeypatch.setattr(postgres_ledger.PostgresEffects, "__init__", keeping)
+    file = Path(__file__).parent / "regress" / "step-that-begins-while-its-agent-moves.json"
+    outcome = run(decode_run(file.read_bytes()))
+    assert outcome.invariant == "I31"
+    assert "nobody has settled it" in outcome.text

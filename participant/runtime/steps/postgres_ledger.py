@@ -5,7 +5,8 @@ still the one that the rules have seen. Otherwise it sends its own, and the rule
 
 Changes go through the participant's log, in place of its records of steps. So they keep their order with input and turns, share
 their commits, and are fenced with them. If turns are logged, a handler does not wait for the end of a short step: nothing that rests
-on it leaves the process before the commit that has it, and that commit fails as a whole if the claim has changed.
+on it leaves the process before the commit that has it, and that commit fails as a whole if the claim has changed. This ends the
+process, so an end waits for its answer whenever anybody but an operator may have changed the claim (see `_Held`).
 
 The server's fence rises only once an incarnation has begun, when all of its members have entered it. If the first one that gets its
 restore order raised it, the server would refuse healthy hosts whose orders are still on their way.
@@ -57,6 +58,21 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(list[Change]).decode
 
 
+class _Held(msgspec.Struct):
+    """The claim of a step that no other host has a reason to change or delete.
+
+    Another host has one after a rollback, which may move the agent, and after the end of the step's turn. So this is noted when
+    the claim is sent, and not when it is answered: what is sent in between removes it, too.
+    """
+
+    since: float
+    row: Row | None = None
+    """None: the server has not confirmed the claim."""
+
+
+_NOT_HELD: Final = _Held(0.0)
+
+
 class PostgresEffects:
     """`EffectBackend` on a `DatabaseFolder`. Until it is opened, it only reads.
 
@@ -85,8 +101,7 @@ class PostgresEffects:
         self._has_begun: Callable[[], bool] = lambda: True
         self._reading = asyncio.Lock()
         """While the server is away, only one thread of the event loop's pool waits for it."""
-        self._held: dict[str, tuple[Row, float]] = {}
-        """Steps that run here, with the time of their claim."""
+        self._held: dict[str, _Held] = {}
         self._outcomes: dict[int, list[Any]] = {}
         """By the number of a change for which somebody waits. The log's thread fills them; empty: it was made."""
 
@@ -156,8 +171,8 @@ class PostgresEffects:
         def rule(ledger: EffectLedger) -> tuple[Sequence[object], Claimed | Known]:
             return ledger.end(token, fence, claim_id, state, result=result, reason=reason, at=time_ns())
 
-        row, since = self._held.get(token, (None, 0.0))
-        short = asyncio.get_running_loop().time() - since < SHORT_STEP_SECONDS
+        held = self._held.get(token, _NOT_HELD)
+        row, short = held.row, asyncio.get_running_loop().time() - held.since < SHORT_STEP_SECONDS
         if row is None or not (short and self._log.log.has_turns and row.entry.claim_id == claim_id):
             return await self._decide(token, fence, rule)
         self._admit(fence)
@@ -185,17 +200,24 @@ class PostgresEffects:
     ) -> Claimed | Known:
         """Apply a rule to an entry until the server takes the result. With `new`, the first guess is that there is none."""
         self._admit(fence)
-        row, since = self._held.get(token, (None, 0.0))[0], asyncio.get_running_loop().time()
+        row, held = self._held.get(token, _NOT_HELD).row, _Held(asyncio.get_running_loop().time())
+        # Until an incarnation has begun, only steps of undone turns come here, and their agents may be moving.
+        begun = self._has_begun()
         if row is None and not new:
             row = await self._read(lambda rows: rows.row(token))
         change, answer = _apply(rule, row, fence)
         while True:
             # An entry that stays as it is is sent too. The server says whether it and the fence are still the same.
-            self._held.pop(token, None)
+            if begun and fence.incarnation == self._fence.incarnation and _claims_for_an_open_turn(answer):
+                self._held[token] = held
+            else:
+                self._held.pop(token, None)
             change.reopens |= reopens
             outcome = await self._change(change, fence)
             if not outcome:
-                break
+                held.row = Row(answer.entry, cast("int", change.version))
+                return answer
+            self._held.pop(token, None)
             if outcome[0] == "gap":
                 lost = f"the database has lost commits ({outcome[-1].decode()})"
                 return Known(answer.entry, doubt=f"may have been done before: {lost}")
@@ -203,10 +225,6 @@ class PostgresEffects:
             change, answer = _apply(rule, row, fence)
             if change.version == change.expected:
                 return answer
-        entry = answer.entry
-        if isinstance(answer, Claimed) and (entry.kind, entry.state) == (Kind.STEP, State.CLAIMED):
-            self._held[token] = Row(entry, cast("int", change.version)), since
-        return answer
 
     async def entry(self, token: str) -> Entry | None:
         """See `EffectBackend.entry`."""
@@ -335,6 +353,12 @@ class PostgresEffects:
         for number, *outcome in [(each, *_UNKNOWN) for each in range(len(changes))] if rows is None else rows:
             if number is not None:
                 self._outcomes.get(run.first + number, []).extend(outcome)
+
+
+def _claims_for_an_open_turn(answer: Claimed | Known) -> bool:
+    entry = answer.entry
+    is_claim = isinstance(answer, Claimed) and entry.kind is Kind.STEP and entry.state is State.CLAIMED
+    return is_claim and entry.closed_after < 0
 
 
 def _apply(rule: _Rule, row: Row | None, fence: FencingToken) -> tuple[Change, Claimed | Known]:

@@ -1,9 +1,13 @@
-"""I31: the effect ledger in the database ends no process that takes part in a rollback. Its fence is for those that were left out."""
+"""I31: the effect ledger in the database ends no process that takes part in a rollback, unless somebody has settled its step.
+
+Its fence is for those that were left out.
+"""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from simulations.storage.step_tables import REFUSED
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
@@ -13,7 +17,7 @@ if TYPE_CHECKING:
 def check_not_refused(life: ParticipantLife) -> None:
     """A process has ended. Raises `Violation`."""
     leader = life.cluster.log.leader
-    if not life.cluster.options.database or leader is None or "the effect ledger refuses" not in life.ended:
+    if not life.cluster.options.database or leader is None or REFUSED not in life.ended:
         return
     state = leader.ledger.state
     record = state.participants.get(life.name)

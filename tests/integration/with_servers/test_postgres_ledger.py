@@ -8,7 +8,7 @@ import psycopg
 import pytest
 from msgspec.structs import replace
 
-from participant.effects.entries import Kind, State, effect_token
+from participant.effects.entries import Kind, Place, State, effect_token
 from participant.effects.ledger import Claimed, Known
 from participant.effects.shown import cursor
 from participant.logs.inputs import process_message_ids
@@ -17,7 +17,7 @@ from participant.runtime.disk.log import Log
 from participant.runtime.postgres import database, step_rows
 from participant.runtime.steps import postgres_ledger
 from participant.runtime.steps.view import LedgerView
-from protocol.errors import FencedError, ObjectCorrupt, StoreError, Unreachable
+from protocol.errors import FencedError, ObjectCorrupt, Refused, StoreError, Unreachable
 from protocol.outputs.output import FencingToken
 from tests.conformance.test_effect_backends import *  # noqa: F403 - all of its tests, with the `reopen` below
 from tests.conformance.test_effect_backends import FENCE, LATER, NEWER, entry
@@ -107,6 +107,60 @@ async def test_what_waits_in_the_log_while_its_host_enters_a_rollback_ends_no_pr
     with pytest.raises(Unreachable):
         await claiming
     assert (await other.entry(token)).result == b"mine"
+
+
+async def claim_beside(effects, other_work):
+    """Something else happens at the host while a claim is on its way to the server."""
+    effects._log.hold()
+    before, claiming = effects._log.next, asyncio.ensure_future(effects.claim(entry(), FENCE))
+    await until(lambda: effects._log.next > before)
+    await other_work
+    effects._log.release()
+    assert await claiming == Claimed(entry())
+
+
+@pytest.mark.parametrize("claimed", ["before the order", "beside the order", "before the incarnation has begun"])
+@pytest.mark.parametrize("new_host", ["takes", "places", "releases"])
+async def test_a_step_that_ends_after_a_rollback_has_moved_its_agent_ends_no_process(reopen, claimed, new_host):
+    old, token, entered = await reopen(FENCE, turns=True), entry().token, FencingToken("p1", 2, 3)
+    old.follow(lambda: False)
+    if claimed == "before the incarnation has begun":
+        await old.open(entered)
+        await old.claim(entry(), entered)
+    else:
+        old.follow(lambda: old._fence.incarnation == 1)
+        if claimed == "before the order":
+            await old.claim(entry(), FENCE)
+            await old.open(entered)
+        else:
+            await claim_beside(old, old.open(entered))
+    old.follow(lambda: True)
+    new = await reopen(NEWER)
+    if new_host == "takes":
+        await new.take(token, NEWER, b"two", before=b"one")
+    elif new_host == "places":
+        await new.place(token, (Place("other", "buyer/main", b"turn", 1, "p2", 2, 5),), NEWER)
+    else:
+        await new.end(token, NEWER, b"one", State.RELEASED)
+    ended = await old.end(token, entered, b"one", State.DONE, result=b"mine")
+    await old._log.log.turns.wait_durable(old._log.log.turns.append(b"\x01"))
+    assert ended.entry == await new.entry(token)
+    assert isinstance(ended, Claimed) == (new_host == "places")
+
+
+@pytest.mark.parametrize("closed", ["beside its claim", "before it is taken"])
+async def test_a_step_that_outlives_its_turn_and_is_forgotten_ends_no_process(reopen, closed):
+    one, other, token = await reopen(FENCE, turns=True), await reopen(BESIDE), entry().token
+    if closed == "beside its claim":
+        await claim_beside(one, one.close_turn([token], 1, FENCE))
+    else:
+        await one.claim(entry(claim_id=b"earlier"), FENCE)
+        await one.close_turn([token], 1, FENCE)
+        await one.take(token, FENCE, b"one", before=b"earlier")
+    assert await other.prune(2, BESIDE) == 1
+    with pytest.raises(Refused):
+        await one.end(token, FENCE, b"one", State.DONE)
+    await one._log.log.turns.wait_durable(one._log.log.turns.append(b"\x01"))
 
 
 @pytest.mark.parametrize("short", [True, False])
