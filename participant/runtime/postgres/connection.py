@@ -1,4 +1,4 @@
-"""The way to a PostgreSQL server. Only this file of the log needs psycopg, and the simulator has another one in its place."""
+"""The way to a PostgreSQL server. Only this file and `prepared` need psycopg, and the simulator has another way in their place."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from typing import Any, Final
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
+from participant.runtime.postgres.prepared import NOT_KEPT, Prepared
+from participant.runtime.postgres.schema import Frequent
 from protocol.errors import ConfigError
 
 _DEFAULTS: Final = {
@@ -36,6 +38,9 @@ class Connection:
         host, port, database = (self._options.get(each, "") for each in ("host", "port", "dbname"))
         self.where = f"postgresql://{host}{':' if port else ''}{port}/{database}"
         self._open: psycopg.Connection[tuple[Any, ...]] | None = None
+        self._prepared: dict[str, Prepared] = {}
+        self._prepares = True
+        """False: a pooler has shown that it keeps no prepared statements."""
 
     @property
     def is_open(self) -> bool:
@@ -49,12 +54,20 @@ class Connection:
     def execute(self, statement: str, values: dict[str, Any]) -> list[tuple[Any, ...]]:
         """Run a statement as a transaction of its own, and return its rows."""
         assert self._open is not None, "opened before"
+        if self._prepares and isinstance(statement, Frequent):
+            try:
+                if statement not in self._prepared:
+                    self._prepared[statement] = Prepared(self._open, statement, values)
+                return self._prepared[statement].run(values)
+            except NOT_KEPT:
+                self._prepares = False
         cursor = self._open.execute(statement.encode(), values, binary=True)
         return [] if cursor.description is None else cursor.fetchall()
 
     def close(self) -> None:
         """Disconnect, if it is open."""
         connection, self._open = self._open, None
+        self._prepared.clear()
         if connection is not None:
             connection.close()
 

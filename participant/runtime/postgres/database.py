@@ -14,11 +14,12 @@ import logging
 import secrets
 import threading
 import time
+from functools import cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from participant.effects.reach import IN_DATABASE
 from participant.logs.parts import Life
-from participant.runtime.postgres.schema import FORMAT, SCHEMA
+from participant.runtime.postgres.schema import FORMAT, SCHEMA, Frequent
 from protocol.errors import ConfigError, FencedError, StoreError
 from protocol.system.disk_space import SERVER_AWAY, DiskSpace
 
@@ -294,9 +295,7 @@ class Database:
 
     def _commit(self, changes: tuple[str, ...], call: str, values: dict[str, object]) -> list[tuple[Any, ...]] | None:
         assert self._life is not None, "taken over before"
-        steps = "".join(f", change{number} AS ({change})" for number, change in enumerate(changes))
-        answer = f"called.* FROM allowed LEFT JOIN {call} AS called ON true" if call else "commits FROM allowed"
-        statement = first = f"{_COMMIT}{steps} SELECT {answer}"
+        statement = first = _statement(changes, call)
         values |= {"writer": self._writer, **self._life._asdict()}
         while not (rows := self.run(statement, commits=self._commits, **values)):
             if self._own_head().commits > self._commits:
@@ -313,6 +312,15 @@ class Database:
         with self.lock:
             self._closed = True
             self._connection.close()
+
+
+@cache
+def _statement(changes: tuple[str, ...], call: str) -> str:
+    steps = "".join(f", change{number} AS ({change})" for number, change in enumerate(changes))
+    answer = f"called.* FROM allowed LEFT JOIN {call} AS called ON true" if call else "commits FROM allowed"
+    statement = f"{_COMMIT}{steps} SELECT {answer}"
+    # A plan for deleting that was made for an empty table would read all of it later.
+    return statement if "DELETE" in steps else Frequent(statement)
 
 
 def connection_to(url: str) -> Connection:

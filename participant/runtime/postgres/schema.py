@@ -6,6 +6,13 @@ from typing import Final
 
 FORMAT: Final = 1
 
+
+class Frequent(str):
+    """A statement that is worth preparing, and whose plan is good whatever size the tables have."""
+
+    __slots__ = ()
+
+
 SCHEMA: Final = """
 DO $schema$ BEGIN
 IF to_regclass('cleancut_steps') IS NOT NULL THEN RETURN; END IF;

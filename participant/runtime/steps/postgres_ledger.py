@@ -178,7 +178,10 @@ class PostgresEffects:
         self._admit(fence)
         del self._held[token]
         change, answer = _apply(rule, row, fence)
-        self._log.append(_encode(msgspec.structs.replace(change, what="end")))
+        change.what = "end"
+        # This usually shares the commit of the next claim, or of the turn. A crash before that commit leaves the claim without an
+        # end, and nothing that rests on the result. After it, the end and what followed it are both there.
+        self._log.append(_encode(change))
         return answer
 
     async def settle(self, token: str, fence: FencingToken, state: State, *, result: bytes = b"") -> Claimed | Known:

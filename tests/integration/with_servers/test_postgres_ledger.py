@@ -15,6 +15,7 @@ from participant.logs.inputs import process_message_ids
 from participant.logs.parts import Extent, Life
 from participant.runtime.disk.log import Log
 from participant.runtime.postgres import database, step_rows
+from participant.runtime.postgres.connection import Connection
 from participant.runtime.steps import postgres_ledger
 from participant.runtime.steps.view import LedgerView
 from protocol.errors import FencedError, ObjectCorrupt, Refused, StoreError, Unreachable
@@ -272,18 +273,51 @@ async def test_a_damaged_row_is_named(effects, log_url):
 
 
 @pytest.mark.parametrize("steps", [0, 1, 5])
-async def test_a_call_waits_for_one_commit_and_one_more_for_each_step(log_url, tmp_path, monkeypatch, steps):
-    commits, commit = [], database.Database.commit
+async def test_a_call_sends_one_statement_and_one_more_for_each_step(log_url, tmp_path, monkeypatch, steps):
+    commits, execute = [], Connection.execute
 
-    def counted(*arguments, **values):
+    def counted(*arguments):
         commits.append(Disks.rounds)
-        return commit(*arguments, **values)
+        return execute(*arguments)
 
-    monkeypatch.setattr(database.Database, "commit", counted)
+    monkeypatch.setattr(Connection, "execute", counted)
     monkeypatch.setattr(Disks, "__init__", lambda self, init=Disks.__init__: (init(self), commits.clear())[0])
     assert await syncs_for(Work(steps), tmp_path, monkeypatch, log=log_url) == steps + 1
     assert commits == list(range(1, steps + 2))
     assert Disks.steps == list(range(1, steps + 1)), "each begins after the commit of its claim"
+
+
+async def test_the_server_plans_the_commits_of_steps_only_at_first_also_on_a_new_connection(effects):
+    for first in (0, 20):
+        effects._database._connection.close()
+        for each in map(entry, range(first, first + 20)):
+            await effects.claim(each, FENCE)
+        plans = "SELECT custom_plans, generic_plans FROM pg_prepared_statements WHERE starts_with(name, 'cleancut_')"
+        assert effects._database.run(plans) == [(5, 15)]
+
+
+@pytest.mark.parametrize("server_has", ["forgotten it", "it already"])
+async def test_a_commit_counts_once_where_a_pooler_keeps_no_prepared_statement(effects, server_has):
+    server = effects._database
+    await effects.claim(entry(0), FENCE)
+    [(before,)] = server.run("SELECT commits FROM cleancut_logs")
+    if server_has == "forgotten it":
+        server.run("DEALLOCATE ALL")
+    else:
+        server._connection._prepared.clear()
+    for each in (entry(1), entry(2)):
+        assert await effects.claim(each, FENCE) == Claimed(each)
+    assert server.run("SELECT commits FROM cleancut_logs") == [(before + 2,)]
+
+
+async def test_a_commit_that_fails_after_it_has_sent_its_rows_confirms_no_claim(effects, log_url):
+    await effects.claim(entry(0), FENCE)
+    sql(
+        log_url,
+        "ALTER TABLE cleancut_steps ADD FOREIGN KEY (agent) REFERENCES cleancut_logs INITIALLY DEFERRED NOT VALID",
+    )
+    with pytest.raises(StoreError, match="violates foreign key"):
+        await effects.claim(entry(1), FENCE)
 
 
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
