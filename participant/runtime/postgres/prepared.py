@@ -62,7 +62,7 @@ class Prepared:
 
     def _result(self) -> PGresult:
         # psycopg's own way to wait lets other greenlets run, which libpq's does not.
-        results = self._connection.wait(generators.execute(self._connection.pgconn))
+        results: list[PGresult] = self._connection.wait(generators.execute(self._connection.pgconn))
         for result in results:  # a commit that fails sends its error after the rows
             if result.status not in {ExecStatus.TUPLES_OK, ExecStatus.COMMAND_OK}:
                 raise errors.error_from_result(result, encoding=self._encoding)
