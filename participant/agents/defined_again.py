@@ -16,12 +16,21 @@ if TYPE_CHECKING:
 
 _running: Final[WeakKeyDictionary[object, frozenset[str]]] = WeakKeyDictionary()
 """Names of the agents' classes, by the participant that runs them."""
+definitions = 0
+"""How many classes of agents have been defined. What is cached about all of them has this in its key."""
+
+
+def newest(cls: type) -> type:
+    """The class that its module has under this one's name by now."""
+    now: object = sys.modules.get(cls.__module__)
+    for part in cls.__qualname__.split("."):
+        now = getattr(now, "__dict__", {}).get(part)
+    return now if now is not cls and isinstance(now, type) and _name(now) == _name(cls) else cls
 
 
 def was_replaced(cls: type) -> bool:
     """Whether the class's module has another class under its name by now."""
-    now = getattr(sys.modules.get(cls.__module__), "__dict__", {}).get(cls.__qualname__, cls)
-    return now is not cls and isinstance(now, type) and _name(now) == _name(cls)
+    return newest(cls) is not cls
 
 
 def starts(participant: object, classes: Iterable[type]) -> None:
@@ -44,6 +53,8 @@ def ends(participant: object) -> None:
 
 def defined(cls: type) -> None:
     """A class of agents is being defined. Its module still has the earlier one, if there is one."""
+    global definitions  # noqa: PLW0603 - classes belong to the process
+    definitions += 1
     if was_replaced(cls) and any(_name(cls) in names for names in list(_running.values())):
         warn_once(
             f"{_name(cls)} was defined again, as in a notebook, while a participant runs the earlier class. Its agents keep "

@@ -19,6 +19,7 @@ import uuid  # noqa: TID251 - only the type
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, get_args, get_origin
 
+from participant.agents.defined_again import newest
 from participant.agents.message_types import class_of, is_message_type, named
 from participant.agents.type_arguments import with_arguments
 from participant.state.encoding.message_id import PrintedId
@@ -134,6 +135,17 @@ def type_named(name: str, returned: Iterable[Any], modules: Iterable[str]) -> An
         return known[head][tuple(map(made, arguments))] if arguments else known[head]
 
     return made(json.loads(name))
+
+
+def as_defined_now(declared: Any) -> Any:  # noqa: ANN401 - a type form
+    """A type from `type_named`, with the newest definition of each of its classes."""
+    if isinstance(declared, type):
+        return declared if declared in PLAIN_TYPES else newest(declared)
+    before = get_origin(declared), *get_args(declared)
+    if before[0] is None:
+        return declared
+    now = tuple(map(as_defined_now, before))
+    return declared if now == before else now[0][now[1:]]
 
 
 def _parts(declared: Any) -> Iterator[Any]:  # noqa: ANN401 - a type form

@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from blake3 import blake3
 
+from participant.agents import defined_again
 from participant.agents.agent import Agent, Handler
-from participant.agents.calls.answer_types import encode_answer, returned_by, schema_of, type_named
+from participant.agents.calls.answer_types import as_defined_now, encode_answer, returned_by, schema_of, type_named
 from participant.agents.calls.errors import Rejected
 from participant.agents.context import too_long
 from participant.agents.message_types import class_of, subclasses_of
@@ -118,8 +119,10 @@ def value_of(answer: Answer, target: str, *, wanted: Any, request: type, module:
     """
     if answer.error:
         raise decode_error(answer.error)
+    declared, kind = wanted, target.partition("/")[0]
     try:
-        declared = _type_of(answer.type, target.partition("/")[0], request, module) if wanted is None else wanted
+        if wanted is None:
+            declared = as_defined_now(_type_of(answer.type, kind, request, module, defined_again.definitions))
     except KeyError as error:
         raise UndecodableMessage(
             f"{target} has answered with the type {error}, which is not known here: name it with answer=..."
@@ -131,9 +134,10 @@ def value_of(answer: Answer, target: str, *, wanted: Any, request: type, module:
 
 
 @lru_cache(1024)
-def _type_of(name: str, kind: str, request: type, module: str) -> Any:  # noqa: ANN401 - a type form
+def _type_of(name: str, kind: str, request: type, module: str, _definitions: int) -> Any:  # noqa: ANN401 - a type form
     # A class whose definition has failed has only the attributes of `Agent`.
-    classes = sorted(cast("list[type[Agent]]", list(subclasses_of(Agent))), key=lambda cls: cls.kind != kind)
+    classes = cast("list[type[Agent]]", list(subclasses_of(Agent)))
+    classes.sort(key=lambda cls: (cls.kind != kind, defined_again.was_replaced(cls)))
     handlers = [
         entry.function
         for cls in classes

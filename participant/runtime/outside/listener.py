@@ -7,7 +7,7 @@ import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Any, Final
 
-from participant.agents.calls.answer_types import schema_of
+from participant.agents.calls.answer_types import as_defined_now, schema_of
 from participant.agents.calls.answers import value_of
 from participant.agents.calls.errors import CallTimeout
 from participant.agents.streaming import STREAMED_TYPES, Event, Missed, Restarted
@@ -116,7 +116,7 @@ class Stream:
         if event.name != ITEM:
             return {RESTARTED: Restarted, MISSED: Missed}[event.name](**event.data)
         name, value = event.data
-        answer, wanted = Answer(b"", type=name, value=value), self._item or STREAMED_TYPES.get(name)
+        answer, wanted = Answer(b"", type=name, value=value), self._item or as_defined_now(STREAMED_TYPES.get(name))
         try:
             return value_of(answer, self._agent, wanted=wanted, request=self._request, module="__main__")
         except UndecodableMessage as error:

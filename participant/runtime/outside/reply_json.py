@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from participant.agents.calls.answer_types import returned_by, schema_of, type_named
+from participant.agents.calls.answer_types import as_defined_now, returned_by, schema_of, type_named
 from participant.agents.steps.errors import decode_error
 from participant.state.encoding.protobuf import is_protobuf, protobuf_to_json
 from protocol.calls import ANSWERED, REJECTED, encode
@@ -17,7 +17,6 @@ from protocol.offline.reader import shown
 
 if TYPE_CHECKING:
     from participant.agents.agent import Agent
-    from participant.state.encoding.schema import Schema
     from protocol.calls import Answer
 
 
@@ -42,17 +41,17 @@ def _datum(value: object) -> object:
 def _json(cls: type[Agent], answer: Answer) -> object:
     """A reply in the form in which the API takes messages."""
     try:
-        value = _schema_named(cls, answer.type).decode(answer.value)  # type: ignore[arg-type]  # a class is hashable
+        value = schema_of(as_defined_now(_type_named(cls, answer.type))).decode(answer.value)  # type: ignore[arg-type]  # a class is hashable
         return msgspec.Raw(msgspec.json.encode(value, enc_hook=model_json, order="deterministic"))
     except Exception:  # noqa: BLE001 - the class has changed since, or JSON has no form for the value
         return shown(decode_value(answer.value, "reply"))
 
 
 @lru_cache(1024)
-def _schema_named(cls: type[Agent], name: str) -> Schema:
+def _type_named(cls: type[Agent], name: str) -> Any:  # noqa: ANN401 - a type form
     """Looking through the handlers' modules would be a tenth of a call's CPU."""
     handlers = [entry.function for entry in cls.__cleancut_handlers__.values()]
-    return schema_of(type_named(name, map(returned_by, handlers), {each.__module__: 0 for each in handlers}))
+    return type_named(name, map(returned_by, handlers), {each.__module__: 0 for each in handlers})
 
 
 def model_json(model: Any) -> object:  # noqa: ANN401 - a pydantic model or a protobuf message

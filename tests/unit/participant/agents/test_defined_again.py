@@ -8,6 +8,7 @@ import pytest
 from participant import Participant
 from participant.agents.messages import MessageRegistry
 from participant.state.encoding.schema import Schema
+from participant.testing import Cluster
 from protocol.errors import ConfigError, Unsavable
 
 CELL = """
@@ -90,3 +91,58 @@ async def test_an_agent_that_runs_or_starts_with_the_code_of_an_earlier_class_is
     assert "notebook.Shop was defined again, as in a notebook, while a participant runs" in caplog.text
     async with later:
         assert "this participant has the earlier class" in caplog.text
+
+
+REQUEST_CELL = """
+from dataclasses import dataclass
+from participant import Agent, Rejected, handler
+@dataclass
+class Buy:
+    wants: str
+"""
+ANSWER_CELL = """
+@dataclass
+class Receipt:
+    cents: int
+    {field}
+class Papers:
+    @dataclass
+    class Bill:
+        receipt: Receipt
+class SoldOut(Rejected):
+    pass
+"""
+SHOP_CELL = """
+class Till(Agent, kind="notebook-till"):
+    @handler
+    def on_buy(self, ctx, buy: Buy) -> Receipt | Papers.Bill | list[Receipt]:
+        ctx.stream(Receipt(1))
+        if buy.wants == "error":
+            raise SoldOut("no", receipt=Receipt(2))
+        return eval(buy.wants)
+class Buyer(Agent, kind="notebook-buyer"):
+    @handler
+    async def on_buy(self, ctx, buy: Buy) -> bool:
+        return await ctx.call("notebook-till/a", buy) == eval(buy.wants)
+"""
+
+
+async def test_an_answer_has_its_class_as_the_notebook_has_last_defined_it(run_cell):
+    async def check(*kinds):
+        for wants in kinds:
+            stream = cluster.stream("notebook-till/a", notebook.Buy(wants))
+            assert [each async for each in stream] == [notebook.Receipt(1)]
+            assert stream.reply == eval(wants, vars(notebook))
+            assert await cluster.call("notebook-buyer/a", notebook.Buy(wants))
+        with pytest.raises(notebook.SoldOut) as raised:
+            await cluster.call("notebook-buyer/a", notebook.Buy("error"))
+        assert raised.value.receipt == notebook.Receipt(2)
+
+    notebook = sys.modules["notebook"]
+    exec(REQUEST_CELL, vars(notebook))
+    for field in ("", "tax: int = 95"):
+        exec(ANSWER_CELL.format(field=field) + SHOP_CELL, vars(notebook))
+        async with Cluster([notebook.Till("a"), notebook.Buyer("a")]) as cluster:
+            await check("Receipt(5)", "Papers.Bill(Receipt(5))", "[Receipt(5)]")
+            exec(ANSWER_CELL.format(field="tip: int = 1"), vars(notebook))  # while the agents run
+            await check("Receipt(5)", "Papers.Bill(Receipt(5))")
