@@ -71,7 +71,13 @@ if TYPE_CHECKING:
         StepInDoubt as StepInDoubt,
         TurnDiverged as TurnDiverged,
     )
-    from participant.hooks import Hook as Hook, StepInfo as StepInfo, TurnInfo as TurnInfo, WaitInfo as WaitInfo
+    from participant.hooks import (
+        Hook as Hook,
+        StepInfo as StepInfo,
+        ThreadInfo as ThreadInfo,
+        TurnInfo as TurnInfo,
+        WaitInfo as WaitInfo,
+    )
     from participant.rules.cut import EpochView as EpochView
     from participant.rules.rule import Rule as Rule, Verdict as Verdict, rule as rule
     from participant.runtime.blocking_client import BlockingClient as BlockingClient, BlockingStream as BlockingStream
@@ -146,7 +152,7 @@ else:
                 "TurnDiverged",
             ),
             "participant.agents.usage": ("report_usage",),
-            "participant.hooks": ("Hook", "StepInfo", "TurnInfo", "WaitInfo"),
+            "participant.hooks": ("Hook", "StepInfo", "ThreadInfo", "TurnInfo", "WaitInfo"),
             "participant.rules.cut": ("EpochView",),
             "participant.rules.rule": ("Rule", "Verdict", "rule"),
             "participant.runtime.blocking_client": ("BlockingClient", "BlockingStream"),

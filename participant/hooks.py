@@ -76,6 +76,17 @@ class StepInfo(Plain, frozen=True, kw_only=True):
         return not self.attempt
 
 
+class ThreadInfo(Plain, frozen=True, kw_only=True):
+    """Blocking code of the program that is about to run in a thread."""
+
+    agent: str
+    """``kind/name``."""
+    kind: Literal["step", "handler", "read"]
+    """A step's plain function or resolver, a handler with ``blocking=True``, or such a handler that is read-only."""
+    name: str
+    """The step's name, or the handler's class and method."""
+
+
 class Hook(Protocol):
     """Wraps turns and steps: ``Participant(hooks=[Timing()])``. Write one or more of its methods.
 
@@ -90,8 +101,9 @@ class Hook(Protocol):
                 finally:
                     print(turn.handler, time.monotonic() - began)
 
-    The first hook of the list is the outermost. Hooks run on the event loop, also for blocking handlers, so they must not
-    block. A context variable that a hook sets is seen by the code inside of it, and by no other turn.
+    The first hook of the list is the outermost. All methods but `in_thread` run on the event loop, also for blocking
+    handlers, so they must not block. A context variable that a hook sets is seen by the code inside of it, and by no
+    other turn.
 
     A hook only watches. It sees the error of the code inside, and cannot suppress or replace it. If the hook itself
     raises, the turn or step goes on without it: the error is logged, and counted as ``hook_errors`` in
@@ -119,4 +131,12 @@ class Hook(Protocol):
     def wait(self, wait: WaitInfo, /) -> AbstractContextManager[object]:
         """A context manager around a step with all its attempts, a call or a question, also if its end is recorded."""
         del wait
+        return nullcontext()
+
+    def in_thread(self, thread: ThreadInfo, /) -> AbstractContextManager[object]:
+        """A context manager around blocking code, in the thread that runs it: for what a library keeps for each thread.
+
+        It may block, and several threads may be in it at once. It ends when the code does, also after a time limit.
+        """
+        del thread
         return nullcontext()

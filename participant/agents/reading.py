@@ -14,6 +14,8 @@ from functools import wraps
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from participant.agents.context import Context
+from participant.agents.django_connections import renew_for_async
+from participant.agents.in_threads import call_hooked
 from participant.state.committed import CommittedState
 from participant.state.encoding.message_id import PrintedId
 from participant.state.fields import TURN_CONTEXT
@@ -95,7 +97,10 @@ def reading(function: Callable[..., Any], *, waits: bool, blocking: bool) -> Cal
     @wraps(function, updated=())
     async def awaited(agent: object, asked: Asked, message: object) -> object:
         with standing_in(agent, asked) as given:
-            return await (to_thread(function, *given, message) if blocking else function(*given, message))
+            if blocking:
+                return await to_thread(call_hooked, "read", "", function, *given, message)
+            renew_for_async()
+            return await function(*given, message)
 
     return awaited if blocking or inspect.iscoroutinefunction(function) else at_once
 

@@ -11,7 +11,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from participant.agents.calls.errors import Rejected
+from participant.agents.django_connections import renew_for_async
 from participant.agents.failures.failed_steps import DONE_BUT
+from participant.agents.in_threads import call_hooked
 from participant.agents.lanes import LANE, NO_LANE
 from participant.agents.running import watched
 from participant.agents.steps.errors import encode_error
@@ -482,8 +484,11 @@ class StepCaller:
             if call.is_async if function is call.function else is_async(function):
                 if check is not None:
                     check()
+                renew_for_async()
                 return await function(*arguments, **keywords)
-            work = partial(contextvars.copy_context().run, function, *arguments, **keywords)
+            work = partial(
+                contextvars.copy_context().run, call_hooked, "step", call.name, function, *arguments, **keywords
+            )
             found = await limit.in_thread(work, check)
             return await found if hasattr(found, "__await__") else found
         except EXITS as error:

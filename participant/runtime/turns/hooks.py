@@ -8,16 +8,18 @@ import logging
 from collections import Counter
 from collections.abc import Iterable
 from contextlib import contextmanager, nullcontext
-from contextvars import ContextVar
+from contextvars import ContextVar, Token
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol, cast
 
 import msgspec
 
 from participant.agents.agent import Agent
 from participant.agents.host import START_TYPE
+from participant.agents.in_threads import THREAD_HOOKS, Work
 from participant.agents.timers import is_tick
 from participant.effects.entries import Kind, plain_name
-from participant.hooks import Hook, StepInfo, TurnInfo, WaitInfo
+from participant.hooks import Hook, StepInfo, ThreadInfo, TurnInfo, WaitInfo
 from participant.runtime.base.part import Part
 from participant.runtime.base.trace import current_trace
 from participant.runtime.turns.exits import contained
@@ -66,6 +68,7 @@ class Hooks(Part):
         self.of_turns: list[_Method] = []
         self.of_steps: list[_Method] = []
         self._of_waits: list[_Method] = []
+        self._of_threads: list[_Method] = []
         self.instead: Callable[..., Callable[..., Any]] | None = None
         """Gives what is called in place of a step's function (`participant.testing.stand_ins`)."""
         for hook in listed_hooks(hooks):
@@ -75,13 +78,20 @@ class Hooks(Part):
             if isinstance(hook, type):
                 raise ConfigError("hooks", f"{hook.__name__} is a class; give an object: {hook.__name__}()")
             turn, step, wait = _method(hook, "turn"), _method(hook, "step"), _method(hook, "wait")
-            if not (turn or step or wait):
-                raise ConfigError("hooks", f"{hook!r} has neither a method turn nor a method step, nor wait")
+            # A hook may have an attribute of this name that is meant for something else.
+            thread = _method(hook, "in_thread") if callable(getattr(hook, "in_thread", None)) else []
+            if not (turn or step or wait or thread):
+                raise ConfigError(
+                    "hooks", f"{hook!r} has neither a method turn nor a method step, nor wait or in_thread"
+                )
             self.of_turns += turn
             self.of_steps += step
             self._of_waits += wait
+            self._of_threads += thread
         if self._of_waits:
             self.of_turns.append(_Method("waits", lambda _: nullcontext(WAITS.set(self))))
+        if self._of_threads:
+            self.of_turns.append(_Method("threads", lambda turn: nullcontext(self.bind(turn.agent, turn.handler))))
         self.incarnation: Callable[[], int] = int
         """The participant sets it."""
         self._open: dict[Turn, _Entered] = {}
@@ -160,6 +170,22 @@ class Hooks(Part):
                 begun.request = msgspec.structs.replace(request, headers=_in_new_span(request.headers, before))
             return await work()
 
+    # --- threads ------------------------------------------------------------------------------------------------------
+
+    def bind(self, agent: str, handler: str) -> Token[Any]:
+        """Set `THREAD_HOOKS` for a turn or a read."""
+        return THREAD_HOOKS.set(partial(self._in_thread, agent, handler) if self._of_threads else None)
+
+    def _in_thread(self, agent: str, handler: str, kind: Work, step: str, work: Callable[[], Any]) -> Any:  # noqa: ANN401 - the work's own
+        entered = self._enter(self._of_threads, ThreadInfo(agent=agent, kind=kind, name=plain_name(step) or handler))
+        try:
+            result = work()
+        except BaseException as error:
+            self._leave(entered, agent, error)
+            raise
+        self._leave(entered, agent, None)
+        return result
+
     # --- inside -------------------------------------------------------------------------------------------------------
 
     @contextmanager
@@ -172,7 +198,7 @@ class Hooks(Part):
             raise
         self._leave(entered, info.agent, None)
 
-    def _enter(self, methods: list[_Method], info: TurnInfo | StepInfo | WaitInfo) -> _Entered:
+    def _enter(self, methods: list[_Method], info: TurnInfo | StepInfo | WaitInfo | ThreadInfo) -> _Entered:
         entered: _Entered = []
         for name, call in methods:
             try:

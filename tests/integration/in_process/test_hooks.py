@@ -320,3 +320,48 @@ async def test_what_is_no_hook_is_refused_with_the_way_out(hooks, sentence, tmp_
         Participant(Desk(), folder=tmp_path, hooks=hooks)
     with pytest.raises(ConfigError, match=sentence):
         await Cluster(Desk(), hooks=hooks).__aenter__()
+
+
+async def test_in_thread_goes_around_blocking_code_in_its_own_thread():
+    local, seen = threading.local(), []
+
+    class Session:
+        @contextmanager
+        def in_thread(self, thread):
+            local.info = thread.agent, thread.kind, thread.name
+            try:
+                yield
+            except OSError as error:
+                seen.append(str(error))
+                raise
+            finally:
+                del local.info
+
+    class Broken(Hook):
+        def in_thread(self, thread):
+            raise ValueError("broken")
+
+    def charge():
+        seen.append(local.info)
+        raise OSError("no answer")
+
+    def find(token):
+        seen.append(local.info)
+        return 5
+
+    class Till(Agent, kind="till"):
+        @handler(blocking=True)
+        def on_blocks(self, ctx, job: Blocks):
+            seen.append(local.info)
+            return ctx.step(charge, name="charge", resolve=find, retry=Retry(attempts=2))
+
+        @handler(blocking=True, read_only=True)
+        def on_plain(self, ctx, job: Plain):
+            return list(local.info)
+
+    async with Cluster(Till("a"), hooks=[Broken(), Session()]) as cluster:
+        assert await cluster.call("till/a", Blocks("")) == 5
+        assert await cluster.call("till/a", Plain("")) == ["till/a", "read", "Till.on_plain"]
+        assert cluster.statistics()["hook_errors"] == 4
+    step = "till/a", "step", "charge"
+    assert seen == [("till/a", "handler", "Till.on_blocks"), step, "no answer", step]

@@ -1,0 +1,52 @@
+"""Renews Django's database connections in the threads that run a program's code, if the program uses Django.
+
+Django keeps a connection for each thread, and renews it only around requests. Without this, one restart of the database
+would make all later steps fail. Django is never imported here.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from concurrent.futures import Future
+from contextlib import suppress
+from typing import Any
+
+log = logging.getLogger("cleancut.participant.hooks")
+
+_check: Future[None] | None = None
+"""The last check of the connections of Django's async methods."""
+
+
+def renew(*, thread_ends: bool = False) -> None:
+    """Close the connections of this thread that are broken or older than ``CONN_MAX_AGE``, as Django does for a request."""
+    for connection in _connections():
+        try:
+            (connection.close if thread_ends else connection.close_if_unusable_or_obsolete)()
+        except Exception as error:  # noqa: BLE001 - it must not change the outcome of a step
+            log.warning("Django's connection %r cannot be closed: %s", connection.alias, error)
+
+
+def renew_for_async() -> None:
+    """Have broken connections closed in the one thread in which Django's async methods run.
+
+    That thread works in order, so nobody has to wait for this, and a check that has not begun serves this caller, too.
+    """
+    global _check  # noqa: PLW0603 - there is one such thread in a process
+    if "django.db" in sys.modules and (_check is None or _check.running() or _check.done()):
+        with suppress(KeyError, AttributeError, RuntimeError):  # Django is being imported, or the interpreter ends
+            _check = sys.modules["asgiref.sync"].SyncToAsync.single_thread_executor.submit(_close_broken)
+
+
+def _close_broken() -> None:
+    # Age is no reason here. All async code shares these connections, and some of it may be reading from a cursor.
+    for connection in _connections():
+        if connection.connection is not None and not connection.in_atomic_block and not connection.is_usable():
+            connection.close()
+
+
+def _connections() -> list[Any]:
+    connections = getattr(sys.modules.get("django.db"), "connections", None)
+    if connections is None or not sys.modules["django.conf"].settings.configured:
+        return []
+    return list(connections.all(initialized_only=True))
