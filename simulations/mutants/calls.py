@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from participant.agents.calls.circles import Prober
 from participant.agents.calls.journal import Places
 from participant.runtime.epochs import loader
+from participant.runtime.outside.reads import Reads
 from participant.runtime.outside.replies import Replies
 from participant.runtime.turn_log.log import TurnLog
 from participant.runtime.turns.calls import CallRunner
@@ -34,6 +35,18 @@ def unlogged(patcher: Patcher) -> None:
 def answer_in_flight_ignored(patcher: Patcher) -> None:
     """An answer that an epoch had on its way stays in the mailbox."""
     patcher.method(TurnScheduler, "_take_signals", lambda _: lambda self, host: None)
+
+
+def read_taken_as_input(patcher: Patcher) -> None:
+    """A host knows the reads of an agent on demand only once it has the agent's shard."""
+
+    def make(asked: Any) -> Any:  # noqa: ANN401 - the patched method
+        async def guessing(self: Reads, what: Any, *message: object) -> object:  # noqa: ANN401 - as the method
+            return None if self.class_of(what.agent) is None else await asked(self, what, *message)
+
+        return guessing
+
+    patcher.method(Reads, "asked", make)
 
 
 def failure_untold(patcher: Patcher) -> None:

@@ -1504,6 +1504,11 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "call-failure-untold": Mutant(
         what="a caller does not learn of a dead letter", patch=at_calls.failure_untold, **_CALLS
     ),
+    "read-taken-as-input": Mutant(
+        what="a host that is being restored takes a read as input",
+        patch=at_calls.read_taken_as_input,
+        workload="mixed-unchanged",
+    ),
     "circle-unseen": Mutant(what="a circle of calls is not found", patch=at_calls.circle_unseen, **_CALLS),
     "reply-early": Mutant(what="a reply leaves before its turn is durable", patch=at_calls.reply_early, **_CALLS),
     "replies-not-restored": Mutant(

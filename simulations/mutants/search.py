@@ -255,6 +255,7 @@ MEANT_FOR: Final = {
     "call-unlogged": "I44",
     "answer-in-flight-ignored": "I44",
     "call-failure-untold": "I44",
+    "read-taken-as-input": "P10",
     "circle-unseen": "I44",
     "reply-early": "I45",
     "replies-not-restored": "I45",

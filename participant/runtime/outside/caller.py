@@ -41,7 +41,10 @@ if TYPE_CHECKING:
 
 
 _NOT_YET: Final = Outcome(PENDING)
+_NOT_TOLD: Final = Outcome(PENDING)
+"""Only the agent's host knows whether the message is a read, and it cannot be asked now."""
 _PAUSE_SECONDS: Final = 0.2
+_ASK_AGAIN_SECONDS: Final = 1
 _POST_SECONDS: Final = 30
 """So long an agent's host is looked for. That covers an election, and the restart of a participant."""
 
@@ -91,6 +94,12 @@ class OutsideCaller(Part):
                 return taken
         return await self._gate.take(agent, message, token, call=call, when_busy=when_busy, headers=headers)
 
+    def demand_no_read(self, agent: str, message: object) -> None:
+        """Raise `Refused` if a message is known to be a read, of which no reply is kept."""
+        reads, cls = self._gate.reads, type(message)
+        if reads.may_be_read(agent, cls) and reads.is_read(agent, *self._gate.encoded(message)[:2], cls):
+            raise Refused("bad-message", f"{agent} only reads for {cls.__name__}, and keeps no reply: use call")
+
     async def cancel(self, agent: str, token: str | None) -> bool:
         """See `Participant.cancel`."""
         if token is not None:
@@ -124,28 +133,34 @@ class OutsideCaller(Part):
         if wanted is not None:
             schema_of(wanted)
         again = "Call again with the same token" if token else "With token=... you could ask for the reply again"
-        outcome, taken = _NOT_YET, None
+        outcome, taken, may_be_read = _NOT_YET, None, True
         try:
             async with asyncio.timeout(seconds):
                 if not core.lifetime.member.is_set():
                     outcome = Outcome(PENDING, reason=f"{core.id} is no member yet")
                     await core.lifetime.wait(core.lifetime.member)
                     outcome = _NOT_YET
+                while self._gate.reads.awaits_restore(agent, type(message)):
+                    outcome = Outcome(PENDING, reason=f"{core.id} is being restored")
+                    await asyncio.sleep(_PAUSE_SECONDS)
                 core.lifetime.check()
                 self._demand_way(agent)
                 while outcome.state == PENDING and not core.lifetime.ended.is_set():
-                    if taken is None and (read := await self._read(agent, message, headers)) is not None:
+                    # Until its host has told, a message may be a read. It is taken as input, so that an ordinary one is
+                    # safe, and it is also tried as a read, so that a read does not wait behind the agent's turns.
+                    read = await self._read(agent, message, headers) if may_be_read else None
+                    may_be_read = read is not None
+                    if read is not None and read is not _NOT_TOLD:
                         outcome, again = read, "It is a read, so you can just call again"
                         continue
                     if taken is None:
                         taken = await self.take(agent, message, token, when_busy, call=True, headers=headers)
                         if told is not None:
                             told(taken.id)
-                    outcome = await self._replies.wait(
-                        agent, taken.id, WAIT_SECONDS, new=not taken.duplicate, token=token
-                    )
+                    wait = _ASK_AGAIN_SECONDS if may_be_read else WAIT_SECONDS
+                    outcome = await self._replies.wait(agent, taken.id, wait, new=not taken.duplicate, token=token)
                     if outcome.state == ELSEWHERE:
-                        outcome = await self._fetch(agent, taken.id, token, feed)
+                        outcome = await self._fetch(agent, taken.id, token, feed, wait)
         except TimeoutError:
             failed = "" if taken is None else await self._last_error(agent, taken.id, token)
             why = failed or outcome.reason or "`cleancut status` says what holds it up"
@@ -155,19 +170,21 @@ class OutsideCaller(Part):
             raise Refused("ended", f"{core.id} has ended before {agent} has answered. {again}")
         if outcome.answer is None:
             raise (CallCancelled if outcome.state == CANCELLED else CallFailed)(outcome.reason)
-        if taken is not None and not token:
+        if taken is not None and not token and not outcome.answer.read:
             self._replies.arrived(agent, outcome.answer, surely=True)
         return value_of(outcome.answer, agent, wanted=wanted, request=type(message), module="__main__")
 
     async def _read(self, agent: str, message: object, headers: Headers) -> Outcome | None:
-        """Try to answer a call as a read. None: it is none. A pending one is to be tried again."""
+        """Try to answer a call as a read. None: it is none. See also `_NOT_TOLD`. Another pending one is to be tried again."""
         reads, router = self._gate.reads, self._core.machine.router
         if not reads.may_be_read(agent, type(message)):
             return None
         name, version, body = self._gate.encoded(message)
         is_read = reads.is_read(agent, name, version, type(message))
-        if is_read is False or (is_read is None and not router.reaches(agent)):
+        if is_read is False:
             return None
+        if is_read is None and not router.reaches(agent):
+            return _NOT_TOLD
         reason = f"{agent} is between two hosts"
         if self._is_here(agent):
             if (answer := await reads.answer(reads.request(agent, name, version, body, headers))) is not None:
@@ -180,8 +197,9 @@ class OutsideCaller(Part):
                 code, reason = getattr(error, "code", ""), str(error)
                 if code == "not-a-read":
                     reads.told(agent, name, is_read=False)
-                if code == "not-a-read" or is_read is None:
                     return None
+                if is_read is None:
+                    return _NOT_TOLD
             else:
                 reads.told(agent, name, is_read=True)
                 assert isinstance(found, Outcome), "any other message is refused"
@@ -232,12 +250,12 @@ class OutsideCaller(Part):
         urls = (f"{'https' if each.scheme in {'https', 'wss'} else 'http'}://{each.netloc}" for each in addresses)
         return Entrance(tuple(urls), self._token, control.tls)
 
-    async def _fetch(self, agent: str, request: bytes, token: str, feed: Feed | None) -> Outcome:
+    async def _fetch(self, agent: str, request: bytes, token: str, feed: Feed | None, seconds: int) -> Outcome:
         self._demand_way(agent)
         if self._core.lifetime.ended.is_set():
             return Outcome(PENDING)
         if feed is None:
-            return await Remote(self._link, agent).reply(request, token)
+            return await Remote(self._link, agent).reply(request, token, seconds)
         return await feed.reply()
 
     async def close(self) -> None:

@@ -218,6 +218,8 @@ class InputGate:
                 found = await self.cancel(asked.agent, asked.token)
                 return Ingested(session=asked.session, request=asked.request, message=found.hex())
             name, version, body = asked.name, asked.version, asked.body
+            if asked.call or asked.read:
+                await self.reads.wait_for_class(asked.agent)
             if not asked.encoded:
                 name, version, body = self._program.registry.encode_json(name, version, body, ignored)
             if (asked.call or asked.read) and (read := await self.reads.asked(asked, name, version, body)):

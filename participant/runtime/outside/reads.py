@@ -5,6 +5,7 @@ Rules:
       again. Between agents it travels as a signal.
     * A caller that does not know that a message is a read sends an ordinary request. That is answered at once, too, and
       the answer tells the caller. The request stays in the mailbox, so that it cannot be lost.
+    * Until a restore or a handover has ended, the program tells the class of an agent. Where it cannot, the call waits.
 """
 
 from __future__ import annotations
@@ -21,10 +22,12 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
+from participant.agents import defined_again
 from participant.agents.agent import Agent
 from participant.agents.calls.answer_types import encode_answer, returned_by
 from participant.agents.calls.answers import failure_sentence, rejection, rejection_in
 from participant.agents.host import decode_envelope
+from participant.agents.in_threads import THREAD_HOOKS
 from participant.agents.message_types import nearest, subclasses_of
 from participant.agents.migration_turn import load_at_once
 from participant.runtime.base.part import Part
@@ -52,9 +55,11 @@ from protocol.limits import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from participant.agents.agent import Handler
+    from participant.agents.host import AgentHost
+    from participant.machine.events import EnterTopology
     from participant.runtime.core import Core
     from participant.runtime.hosting.sleepers import Sleepers
     from participant.runtime.program import Program
@@ -101,12 +106,13 @@ class Reads(Part):
         self._allowed = allow_own_pickle() if allow_cloudpickle else None
         self._context = contextvars.copy_context()
         self._loading = asyncio.Semaphore(WAKE_READERS_MAX)
-        self._hosted = {kind: cls for cls in reversed(program.classes) for kind in cls.__cleancut_kinds__}
+        self._hosted = {kind: cls for cls in program.classes for kind in cls.__cleancut_kinds__}
+        self._declared: dict[str, type[Agent]] = {agent.id: type(agent) for agent in program.agents}
         self._told: dict[tuple[str, str], bool] = {}
         """Kind and type of a message -> whether it is a read, as a host has told in this topology."""
         self._halts = self._count = self._failures = 0
-        self.serving: set[bytes] = set()
-        """Reads of agents that are being answered."""
+        self.serving: set[tuple[bytes, int]] = set()
+        """Reads of agents that are being answered, each with the number of halts before it."""
 
     # --- which messages are reads -------------------------------------------------------------------------------------
 
@@ -116,11 +122,48 @@ class Reads(Part):
             return type(host.agent)
         return self._hosted.get(agent.partition("/")[0]) if agent in self._core.machine.router.shards else None
 
+    def _class_here(self, agent: str) -> type[Agent] | None:
+        """The class that an agent has here, or would have if it came. None: only its factory can tell, if it has one."""
+        if (cls := self.class_of(agent) or self._declared.get(agent)) is not None:
+            return cls
+        kind, program = agent.partition("/")[0], self._program
+        return (
+            self._hosted.get(kind) if kind in program.hosted or isinstance(program.factories.get(kind), type) else None
+        )
+
+    def _may_come(self, agent: str) -> bool:
+        """Whether an agent is not here, and a restore or a handover that is under way may bring it."""
+        core, machine = self._core, self._core.machine
+        if self._scheduler.running and not machine.router.is_away(agent):
+            return False
+        stays = not (core.lifetime.ended.is_set() or machine.leaving or machine.suspending)
+        known = agent in self._declared or agent.partition("/")[0] in self._program.factories
+        return stays and known and self.class_of(agent) is None
+
+    async def wait_for_class(self, agent: str) -> None:
+        """Wait until it can be told which messages are reads of an agent that the coordinators place here.
+
+        Raises:
+            Overloaded: That takes too long.
+        """
+        end = self._core.clock.now() + 2 * READ_SECONDS * 1_000_000_000
+        while self._may_come(agent) and self._class_here(agent) is None:
+            if self._core.clock.now() >= end:
+                raise Overloaded(f"{agent} cannot be called now: it is being restored or moved")
+            await asyncio.sleep(_PAUSE_SECONDS)
+
+    def awaits_restore(self, agent: str, message: type) -> bool:
+        """Whether this may be a read of an agent that a restore of this participant is about to bring."""
+        if self._scheduler.running or not self._may_come(agent):
+            return False
+        cls = self._class_here(agent)
+        return cls is None or ((entry := _entry(cls, message)) is not None and entry.read_only)
+
     def may_be_read(self, agent: str, message: type) -> bool:
         """False: `is_read` would say no. This needs no encoded message, so ordinary calls pay for none."""
         cls = self.class_of(agent_id(agent))
         if cls is None:
-            return _as_classes_say(agent.partition("/")[0], message) is not False
+            return _as_classes_say(agent.partition("/")[0], message, defined_again.definitions) is not False
         return _has_reads(cls)
 
     def is_read(self, agent: str, name: str, version: int, message: type | None = None) -> bool | None:
@@ -128,7 +171,8 @@ class Reads(Part):
         if (cls := self.class_of(agent)) is not None:
             return _has_reads(cls) and self._handler(cls, name, version) is not None
         kind = agent.partition("/")[0]
-        return self._told.get((kind, name), None if message is None else _as_classes_say(kind, message))
+        said = None if message is None else _as_classes_say(kind, message, defined_again.definitions)
+        return self._told.get((kind, name), said)
 
     def told(self, agent: str, name: str, *, is_read: bool) -> None:
         """An agent's host has said whether this type of message is a read."""
@@ -149,7 +193,7 @@ class Reads(Part):
         if (host := core.roster.get(agent)) is not None and host.beginning and host.turn is None:
             await asyncio.sleep(_PAUSE_SECONDS)  # its `on_start` or `on_restored` is about to run
         while not core.lifetime.ended.is_set():
-            if self._scheduler.running:
+            if self._scheduler.running and not self._may_come(agent):
                 if not core.machine.router.is_here(agent):
                     return None
                 try:
@@ -178,6 +222,7 @@ class Reads(Part):
         value = entry.function(agent, asked, known.schema.read(request.body))
         if inspect.iscoroutine(value):
             limit = asyncio.timeout(READ_SECONDS)
+            before = self._program.hooks.bind(agent.id, f"{type(agent).__name__}.{entry.name}")
             try:
                 async with limit:
                     value = await value
@@ -185,6 +230,8 @@ class Reads(Part):
                 if not limit.expired():
                     raise
                 raise TimeoutError(f"{entry.name} is read-only, and has taken more than {READ_SECONDS} s") from None
+            finally:
+                THREAD_HOOKS.reset(before)
         named, data = encode_answer(value, returned_by(entry.function), agent.id)
         if len(data) + len(named) + _HEAD_BYTES_MAX > MESSAGE_BYTES_MAX:
             raise LimitExceeded(f"an answer of {len(data)} bytes; at most {MESSAGE_BYTES_MAX} are sent")
@@ -232,18 +279,20 @@ class Reads(Part):
             Refused: It had to be a read, or its agent has left.
             Overloaded: The agent cannot be read now.
         """
-        cls, agent = self.class_of(asked.agent), asked.agent
-        if asked.read and cls is not None and not self.is_read(agent, name, version):
-            raise Refused("not-a-read", f"{agent} has no read-only handler for {name!a:.80}")
-        if not asked.read and not (cls and _has_reads(cls) and self.is_read(agent, name, version)):
+        cls, agent = self._class_here(asked.agent), asked.agent
+        if cls is None:
+            raise self._has_left(agent)
+        if not (_has_reads(cls) and self._handler(cls, name, version)):
+            if asked.read:
+                raise Refused("not-a-read", f"{agent} has no read-only handler for {name!a:.80}")
             return None
         try:
             async with asyncio.timeout(2 * READ_SECONDS):
                 answer = await self.answer(self.request(agent, name, version, body, asked.headers))
         except TimeoutError:
             raise Overloaded(f"{agent} cannot be read now: its state is being loaded or migrated") from None
-        if answer is None or cls is None:
-            raise Refused("leaving", f"{agent} is not at {self._core.id} any more")
+        if answer is None:
+            raise self._has_left(agent)
         if answer.value or answer.error:
             document = document_of(cls, answer, raw=asked.encoded)
         else:
@@ -252,6 +301,9 @@ class Reads(Part):
         if len(data) + _HEAD_BYTES_MAX > CONTROL_BYTES_MAX:
             raise LimitExceeded(f"the reply has {len(data)} bytes as JSON; at most {CONTROL_BYTES_MAX} are sent")
         return answer.request.hex(), data
+
+    def _has_left(self, agent: str) -> Refused:
+        return Refused("leaving", f"{agent} is not at {self._core.id} any more")
 
     # --- from agents --------------------------------------------------------------------------------------------------
 
@@ -267,8 +319,8 @@ class Reads(Part):
             request = message
         else:
             return False
-        if request.id not in self.serving and len(self.serving) < READS_MAX:
-            self.serving.add(request.id)
+        if (request.id, self._halts) not in self.serving and len(self.serving) < READS_MAX:
+            self.serving.add((request.id, self._halts))
             self._core.tasks.spawn(self._serve(request, self._halts), name="read", context=self._context.copy())
         return request is not message
 
@@ -283,13 +335,26 @@ class Reads(Part):
                 if answer is not None and sends and halts == self._halts and self._core.machine.router.is_here(agent):
                     scheduler.calls.tell(agent, request.source, ANSWER_TYPE, answer)
         finally:
-            self.serving.discard(request.id)
+            self.serving.discard((request.id, halts))
             self._core.wake()
 
-    def entered(self, effect: object) -> None:
+    def entered(self, effect: EnterTopology) -> None:
         """See `Part`. A new host may have other code."""
-        del effect
         self._told.clear()
+        if effect.first:
+            self._take_waiting(self._core.roster.hosts)
+
+    def added(self, hosts: Sequence[AgentHost]) -> None:
+        """See `Part`."""
+        if self._scheduler.running:
+            self._take_waiting(hosts)
+
+    def _take_waiting(self, hosts: Sequence[AgentHost]) -> None:
+        """Answer the reads in mailboxes that were loaded. Their first answers may have been lost or undone."""
+        for host in hosts:
+            if host.mailbox and (cls := self.class_of(host.id)) is not None and _has_reads(cls):
+                for message, _ in host.mailbox:
+                    self.take(message)
 
     def halt(self) -> None:
         """See `Part`."""
@@ -314,7 +379,7 @@ _has_reads: Final[Callable[[Any], bool]] = lru_cache(1024)(_any_read)
 
 
 @lru_cache(1024)
-def _as_classes_say(kind: str, message: type) -> bool | None:
+def _as_classes_say(kind: str, message: type, _definitions: int) -> bool | None:
     """Whether this is a read, by the agent classes that the program has imported. None: there is none, or they differ."""
     classes = cast("list[type[Agent]]", list(subclasses_of(Agent)))
     entries = (_entry(cls, message) for cls in classes if kind in cls.__cleancut_kinds__)

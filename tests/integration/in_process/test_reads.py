@@ -7,8 +7,10 @@ from dataclasses import dataclass
 import pytest
 
 from participant import Agent, CallFailed, CallTimeout, Context, Participant, Rejected, Retry, handler, keyed, value
+from participant.runtime.hosting.restorer import Restorer
 from participant.runtime.outside import reads
 from participant.testing import Cluster
+from protocol.control.messages import Ingest
 from protocol.errors import UnknownAgent
 from tests.waiting import until
 
@@ -323,6 +325,61 @@ async def test_a_caller_without_the_class_reads_at_once_too(cluster, monkeypatch
         assert await cluster.call("page/main", Look("talk/ann")) == 0
     assert len((await cluster.epoch()).mailbox("talk/ann")) == 2
     await answer(cluster)
+
+
+async def test_a_read_whose_first_answer_is_lost_does_not_wait_in_the_restored_mailbox(cluster, monkeypatch):
+    monkeypatch.setattr(reads, "_as_classes_say", lambda *_: None)
+    await cluster.send("talk/ann", Say("a", "ask"))
+    with monkeypatch.context() as patched:
+        patched.setattr(reads, "READS_MAX", 0)
+        await cluster.send("page/main", Look("talk/ann"))
+        await cluster.idle()
+        cluster.saved = await cluster.epoch()
+    assert cluster["page/main"].seen == -1
+    await come_back(cluster, "p1")
+    await cluster.idle()
+    assert cluster["page/main"].seen == 0
+    await answer(cluster)
+
+
+@pytest.mark.parametrize("comes", ["on demand", "as a class", "from a function"])
+async def test_a_read_is_a_read_while_its_host_is_being_restored(tmp_path, monkeypatch, comes):
+    async def slowly(self, order):
+        loading.add(self)
+        await go_on.wait()
+        return await load(self, order)
+
+    load, loading, go_on, on_demand = Restorer._load, set(), asyncio.Event(), comes == "on demand"
+    agents = () if on_demand else (Talk("ann"), Page("main"))
+    async with Cluster(*agents, hosts=[Talk] * on_demand, local=str(tmp_path)) as cluster:
+        start = await cluster.epoch()
+        await cluster.send("talk/ann", Say("a", "ask"))
+        await cluster.idle()
+        if on_demand:
+            await cluster.crash("p1")
+        else:
+            factories = cluster.participants["p2"]._program.factories
+            factories["talk"] = Talk if comes == "as a class" else lambda name: Talk(name)  # noqa: PLW0108
+        monkeypatch.setattr(Restorer, "_load", slowly)
+        placement = None if on_demand else {"p1": [], "p2": ["talk/ann", "page/main"]}
+        restore = asyncio.ensure_future(
+            cluster.restore(start if on_demand else await cluster.epoch(), placement=placement)
+        )
+        await until(lambda: len(loading) == (1 if on_demand else 2))
+
+        host = cluster.participants["p1" if on_demand else "p2"]
+        gate = host._running().input
+        name, version, body = gate.encoded(History())
+        asked = Ingest(
+            session=0, request=0, agent="talk/ann", name=name, version=version, body=body, encoded=True, call=True
+        )
+        both = asyncio.gather(gate.take_asked(asked), host.call("talk/ann", History(), timeout=10))
+        await asyncio.sleep(0)
+        go_on.set()
+        await restore
+        by_coordinator, by_program = await both
+        assert by_coordinator.reply, by_coordinator
+        assert by_program == EMPTY
 
 
 async def test_reads_write_nothing(tmp_path):

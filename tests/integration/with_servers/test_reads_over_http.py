@@ -1,5 +1,7 @@
 """Reads and rejections with real coordinators: over HTTP, and from another participant."""
 
+import asyncio
+
 import pytest
 
 from participant import CallFailed, CallTimeout
@@ -42,3 +44,20 @@ async def test_reads_and_rejections_reach_callers_anywhere(tmp_path, monkeypatch
             await web.call("talk/bob", Say("bad", "fail"), timeout=2)
         assert await web.call("talk/bob", Say("good")) == "good"
         assert [each.replies for each in host._running().roster.hosts] == [None, None]
+
+
+async def test_a_caller_without_the_class_reads_an_agent_that_is_between_two_hosts(tmp_path, monkeypatch):
+    monkeypatch.setattr(reads, "_as_classes_say", lambda *_: None)
+    async with shop(tmp_path, 1, durability="turn") as world:
+        old = await world.join("old", Talk("ann"), Talk("bob"), durability="turn")
+        web = await world.join("web", durability="turn")
+        await web.ingest("talk/ann", Say("a", "ask"))
+        await until(old.questions)
+        await old.leave(timeout=3, drain=False)
+        await until(lambda: web._running().machine.router.is_away("talk/ann"))
+        read = asyncio.ensure_future(web.call("talk/ann", History(), timeout=20))
+        with pytest.raises(CallTimeout):
+            await web.call("talk/bob", Say("taken all the same"), timeout=0.5)
+        new = await world.join("new", Talk("ann"), Talk("bob"), durability="turn")
+        assert await read == EMPTY
+        await until(lambda: any(agent.count for agent in new.agents if agent.id == "talk/bob"))

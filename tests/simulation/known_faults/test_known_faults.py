@@ -21,7 +21,6 @@ FAILS_WITH = {
     "logged-turns-on-migrated-state": "state is not what its version means",
     "question-of-a-thread-in-a-cancelled-turn": "a job fails at each attempt",
     "question-while-tidying-up": "a question changes its token",
-    "read-during-a-restore": "a read is taken as input",
     "receipt-of-another-customer": "the receipt of another customer",
     "service-that-is-never-asked-again": "a job fails at each attempt",
     "slow-repeatable-step-under-a-limit": "a job fails at each attempt",
