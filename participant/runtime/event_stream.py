@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections import deque
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
 from protocol.limits import EVENTS_WAITING_MAX
@@ -16,7 +17,10 @@ if TYPE_CHECKING:
 
 
 class EventStream:
-    """A limited queue of events for each listener. A listener that is too slow loses the oldest events."""
+    """A limited queue of events for each listener. A listener that is too slow loses the oldest events.
+
+    Listeners may be on any event loop.
+    """
 
     def __init__(self) -> None:
         self._listeners: list[_Listener] = []
@@ -27,18 +31,18 @@ class EventStream:
 
     def tell(self, event: ParticipantEvent) -> None:
         """Give an event to all listeners."""
-        for listener in self._listeners:
+        for listener in tuple(self._listeners):
             if len(listener.waiting) >= EVENTS_WAITING_MAX:
                 listener.waiting.popleft()
                 self.lost += 1
             listener.waiting.append(event)
-            listener.awake.set()
+            listener.wake()
 
     def end(self) -> None:
         """No more events come. Listeners still get those that wait."""
         self._ended = True
-        for listener in self._listeners:
-            listener.awake.set()
+        for listener in tuple(self._listeners):
+            listener.wake()
 
     @contextmanager
     def kept(self) -> Iterator[None]:
@@ -56,22 +60,34 @@ class EventStream:
         listener = _Listener()
         if kept and self._kept is not None:
             listener, self._kept = self._kept, None
+        listener.place = threading.get_ident(), asyncio.get_running_loop()
         self._listeners.append(listener)
         try:
             while True:
+                # In this order, nothing is missed that another thread tells meanwhile.
+                listener.awake.clear()
+                ended = self._ended
                 while listener.waiting:
                     yield listener.waiting.popleft()
-                if self._ended:
+                if ended:
                     return
-                listener.awake.clear()
                 await listener.awake.wait()
         finally:
             self._listeners.remove(listener)
 
 
 class _Listener:
-    __slots__ = ("awake", "waiting")
+    __slots__ = ("awake", "place", "waiting")
 
     def __init__(self) -> None:
         self.waiting: deque[ParticipantEvent] = deque()
         self.awake = asyncio.Event()
+        self.place: tuple[int, asyncio.AbstractEventLoop] | None = None
+        """Its thread and loop; None: nobody listens yet."""
+
+    def wake(self) -> None:
+        if self.place is None or self.place[0] == threading.get_ident():
+            self.awake.set()
+        else:
+            with suppress(RuntimeError):  # its loop is closed
+                self.place[1].call_soon_threadsafe(self.awake.set)

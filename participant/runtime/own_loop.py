@@ -54,9 +54,9 @@ class OwnLoop:
             return False
 
     @property
-    def runs_in_another_thread(self) -> bool:
-        """Whether work must be handed to the loop."""
-        return not self.forked and self._thread != threading.get_ident() and self.loop.is_running()
+    def takes_work(self) -> bool:
+        """Whether work can be handed to the loop. If that stands still, it does the work when it runs again."""
+        return not self.forked and not self.loop.is_closed()
 
     def demand(self, what: str) -> None:
         """Raise `Refused` anywhere but on the loop."""
@@ -73,7 +73,7 @@ def on_own_loop(method: Method) -> Method:
         own: OwnLoop | None = self._own_loop
         if own is not None:
             own.demand_process()
-        if own is None or own.loop is asyncio.get_running_loop():
+        if own is None or own.loop is asyncio.get_running_loop() or (self._closed and not own.loop.is_running()):
             return await method(self, *arguments, **settings)
         if not own.loop.is_running():
             own.demand(method.__name__)

@@ -7,7 +7,7 @@ import logging
 import os
 import secrets
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from contextlib import aclosing, nullcontext
+from contextlib import aclosing, asynccontextmanager, nullcontext
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -17,6 +17,7 @@ from participant.agents import defined_again
 from participant.agents.agent import Agent
 from participant.agents.cancelling import WhenBusy
 from participant.agents.failures.policies import DeadLettered, Retrying
+from participant.agents.steps.rules import nanoseconds
 from participant.config import ParticipantConfig, check_interpreter
 from participant.effects.backend import EffectBackend
 from participant.effects.entries import Entry, State
@@ -40,6 +41,7 @@ from participant.runtime.one_folder import open_folder
 from participant.runtime.one_folder.open_folder import OpenFolder
 from participant.runtime.one_folder.settings import NamedFolder
 from participant.runtime.operators.failures import Decided, dead_lettered, stop_reason
+from participant.runtime.outside.api_link import UNKNOWN_OUTCOME
 from participant.runtime.outside.input_log import Taken
 from participant.runtime.outside.listener import Stream
 from participant.runtime.outside.measures import measures
@@ -51,6 +53,7 @@ from participant.runtime.steps.settlement import AnswerResult, Question, Settlem
 from participant.sinks.base import Sink
 from protocol.control.embedded import ApiPort
 from protocol.errors import ConfigError, Refused, SnapshotError
+from protocol.ids import ParticipantId, agent_id
 from protocol.limits import (
     CONCURRENT_EPOCHS_MAX,
     DECISION_SECONDS,
@@ -67,7 +70,6 @@ if TYPE_CHECKING:
     from types import TracebackType
 
     from participant.runtime.steps.runner import StepRunner
-    from protocol.ids import ParticipantId
 
 log = logging.getLogger("cleancut.participant")
 
@@ -460,19 +462,16 @@ class Participant:
             raise Refused("not-started", f"{self.id} has not been started (async with)")
         return self._driver
 
-    def _demand_own_loop(self, what: str) -> None:
-        if self._own_loop is not None:
-            self._own_loop.demand(what)
-
     # --- what happens -------------------------------------------------------------------------------------------------
 
     async def events(self) -> AsyncIterator[ParticipantEvent]:
-        """Events from now on, until the participant ends.
+        """Events from now on, until the participant ends. Any event loop of the process may listen.
 
         Raises:
             SnapshotError: The participant has ended with this error: it is fenced, its id is taken, the secret is wrong.
         """
-        self._demand_own_loop("events")
+        if self._own_loop is not None:
+            self._own_loop.demand_process()
         async with aclosing(self._events.listen()) as news:
             async for event in news:
                 yield event
@@ -533,6 +532,8 @@ class Participant:
         token: str = "",
         when_busy: WhenBusy = "wait",
         headers: Mapping[str, str] | None = None,
+        call: bool = False,
+        timeout: float | None = None,
     ) -> Taken:
         """Give a message from outside to an agent anywhere in the cluster.
 
@@ -551,18 +552,27 @@ class Participant:
                 current turn and all inputs that wait are cancelled first. ``refuse``: this input is refused.
             headers: Texts that this turn and all that come of it read as `Context.headers`: at most 32, of 4 KiB together.
                 The current span of OpenTelemetry is added as ``traceparent``. A repeated input keeps its first headers.
+            call: The agent keeps its reply and its stream: `call` or `stream` with the same token gets them later.
+            timeout: Seconds; None: no limit.
 
         Raises:
             Overloaded: Too much is in flight here, waits for agents that nobody hosts, or has not been committed yet.
                 Try again later.
             Refused: The participant has not started, is leaving, or has no channel to the agent. ``token-conflict``:
                 the token came before with another agent or message. ``agent-busy``: see `when_busy`.
+                ``unknown-outcome``: the time is up, and the input may have been taken.
             LimitExceeded: The message is too long, or the token or the headers are not legal.
             Unsavable: The message's type is not known here, or a part of it cannot be saved.
             IllegalName: `agent` is no agent id.
             StoreError: The local disk does not work. The participant ends. While the disk is only full, this waits.
         """
-        return await self._running().caller.take(agent, message, token, when_busy, headers=input_headers(headers))
+        caller, carried = self._running().caller, input_headers(headers)
+        if call:
+            caller.demand_no_read(agent, message)
+        if timeout is None:
+            return await caller.take(agent, message, token, when_busy, call=call, headers=carried)
+        async with _within(timeout, "ingest"):
+            return await caller.take(agent, message, token, when_busy, call=call, headers=carried)
 
     @overload
     async def call(
@@ -656,7 +666,8 @@ class Participant:
             when_busy: As for `ingest`.
             headers: As for `ingest`.
         """
-        self._demand_own_loop("stream")
+        if self._own_loop is not None:
+            self._own_loop.demand("stream")
         caller = self._running().caller
         call = partial(caller.call, agent, message, token=token, seconds=timeout, wanted=answer, when_busy=when_busy)
         feed, carried = caller.feed(agent, token), input_headers(headers)
@@ -671,7 +682,7 @@ class Participant:
         )
 
     @on_own_loop
-    async def cancel(self, agent: str, token: str | None = None) -> bool:
+    async def cancel(self, agent: str, token: str | None = None, *, timeout: float | None = None) -> bool:
         """Cancel the current turn of an agent anywhere in the cluster, or the input with this token.
 
         The handler's wait raises ``asyncio.CancelledError``, with `Context.cancelled` set. The turn is undone, and its
@@ -681,6 +692,7 @@ class Participant:
         Args:
             agent: ``kind/name``.
             token: The token of an input. If that has not come yet, it is cancelled when it comes.
+            timeout: Seconds; None: no limit.
 
         Returns:
             Whether a message was running or waiting, and is cancelled now.
@@ -689,16 +701,17 @@ class Participant:
             Refused: Nobody hosts the agent, or its host cannot be reached. ``unknown-outcome``: the order may have arrived.
             SnapshotError: As for `ingest`.
         """
-        return await self._running().caller.cancel(agent, token)
+        async with _within(timeout, "cancel"):
+            return await self._running().caller.cancel(agent, token)
 
     def ingest_nowait(self, agent: str, message: object, *, headers: Mapping[str, str] | None = None) -> None:
         """As `ingest`, but without a wait for the disk. The input is not saved, and is lost when its work is rolled back.
 
-        In another thread it only hands the message to the participant's loop. If it is refused there, the log says so.
+        Outside of the participant's loop it only hands the message to that loop. If it is refused there, the log says so.
         """
         own, gate, carried = self._own_loop, self._running().input, input_headers(headers)
         if own is not None and not own.runs_this_code():
-            if own.runs_in_another_thread:
+            if own.takes_work:
                 own.loop.call_soon_threadsafe(
                     gate.take_volatile_or_log, agent, *self._program.registry.encode(message), carried
                 )
@@ -708,8 +721,15 @@ class Participant:
 
     # --- steps and questions ------------------------------------------------------------------------------------------
 
-    def questions(self) -> tuple[Question, ...]:
-        """Questions of agents here that nobody has answered yet."""
+    def questions(
+        self, agent: str = "", *, partial: bool = False, timeout: float | None = None
+    ) -> tuple[Question, ...]:
+        """Questions of agents here that nobody has answered yet; with `agent`, only that one's.
+
+        `partial` and `timeout` are those of `Client.questions`. They change nothing here, since this waits for nobody.
+        """
+        del partial, timeout
+        only = agent and agent_id(agent)
         if self._driver is None or self._own_loop is None:
             return ()
         self._own_loop.demand_process()
@@ -717,19 +737,22 @@ class Participant:
         return tuple(
             Question.of(host.id, question, now, input_token_of(host, question))
             for host in tuple(self._program.roster.hosts)  # another thread may be asking
+            if not only or host.id == only
             for question in tuple(host.questions.values())
             if not question.unsure
         )
 
     @on_own_loop
-    async def answer(self, token: str, value: object) -> AnswerResult:
+    async def answer(self, token: str, value: object, *, timeout: float | None = None) -> AnswerResult:
         """Answer a question. The answer is durable when this returns. The first one counts; the result says which it was.
 
         Raises:
-            Refused: There is no such question, or no effect ledger.
+            Refused: There is no such question, or no effect ledger. ``unknown-outcome``: `timeout` seconds have passed,
+                and the answer may have been taken.
             Unsavable: The value does not have the type that the question wants. The question stays open.
         """
-        return await answer(self._effect_ledger(), token, value)
+        async with _within(timeout, "answer"):
+            return await answer(self._effect_ledger(), token, value)
 
     @on_own_loop
     async def effects(self, *states: State) -> tuple[Entry, ...]:
@@ -894,6 +917,21 @@ class Participant:
     def statistics(self) -> dict[str, int]:
         """Counters since the start, and the current size of what is held in memory."""
         return self._running().statistics()
+
+
+@asynccontextmanager
+async def _within(seconds: float | None, what: str) -> AsyncIterator[None]:
+    if seconds is not None:
+        nanoseconds(seconds, what)
+    limit = asyncio.timeout(seconds)
+    try:
+        async with limit:
+            yield
+    except TimeoutError:
+        if not limit.expired():
+            raise
+        text = f"{what} has no answer after {seconds:g} s: `cleancut status` says what holds it up"
+        raise Refused(UNKNOWN_OUTCOME, text) from None
 
 
 def _no_setting(name: str) -> ConfigError:

@@ -1,7 +1,9 @@
 """`Client` and `BlockingClient`, beside a program with one folder and beside a cluster."""
 
 import asyncio
+import inspect
 import signal
+import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -249,3 +251,55 @@ def test_streams_and_calls_go_on_when_the_leader_is_killed_and_then_all_coordina
 def test_wrong_settings_are_named(settings, said):
     with pytest.raises(ConfigError, match=said):
         Client(**settings)
+
+
+def test_participants_and_clients_take_the_same_arguments():
+    def arguments(cls, method):
+        found = inspect.signature(getattr(cls, method)).parameters.values()
+        # Only a client can wait for a program that does not run, so only it needs a limit everywhere.
+        unlimited = method in {"ingest", "cancel", "questions", "answer"}
+        return [
+            (each.name, each.kind, unlimited if each.name == "timeout" and unlimited else each.default)
+            for each in found
+        ]
+
+    methods = {name for name in vars(Client) if not name.startswith("_")} - {"close"}
+    assert len(methods) >= 7
+    for method in methods:
+        assert arguments(Participant, method) == arguments(Client, method) == arguments(BlockingClient, method), method
+        assert (
+            inspect.signature(getattr(Client, method)).parameters
+            == inspect.signature(getattr(BlockingClient, method)).parameters
+        )
+
+
+async def test_the_arguments_of_a_client_work_at_a_participant(tmp_path):
+    async with Participant(hosts=[Talker], folder=tmp_path) as host:
+        await host.ingest("talker/ann", Say("hi"), token="t", call=True, timeout=30)
+        assert await host.call("talker/ann", Say("hi"), token="t") == Line(1, "hi")
+        with pytest.raises(Refused, match="only reads"):
+            await host.ingest("talker/ann", History(), call=True)
+        for agent in ("talker/ann", "talker/bob"):
+            await host.ingest(agent, Refund())
+        await until(lambda: len(host.questions()) == 2)
+        (question,) = host.questions("talker/bob", partial=True, timeout=1)
+        assert question.agent == "talker/bob"
+        assert await host.answer(question.token, HELLO, timeout=30) is AnswerResult.TAKEN
+        assert await host.cancel("talker/ann", timeout=30)
+
+
+async def test_a_participant_that_is_no_member_gives_up_when_the_time_is_over(tmp_path):
+    place = {
+        "id": "a",
+        "cluster": "a",
+        "store": "memory:no-member",
+        "secret": bytes(range(32)),
+        "durability": "epoch",
+    }
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        coordinators = [f"127.0.0.1:{silent.getsockname()[1]}"]
+        async with Participant(hosts=[Talker], coordinators=coordinators, local=str(tmp_path / "a"), **place) as host:
+            for work in (host.ingest("talker/a", Say("hi"), timeout=0.05), host.cancel("talker/a", timeout=0.05)):
+                with pytest.raises(Refused, match=r"no answer after 0\.05 s") as refused:
+                    await work
+                assert refused.value.code == "unknown-outcome"
