@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import os
 import threading
 import weakref
@@ -12,6 +11,7 @@ from contextlib import suppress
 from typing import Any, Final, Self, TypeVar, overload
 
 from participant.agents.cancelling import WhenBusy
+from participant.runtime.base.real_threads import Wakeup, start_thread, unpatched
 from participant.runtime.client import Client
 from participant.runtime.outside.input_log import Taken
 from participant.runtime.outside.listener import Stream
@@ -27,15 +27,27 @@ class _LoopThread:
     """Runs coroutines for other threads, until it is closed."""
 
     def __init__(self) -> None:
-        self._loop = asyncio.new_event_loop()
-        self._stop = self._loop.create_future()
         self._lock = threading.Lock()
         self._process = os.getpid()
         self.closed = False
-        self._thread = threading.Thread(target=self._serve, name="cleancut client", daemon=True)
-        self._thread.start()
+        self._failure: Exception | None = None
+        self._starting = unpatched("allocate_lock")()
+        self._starting.acquire()
+        self._join = start_thread(self._serve, "cleancut client")
+        self._starting.acquire()
+        if self._failure is not None:
+            raise self._failure
 
     def _serve(self) -> None:
+        try:
+            # Under gevent, a loop's sockets belong to the thread that has made them.
+            self._loop = asyncio.new_event_loop()
+            self._stop, self._ident = self._loop.create_future(), unpatched("get_ident")()
+        except Exception as error:  # noqa: BLE001 - it is raised in the caller's thread
+            self._failure = error
+            return
+        finally:
+            self._starting.release()
         with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
             runner.get_loop().run_until_complete(self._stop)
 
@@ -44,33 +56,40 @@ class _LoopThread:
         if self._process != os.getpid():
             work.close()
             raise ended
+        tasks: list[asyncio.Task[T]] = []
+        done = Wakeup()
+
+        def begin() -> None:
+            tasks.append(self._loop.create_task(work))
+            tasks[0].add_done_callback(lambda task: task.cancelled() or task.exception())  # the caller may have gone
+            tasks[0].add_done_callback(lambda _: done.set())
+
         with self._lock:
             if self.closed:
                 work.close()
                 raise ended
-            future = asyncio.run_coroutine_threadsafe(work, self._loop)
+            self._loop.call_soon_threadsafe(begin)
         try:
-            return future.result()
-        except concurrent.futures.CancelledError:
-            raise ended from None
-        finally:
-            future.cancel()  # after a KeyboardInterrupt
-
-    @property
-    def is_current(self) -> bool:
-        return threading.current_thread() is self._thread
+            done.wait()
+        except BaseException:  # such as a KeyboardInterrupt, or a time limit of gevent
+            with suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(lambda: tasks[0].cancel())  # noqa: PLW0108 - made on the loop
+            raise
+        if tasks[0].cancelled():
+            raise ended
+        return tasks[0].result()
 
     def close(self) -> None:
         if self._process != os.getpid():
             return
-        if self.is_current:  # the garbage collector runs in any thread
+        if unpatched("get_ident")() == self._ident:  # the garbage collector runs in any thread
             self.closed = True
             self._loop.call_soon(self._stop.set_result, None)
             return
         with self._lock:
             self.closed = True
             self._loop.call_soon_threadsafe(self._stop.set_result, None)
-        self._thread.join(_END_SECONDS)
+        self._join(_END_SECONDS)
 
 
 class BlockingStream:

@@ -58,6 +58,48 @@ async def test_the_workers_of_a_web_server_outlive_a_restart_of_the_program(tmp_
     assert not any(word in log.read_text() for word in ("Traceback", "Unclosed", "destroyed")), log.read_text()
 
 
+async def run_program(name, argument):
+    command = [sys.executable, "-m", f"tests.{name}", str(argument)]
+    ended = await asyncio.to_thread(subprocess.run, command, cwd=ROOT, capture_output=True, text=True, timeout=100)
+    assert (ended.returncode, "Traceback" in ended.stderr) == (0, False), ended.stderr
+
+
+async def test_under_gevent_a_blocking_client_holds_up_no_greenlet_and_shows_none_its_loop(tmp_path):
+    async with Participant(hosts=[Talker], folder=tmp_path):
+        await run_program("gevent_program", tmp_path)
+
+
+async def test_django_gets_new_connections_in_steps_handlers_and_reads(postgres):
+    await run_program("django_program", postgres.port)
+
+
+async def test_another_thread_gets_all_events_until_the_end(tmp_path):
+    async def listen():
+        async for event in host.events():
+            seen.append(type(event).__name__)  # noqa: PERF401 - the test watches it grow
+
+    seen = []
+    async with Participant(hosts=[Talker], folder=tmp_path) as host:
+        listening = asyncio.ensure_future(asyncio.to_thread(asyncio.run, asyncio.wait_for(listen(), 60)))
+        await until(lambda: seen)
+        await host.ingest("talker/a", Refund(timeout=0.5))
+        await until(lambda: "QuestionAsked" in seen)
+        await host.abort()
+    await asyncio.wait_for(listening, 20)
+
+
+def test_a_program_may_use_its_participant_while_the_loop_stands_still(tmp_path):
+    host = Participant(hosts=[Talker], folder=tmp_path)
+    with asyncio.Runner() as runner:
+        runner.run(host.__aenter__())
+        try:
+            host.ingest_nowait("talker/a", Say("first"))
+            assert runner.run(host.call("talker/a", Say("second"))) == Line(2, "second")
+        finally:
+            runner.run(host.__aexit__(None, None, None))
+    asyncio.run(host.wait_member())
+
+
 async def test_a_participant_works_on_another_loop_or_names_the_client(tmp_path, caplog):
     def in_a_thread():
         assert asyncio.run(host.call("talker/a", Say("hi"))) == Line(1, "hi")
