@@ -388,6 +388,8 @@ COMMIT_WAIT_TOLD_SECONDS: Final = 30.0
 """If ``ctx.commit()`` has waited so long for the rest of its turn, the log says for what. Most steps take less."""
 HELD_VALUES_MAX: Final = 256
 """Values of one keyed field that a handler may hold across a commit. Each commit encodes them all."""
+STRANDS_PATIENCE_SECONDS: Final = 1.0
+"""An error in a task or thread of a turn has so long to reach its handler. Then the handler is cancelled for it."""
 REPLAY_PATIENCE_SECONDS: Final = 5.0
 """For so long a turn that runs again may sleep or do I/O of its own, before it counts as having taken another way."""
 ROLLBACK_TOLD_SECONDS: Final = 2.0

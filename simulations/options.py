@@ -56,6 +56,7 @@ RECOVERING_WORKLOADS: Final = (*WORKLOADS, "orders", "failing", "calls", "custom
 FEATURES: Final = (
     *("trees", "inner", "queues", "threads", "objects", "bills", "doubts", "outages", "limits", "commits", "failures"),
     *("cancels", "tidy-commits", "tidy-questions", "timers", "reads", "task-factory", "on-demand", "audits"),
+    "background",
 )
 """What the handlers and users of the workload `mixed` may do."""
 CHANGES: Final = ("version", "function", "step", "kind", "broken")

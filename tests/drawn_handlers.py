@@ -224,6 +224,8 @@ class Drawn(Agent, kind="drawn"):
         await ctx.step(work, f"{go.seed} begins")  # timers before a turn's first call are not recorded
         await way.walk(draw(random.Random(go.seed), 3), str(go.seed))
         Outside.note("saw " + json.dumps([go.seed, way.seen]))
+        if Outside.fails_once:
+            await ctx.step(work, f"{go.seed} ends")  # an attempt forgets the errors on which no finished step rests
         if Outside.fails_once and ctx.attempt == 1:
             raise RuntimeError("once more")
         await ctx.ask({"seed": go.seed}, answer=bool)

@@ -18,6 +18,7 @@ from cleancut.adapters.messages import Say
 from cleancut.adapters.models import with_causes
 from cleancut.adapters.turns import Work, awaited, in_turn
 from participant import CallFailed, CallTimeout, Codec, NotDone, Rejected, current
+from participant.agents.steps.arguments import values_bound_to
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
 from protocol import LocalProtocolError
@@ -153,8 +154,8 @@ async def approved(name: str, call_id: str, arguments: object) -> bool:
         return cast("bool", await awaited(ctx.ask, {"tool": name, "arguments": arguments}, answer=bool))
 
 
-def _plain(tool: str, parameter: str, value: Any) -> Any:
-    """An argument as plain data. What is none, such as a framework's context, counts by its class."""
+def _plain(tool: str, parameter: str, value: Any, objects: list[object]) -> Any:
+    """An argument as plain data. What is none, such as a framework's context, counts by its class, and joins `objects`."""
     try:
         return msgspec.to_builtins(value, enc_hook=lambda model: model.model_dump(mode="json"), order="deterministic")
     except Exception:  # noqa: BLE001 - any object, with any code of its own
@@ -163,6 +164,7 @@ def _plain(tool: str, parameter: str, value: Any) -> Any:
             "one call from another. When a turn runs again, calls that differ only in it get their results by their "
             f"order. Pass an id or a dataclass, or write @once(ignore=({parameter!r},)) if it is a framework's context"
         )
+        objects.append(value)
         return type(value).__name__
 
 
@@ -179,7 +181,7 @@ def once(function: Any = None, /, *, cut_off: CutOff = "doubt", ignore: tuple[st
     Args:
         function: The tool.
         cut_off: See `CutOff`.
-        ignore: Parameters that differ from run to run, and do not say which call it is. ``self`` never counts.
+        ignore: Parameters that differ from run to run, and do not say which call it is.
     """
     if function is None:
         return functools.partial(once, cut_off=_checked(cut_off), ignore=ignore)
@@ -194,9 +196,12 @@ def once(function: Any = None, /, *, cut_off: CutOff = "doubt", ignore: tuple[st
                 f"tool {name} is called outside of a turn, so it is no step. If a handler has led to the call, a thread "
                 "between them has not copied the context variables: start it with contextvars.copy_context().run"
             )
-        given = signature.bind(*arguments, **keywords).arguments
-        counts = {key: _plain(name, key, value) for key, value in given.items() if key != "self" and key not in ignore}
-        return Work(functools.partial(function, *arguments, **keywords)), counts
+        given = {
+            key: each for key, each in signature.bind(*arguments, **keywords).arguments.items() if key not in ignore
+        }
+        objects = [*values_bound_to(function), *([given.pop("self")] if "self" in given else ())]
+        counts = {key: _plain(name, key, value, objects) for key, value in given.items()}
+        return Work(functools.partial(function, *arguments, **keywords), tuple(objects), function), counts
 
     async def awaiting(*arguments: Any, **keywords: Any) -> Any:
         ctx, (work, counts) = in_turn(), prepared(arguments, keywords)

@@ -35,10 +35,25 @@ class Work:
     """A step's function that is known by the step's arguments alone.
 
     Of a closure, all values would count. A framework's hold the whole conversation, and ids that differ in each run.
+
+    Args:
+        run: Does the work.
+        objects: What tells it from another turn's step with the same arguments, such as the object of a method.
+        function: The program's own function behind it, so that it shows if new code has renamed that.
     """
 
-    def __init__(self, run: Callable[[], Any]) -> None:
+    def __init__(
+        self, run: Callable[[], Any], objects: tuple[object, ...] = (), function: Callable[..., Any] | None = None
+    ) -> None:
         self._run = run
+        self._objects = objects
+        self._function = function
+
+    def __cleancut_parts__(self) -> tuple[object, ...]:
+        return self._objects
+
+    def __cleancut_function__(self) -> Callable[..., Any] | None:
+        return self._function
 
     def blocking(self, *_: object) -> Any:
         """For a plain function."""

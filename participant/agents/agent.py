@@ -45,7 +45,7 @@ from participant.agents.reading import reading
 from participant.agents.restoration import Restoration
 from participant.agents.unsaved import warn_of_unsaved
 from participant.state.encoding.serializers import SERIALIZERS
-from participant.state.fields import AgentState, Field, Serializer, whole_cell
+from participant.state.fields import TURN_CONTEXT, AgentState, Field, Serializer, whole_cell
 from participant.state.warn_once import warn_once
 from protocol.errors import IllegalName
 from protocol.ids import AgentId, agent_id, check_name
@@ -241,6 +241,10 @@ class Agent:
                 break
         self.id = agent_id(f"{kind}/{name}")
         self._cc_state.agent_id = self.id
+
+    def __cleancut_parts__(self) -> tuple[str, ...]:
+        """As the object of a step, the agent whose turn it is equals itself (`participant.agents.steps.objects`)."""
+        return () if getattr(TURN_CONTEXT.get(), "self_id", None) == self.id else (self.id,)
 
     def __repr__(self) -> str:
         return f"<agent {getattr(self, 'id', self.kind)}>"

@@ -71,6 +71,10 @@ class BlockingContext:
 
         return call
 
+    def __cleancut_parts__(self) -> tuple[()]:
+        """It tells no step from another (`participant.agents.steps.objects`)."""
+        return ()
+
     @property
     def blocking(self) -> BlockingContext:
         """This context, so that a tool can write ``current().blocking`` below any handler."""

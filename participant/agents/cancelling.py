@@ -6,6 +6,8 @@ Rules:
     * An order is a signal, so it waits for no turn. It leaves a *mark* in the journal of each message, which cuts save.
     * A marked message is handled to its end only if its handler has seen the cancellation. Commits that it had made
       before the order are made again after a rollback.
+    * A commit after the handler has seen the cancellation says that it has *tidied up*, and the mark records that. The
+      handler would tidy up once more if it started from its top. So it does not run again, unless it has begun more since.
     * After a rollback an order may come before its message. Its mark then waits for the message.
 """
 
@@ -37,6 +39,8 @@ Named: TypeAlias = tuple[bytes, int]
 MARK: Final[Position] = (CANCEL, "order", 0, b"")
 """The position of the mark in a journal, and of the cancellation in a trail."""
 
+_ORDERED: Final = "ordered"
+_TIDIED_UP: Final = "tidied up"
 _decode_order: Final = msgspec.msgpack.Decoder(list[Named]).decode
 
 
@@ -53,7 +57,7 @@ def take_order(host: AgentHost, order: Envelope) -> None:
         message = here.get(identity)
         # An agent's order comes behind its request. So a request that is not here has been answered.
         if message is not None or order.source == OUTSIDE:
-            mark = FinishedStep(b"", CANCEL, MARK[1], 0, "done", msgspec.msgpack.encode(commits), "", b"", "")
+            mark = FinishedStep(b"", CANCEL, MARK[1], 0, "done", msgspec.msgpack.encode(commits), _ORDERED, b"", "")
             put_mark(host, identity if message is None else message.turn_id, mark)
     turns = {message.turn_id for message in here.values()}
     early = [turn for turn, journal in host.journals.items() if turn not in turns and MARK in journal]
@@ -66,6 +70,20 @@ def put_mark(host: AgentHost, turn: bytes, mark: FinishedStep | None) -> None:
     """Write a mark into the journal of a turn. At a commit, the next turn gets that of the one before."""
     if mark is not None:
         host.journals.setdefault(turn, {}).setdefault(MARK, msgspec.structs.replace(mark, message_id=turn))
+
+
+def tidied_mark(turn: bytes) -> FinishedStep:
+    """The mark of a message whose handler has tidied up, with the commit that ends this turn."""
+    return FinishedStep(turn, CANCEL, MARK[1], 0, "done", msgspec.msgpack.encode(0), _TIDIED_UP, b"", "")
+
+
+def has_tidied_up(host: AgentHost, message: Envelope) -> bool:
+    """Whether the handler of a marked message has committed since it saw the cancellation."""
+    mark = mark_of(host, message)
+    if mark is not None and not mark.reason:
+        # A release that did not record it has made this mark. There, a commit after the order waited for the cancellation.
+        return message.commits > msgspec.msgpack.decode(mark.result, type=int)
+    return mark is not None and mark.reason == _TIDIED_UP
 
 
 def mark_of(host: AgentHost, message: Envelope) -> FinishedStep | None:

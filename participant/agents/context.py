@@ -55,6 +55,7 @@ if TYPE_CHECKING:
     from collections.abc import Container
 
     from participant.agents.messages import MessageRegistry
+    from participant.agents.steps.objects import Fixtures
     from participant.agents.steps.rules import Steps
     from participant.agents.streaming import Streamer, TurnSource
     from participant.state.in_step import HandlerAtRest
@@ -251,6 +252,7 @@ class ContextHost(Protocol):
     caller: Caller | None
     steps: Steps | None
     """None: the participant has no effect ledger."""
+    fixtures: Fixtures | None
     sinks: Container[str]
     """Names of the sinks that the participant has."""
     emits_refused: str
@@ -380,6 +382,10 @@ class Context:
     def host(self) -> ContextHost:
         """For the participant, not for handlers."""
         return self._host
+
+    def __cleancut_parts__(self) -> tuple[()]:
+        """It tells no step from another (`participant.agents.steps.objects`)."""
+        return ()
 
     @property
     def outlived(self) -> bool:
@@ -651,8 +657,8 @@ class Context:
             idempotent: The call may be repeated: the other side acts on a token only once, or the function only reads.
                 Or the function is made of steps: only with this can it take steps, call agents and ask questions.
             repeatable: True: the call may be repeated because its answer varies anyway, as a model's does. It has the
-                effect of `idempotent`. A result that was recorded stands, also if the arguments have changed. If the wait
-                for such a step is cancelled, its function is cancelled, too.
+                effect of `idempotent`. A result that was recorded stands, also if the arguments have changed. If its turn
+                is cancelled, or goes on without it, its function is cancelled, too.
             codec: A `Codec` for a result that cannot be saved as it is.
             intent: What must be the same when the turn runs again; default: all arguments.
             diverged: What happens when the intent is not the same. ``refuse`` parks the turn with `StepDiverged`.
@@ -695,6 +701,7 @@ class Context:
             intent=intent,
             diverged=diverged,
             timeout=timeout,
+            fixtures=self._host.fixtures,
         )
         return steps.step(self, calls, call)
 
@@ -755,7 +762,7 @@ class Context:
         call = ask_call(
             self._host.id, calls, question, answer=answer, key=key, timeout=timeout, intent=intent, diverged=diverged
         )
-        return steps.ask(self, calls, call)
+        return steps.step(self, calls, call)
 
     def now(self) -> datetime:
         """The time, in UTC. A turn that runs again gets the same time at the same place.

@@ -54,6 +54,7 @@ from participant.agents.message_types import nearest
 from participant.agents.messages import RESERVED_PREFIX
 from participant.agents.migration_turn import decode_old_state, load_at_once, migration_handler, migration_message
 from participant.agents.restoration import RESTORED_TYPE, Restoration, restored_message
+from participant.agents.steps.objects import Fixtures
 from participant.agents.steps.rules import Parking
 from participant.agents.trail import past_after
 from participant.agents.unmade import NO_STATE
@@ -409,6 +410,7 @@ class AgentHost:
         "dead",
         "emits_refused",
         "failure",
+        "fixtures",
         "forgotten",
         "hasher",
         "history",
@@ -521,6 +523,8 @@ class AgentHost:
         """See `participant.agents.trail.past_after`."""
         self.may_step = any(each.may_await or each.blocking for each in agent.__cleancut_handlers__.values())
         """Only then `past` is kept."""
+        self.fixtures: Fixtures | None = None
+        """Noted before its first message, if it may take steps."""
         self._timer_ordinal = 0
         self._dispatch: dict[tuple[str, int], tuple[Callable[[bytes], Any], Handler]] = dict(
             _hooks(type(agent).on_start, type(agent).on_restored)
@@ -727,6 +731,8 @@ class AgentHost:
         except Exception as error:  # noqa: BLE001 - a message class's own __post_init__ or validation may raise anything
             reason = f"message {envelope.type!r} version {abs(envelope.version)} cannot be decoded: {describe(error)}"
             return self._unhandled(reason, envelope, data, now)
+        if self.fixtures is None and self.may_step and not self.beginning:
+            self.fixtures = Fixtures(self.agent)
         self.wait_until = 0
         self.state.begin()
         context = Context(self, envelope.id, envelope.source, envelope.attempts + 1, envelope.taken_in, envelope)

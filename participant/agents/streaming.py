@@ -75,7 +75,7 @@ class Event(NamedTuple):
 class StepSource:
     """One call of a step's function. It is the value of `STEP_SOURCE` in the ``with`` block, and in what that starts."""
 
-    __slots__ = ("_before", "number", "outer", "over", "usage")
+    __slots__ = ("_before", "number", "outer", "over", "unheard", "usage")
 
     def __init__(self, usage: dict[str, Any] | None = None) -> None:
         self.number = 0
@@ -83,6 +83,8 @@ class StepSource:
         self.usage = {} if usage is None else usage
         """What it has reported (`participant.agents.usage`), with the attempts before."""
         self.over = False
+        self.unheard = False
+        """No turn waits for the step."""
         self.outer = STEP_SOURCE.get()
 
     def __enter__(self) -> None:

@@ -47,7 +47,7 @@ def past_after(past: int, message: Envelope) -> int:
     return crc32(message.body, crc32(message.id, past))
 
 
-class Traits(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class Traits(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):
     """What tells a step or question from others of its name and intent, and in which run it was made."""
 
     holds: bytes
@@ -62,6 +62,12 @@ class Traits(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """See `past_after`."""
     heard: int
     """Digest of the turn's message, and of the answers to calls that it had got by then."""
+    harmless: bool = False
+    """It may be done again under any token: it is repeatable, or idempotent without asking for one."""
+    objects: bytes = b""
+    """See `participant.agents.steps.objects`."""
+    named: str = ""
+    """Of a step with ``name=``: the name of its function, a space, and that function's owner."""
 
 
 class Made(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -126,6 +132,11 @@ decode_traits: Final = msgspec.msgpack.Decoder(Traits).decode
 def owner_in(traits: bytes) -> str:
     """The owner in the traits of an entry of the effect ledger; "": it has none."""
     return decode_traits(traits).owner if traits else ""
+
+
+def objects_in(traits: bytes) -> bytes:
+    """The same for its objects."""
+    return decode_traits(traits).objects if traits else b""
 
 
 class Trail:

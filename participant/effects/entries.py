@@ -36,6 +36,8 @@ WITHDRAWN: Final = "withdrawn"
 """The reason of a question that has expired because its turn asks another one, or was cancelled."""
 UNKNOWN_ARGUMENTS: Final = b"?"
 """In place of a digest: nothing of what a step was called with can be compared."""
+EXACT_OBJECTS: Final = b"="
+"""A digest of objects begins so if objects with another such digest are certainly others."""
 
 
 class Kind(StrEnum):
@@ -248,6 +250,13 @@ def _text(*parts: str | bytes) -> bytes:
 def intent_digest(encoded: bytes) -> bytes:
     """The digest of encoded arguments."""
     return blake3(encoded).digest(length=INTENT_BYTES)
+
+
+def same_objects(one: bytes, other: bytes) -> bool | None:
+    """Compare the digests of two steps' objects (`participant.agents.steps.objects`). None: nobody can tell."""
+    if one == other != UNKNOWN_ARGUMENTS:
+        return True
+    return False if one[:1] == other[:1] == EXACT_OBJECTS else None
 
 
 def shown_arguments(values: object) -> str:

@@ -14,8 +14,10 @@ Theory of operation:
           does it anew, under a token of its own. So as many are done as are asked for: two equal charges for two equal orders are two.
     * A message that came from outside after the rollback is no work that is done again, nor is what follows from it: an order that is equal
       to an undone one is another order.
-    * It is *unclear*, and for a person to decide, where turns that are over have left several with different results; and where the same
-      may have been meant, and not all arguments are known to be the same.
+    * Another turn's entry is the same step only if all parts are known to be equal, the object of a method, too.
+    * It is *unclear*, and for a person to decide:
+        - where a part cannot be compared, unless the step may be done again under any token;
+        - where turns that are over have left several with different results, or one with the same intent and other arguments.
     * What has a key goes to that key alone. But a turn may have been waiting while new code came, which gives a key where the old one gave
       none, or the other way round: it goes on with what it did under the same name with the same intent.
 """
@@ -27,7 +29,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from participant.effects.entries import UNKNOWN_ARGUMENTS, Kind, State, next_token
+from participant.effects.entries import UNKNOWN_ARGUMENTS, Kind, State, next_token, same_objects, step_around
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Container, Iterable
@@ -116,6 +118,21 @@ class Wanted(NamedTuple):
     """The step had failed, and is to be done anew: a failure at another place is no answer."""
     is_another: Callable[[Entry], bool] = lambda _: False
     """Whether an entry of the same name is that of another function."""
+    objects: bytes = b""
+    """See `same_objects`."""
+    objects_of: Callable[[Entry], bytes] = lambda _: b""
+    harmless: bool = False
+    """It may be done again under any token."""
+
+    def is_same(self, entry: Entry) -> bool | None:
+        """Whether an entry of the same name and intent had the same arguments and objects. None: nobody can tell."""
+        if UNKNOWN_ARGUMENTS in (entry.arguments, self.arguments):
+            return None
+        if entry.arguments != self.arguments:
+            return False
+        # Within a turn, lanes and order tell calls apart.
+        own = entry.had_by[-1].message_id == self.message_id
+        return own or same_objects(self.objects_of(entry), self.objects)
 
 
 class Found(NamedTuple):
@@ -152,6 +169,8 @@ class UndoneEffects:
         """Messages whose turns are over: all, until it is known which have left something."""
         self._undone: Counter[bytes] = Counter()
         """Messages whose turns have left something, and how much."""
+        self._have_steps: set[str] = set()
+        """Tokens of the steps inside which something was done."""
         self._known = False
         self._history: History | None = None
         self.partial = False
@@ -189,6 +208,7 @@ class UndoneEffects:
                 continue
             if place is None:
                 self._left[entry.token] = entry
+                self._have_steps.add(step_around(entry.name))
                 self._undone.update(_messages(entry))
                 for token in _tokens(entry):
                     self._by_place.setdefault(token, []).append(entry)
@@ -226,6 +246,8 @@ class UndoneEffects:
 
     def may_match(self, wanted: Wanted) -> bool:
         """Whether a call may get what was done at another place."""
+        if any(entry.intent == wanted.intent for entry in self._by_place.get(wanted.place, ())):
+            return False
         logged = self._history is not None and bool(self._history.participant)
         return wanted.again or logged or wanted.place in self._by_place or wanted.place in self._taken
 
@@ -233,7 +255,8 @@ class UndoneEffects:
         """Whether an entry for the same call is still to be had."""
         assert self._history is not None, "learned before"
         gone = entry.token in self._taken or (wanted.anew and entry.state is State.FAILED)
-        return not gone and self._history.place(entry) is None and not wanted.is_another(entry)
+        another = wanted.is_another(entry) or wanted.is_same(entry) is False
+        return not gone and self._history.place(entry) is None and not another
 
     @property
     def empty(self) -> bool:
@@ -318,7 +341,7 @@ class UndoneEffects:
         """
         self._unclear.discard(place)
         alike = self._by_intent.get((entry.kind, entry.name, entry.intent), {}).values()
-        over = [each for each in alike if self._over.issuperset(_messages(each))]
+        over = list(filter(self._is_orphan, alike))
         found = next((each for each in over if each.result == entry.result), over[0] if over else None)
         if found is not None:
             self._give(found)
@@ -335,8 +358,9 @@ class UndoneEffects:
             and not (wanted.anew and entry.state is State.FAILED)
             and not wanted.is_another(entry)
         ]
-        same = [entry for entry in like if entry.arguments == wanted.arguments != UNKNOWN_ARGUMENTS]
-        over = [entry for entry in same if self._over.issuperset(_messages(entry))]
+        compared = [(entry, wanted.is_same(entry)) for entry in like]
+        same = [entry for entry, is_same in compared if is_same]
+        over = list(filter(self._is_orphan, same))
         ended = [entry for entry in over if entry.ended]
         if len({(entry.state, entry.result, entry.reason) for entry in ended}) > 1:
             return None, _told(ended, "their results differ")
@@ -346,11 +370,20 @@ class UndoneEffects:
             return ([entry for entry in same if entry.ended] or same)[-1], ""
         vague = [
             entry
-            for entry in like
-            if self._over.issuperset(_messages(entry))
-            and (wanted.tells or UNKNOWN_ARGUMENTS in (entry.arguments, wanted.arguments))
+            for entry, is_same in compared
+            if (self._may_be_twice(entry, wanted) if is_same is None else wanted.tells and self._is_orphan(entry))
         ]
-        return None, _told(vague, "not all arguments are known to be the same") if vague else ""
+        return None, _told(vague, "not all arguments and objects are known to be the same") if vague else ""
+
+    def _is_orphan(self, entry: Entry) -> bool:
+        """Whether all turns that have had it are over, and have not come to it again."""
+        return self._over.issuperset(_messages(entry))
+
+    def _may_be_twice(self, entry: Entry, wanted: Wanted) -> bool:
+        """Whether harm is done if this call repeats that entry. The steps inside it would get new tokens, too."""
+        if entry.had_by[-1].message_id == wanted.message_id:
+            return False
+        return not wanted.harmless or self.partial or entry.token in self._have_steps
 
     def _keyed_otherwise(self, wanted: Wanted) -> Entry | None:
         """What the same turn did before its code gave the step a key, or took it away."""

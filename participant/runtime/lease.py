@@ -23,7 +23,7 @@ from protocol.errors import ObjectMissing, SnapshotError
 from protocol.limits import EFFECT_LEASE_NS, KIB, SUSPECT_NS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sized
+    from collections.abc import Callable
 
     from participant.machine.events import EnterTopology
     from participant.runtime.control.connection import Control
@@ -54,7 +54,7 @@ class LeaseKeeper(Part):
         self.lease = EffectLease()
         self.guard = GuardLink(core, control)
         """The leader's word on named tokens, which runs out like a lease."""
-        self.calls: Sized = ()
+        self.calls = 0
         """Calls of steps that are under way. The lease is kept for them, since some may still wait for a thread."""
         self._shared_log = shared_log
         self._ticket = ""

@@ -289,7 +289,9 @@ class ParticipantObserver:
             )
             told = recovered.base, number, recovered.streams, recovered.unrouted, hosts
         self._judged(self._life.ghost.recovered, self._found, *told)
-        if recovered is not None and self._life.cluster.options.checkpoint_bytes:
+        # A stand-in does not wait for a database that is away. If that hides its checkpoint, it rightly replays all.
+        gave_up = self._life.host is not None and self._life.driver is not None and not self._life.driver.space.may_wait
+        if recovered is not None and self._life.cluster.options.checkpoint_bytes and not gave_up:
             self._judged(check_restart, self._life.cluster, recovered, number, self._checkpoint)
 
     def log_checkpointed(self, base: TurnBase, number: int) -> None:

@@ -39,7 +39,9 @@ def draw_mixed(seed: int, *, changes: bool = True) -> Run:
         options, faults = draw_same_way(seed, "cancels").options, []
         options.turns |= not may_roll_back
     _make_small(options)
-    options.features = [each for each in FEATURES if random.chance(1, _ONE_OF.get(each, 2))]
+    options.features = [each for each in FEATURES[:-1] if random.chance(1, _ONE_OF.get(each, 2))]
+    if stream(seed, "mixed background").chance(1, 3):
+        options.features.append("background")
     if change in {"kind", "broken"} and "on-demand" not in options.features:
         options.features.append("on-demand")
     for fault in faults:

@@ -12,8 +12,9 @@ from participant.agents.cancelling import work_of
 from participant.agents.host import AgentHost
 from participant.runtime.outside import input_log
 from participant.runtime.outside.input_log import InputLog
-from participant.runtime.replay.cancellation import Cancellation
-from participant.runtime.steps.stopping import Stopper
+from participant.runtime.replay.run import Run
+from participant.runtime.steps.questions import Questions
+from participant.runtime.steps.running import RunningSteps
 from participant.runtime.turns.calls import CallRunner
 from participant.runtime.turns.cancelling import Cancelling
 from protocol.epochs.journal import CANCEL
@@ -78,7 +79,7 @@ def mark_not_restored(patcher: Patcher) -> None:
 
 def nothing_held_back(patcher: Patcher) -> None:
     """A cancelled turn that runs again begins new steps."""
-    patcher.method(Cancellation, "holds", lambda _: lambda self, wait: False)
+    patcher.method(Run, "is_unaware", lambda _: lambda self, wait: False)
 
 
 def never_tidied_up(patcher: Patcher) -> None:
@@ -93,9 +94,9 @@ def calls_go_on(patcher: Patcher) -> None:
 
 def questions_stay(patcher: Patcher) -> None:
     """The questions of a cancelled turn stay open."""
-    patcher.method(Stopper, "withdraw_one", lambda _: lambda self, host, token: None)
+    patcher.method(Questions, "withdraw", lambda _: lambda self, host, token: None)
 
 
 def model_runs_on(patcher: Patcher) -> None:
     """A repeatable step is not stopped."""
-    patcher.method(Stopper, "stop", lambda _: lambda self, token, task: None)
+    patcher.method(RunningSteps, "stop", lambda _: lambda self, step: None)

@@ -11,7 +11,7 @@ from participant.agents.host import AgentHost
 from participant.agents.lanes import Lanes
 from participant.logs.turns import replay
 from participant.runtime.replay.run import Run
-from participant.runtime.steps.runner import StepRunner
+from participant.runtime.steps.dispatch import Dispatcher
 from participant.state import held
 
 if TYPE_CHECKING:
@@ -66,8 +66,11 @@ def inner_steps_anew(patcher: Patcher) -> None:
     """Each run of a step's function has other tokens for its inner steps."""
 
     def inside(original: Any) -> Any:
-        return lambda self, host, context, call, token: (
-            f"{self._clock.now():016x}{original(self, host, context, call, token)[16:]}"
-        )
+        def begin(self: Any, way: Any, call: Any, *more: Any) -> Any:
+            begun = original(self, way, call, *more)
+            call.inside = f"{self._ledger.now():016x}{call.inside[16:]}"
+            return begun
 
-    patcher.method(StepRunner, "_inside", inside)
+        return begin
+
+    patcher.method(Dispatcher, "_begin_or_join", inside)

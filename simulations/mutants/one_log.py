@@ -10,13 +10,12 @@ if TYPE_CHECKING:
 
 def step_begun_unsynced(patcher: Patcher) -> None:
     """A step begins when its claim is written, as if that were its end."""
-    from participant.effects.ledger import encode_change
-    from participant.runtime.steps.local_ledger import LocalEffects
+    from participant.runtime.disk.log import LogPart
 
-    def hasty(self: Any, changes: Any) -> Any:  # noqa: ANN401 - as the method
-        return self._log.wait_written(self._log.append(*map(encode_change, changes), start=False))
+    async def hasty(self: LogPart, *records: bytes) -> None:
+        await self.wait_written(self.append(*records, start=False))
 
-    patcher.method(LocalEffects, "_keep", lambda _: hasty)
+    patcher.method(LogPart, "keep", lambda _: hasty)
 
 
 def input_acknowledged_on_entering(patcher: Patcher) -> None:

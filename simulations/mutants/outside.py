@@ -13,30 +13,28 @@ if TYPE_CHECKING:
 
 def claim_after_call(patcher: Patcher) -> None:
     """A step is claimed only after it was done."""
-    from participant.agents.steps.rules import finished_of
-    from participant.effects.ledger import Claimed
+    from participant.effects.ledger import Claimed, Known
     from participant.runtime.steps.attempts import StepCaller
 
     def make(perform: Any) -> Any:  # noqa: ANN401 - the patched method
         del perform
 
-        async def eager(self: Any, agent: Any, context: Any, call: Any, token: str, **more: Any) -> Any:  # noqa: ANN401 - as the method
-            del more
-            ledger = self._ledger
+        async def eager(self: Any, context: Any, _do: Any, _facts: Any, step: Any) -> Any:  # noqa: ANN401 - as the method
+            ledger, agent, call, token = self._ledger, step.agent, step.call, step.token
             known = await ledger.ask(lambda: ledger.backend.entry(token))
             if known is not None and known.ended:
-                return finished_of(known)
+                return Known(known)
             value: object = None
             while True:
                 try:
                     value = await self._limited(call, call.function, call.arguments, self._keywords(call, token))
                     break
                 except Exception:  # noqa: BLE001 - the bank's failures: it tries again
-                    await self._pause(token, 50_000_000)
+                    await self._pause(step, 50_000_000)
             entry = ledger.new_entry(agent, context, call, token)
             answer = await ledger.ask(lambda: ledger.backend.claim(entry, ledger.fence()))
             assert isinstance(answer, Claimed), "nobody else does it"
-            return await self._record(agent, call, token, entry.claim_id, value)
+            return await self._record(step, entry.claim_id, value)
 
         return eager
 
@@ -45,7 +43,7 @@ def claim_after_call(patcher: Patcher) -> None:
 
 def token_of_chance(patcher: Patcher) -> None:
     """A step gets a new token at each attempt."""
-    import participant.runtime.steps.runner as steps
+    import participant.runtime.steps.dispatch as steps
 
     numbers = itertools.count()
     patcher.method(
@@ -166,7 +164,14 @@ def acknowledged_at_once(patcher: Patcher) -> None:
 
         return hasty
 
+    def keep(_: Any) -> Any:  # noqa: ANN401 - the patched method
+        async def hasty(self: Any, *records: bytes) -> None:  # noqa: ANN401 - as the method
+            self.append(*records)
+
+        return hasty
+
     patcher.method(LogPart, "wait_durable", make)
+    patcher.method(LogPart, "keep", keep)
 
 
 def released_at_emit(patcher: Patcher) -> None:

@@ -31,6 +31,7 @@ from simulations.mutants import long_turns as at_long_turns
 from simulations.mutants import markers as at_markers
 from simulations.mutants import offline as at_offline
 from simulations.mutants import one_log as at_one_log
+from simulations.mutants import one_turn
 from simulations.mutants import outside as at_outside
 from simulations.mutants import placement as at_elsewhere
 from simulations.mutants import policies as at_policies
@@ -1503,6 +1504,31 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "call-failure-untold": Mutant(
         what="a caller does not learn of a dead letter", patch=at_calls.failure_untold, **_CALLS
+    ),
+    "objects-equal": Mutant(
+        what="a step takes another turn's result although their objects differ",
+        patch=one_turn.objects_equal,
+        workload="mixed-unchanged",
+    ),
+    "strands-go-on": Mutant(
+        what="a cancellation reaches only the handler's own task",
+        patch=one_turn.strands_go_on,
+        workload="mixed-unchanged",
+    ),
+    "parked-handler-waits": Mutant(
+        what="a turn is parked only when its handler ends by itself",
+        patch=one_turn.parked_handler_waits,
+        workload="mixed-unchanged",
+    ),
+    "tidying-unknown": Mutant(
+        what="a cancelled turn that runs again does not know that it has begun to tidy up",
+        patch=one_turn.tidying_unknown,
+        workload="mixed-unchanged",
+    ),
+    "errors-kept": Mutant(
+        what="a failed attempt keeps the errors on which nothing rests",
+        patch=one_turn.errors_kept,
+        workload="mixed-unchanged",
     ),
     "read-taken-as-input": Mutant(
         what="a host that is being restored takes a read as input",

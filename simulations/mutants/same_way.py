@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 def errors_forgotten(patcher: Patcher) -> None:
     """An error that the handler has caught is not raised again: the step is tried anew."""
-    patcher.method(Run, "raise_recorded", lambda _: lambda self, begun: None)
+    patcher.method(Run, "error_of", lambda _: lambda self, begun: None)
 
 
 def ends_as_they_come(patcher: Patcher) -> None:
@@ -51,7 +51,7 @@ def lanes_unnamed(patcher: Patcher) -> None:
 
 def left_over_ignored(patcher: Patcher) -> None:
     """A new step is done although an old one is left over."""
-    patcher.method(Run, "is_new", lambda _: lambda self, call: False)
+    patcher.method(Run, "passes_steps", lambda _: lambda self, call: False)
 
 
 def question_keeps_token(patcher: Patcher) -> None:

@@ -7,10 +7,11 @@ import functools
 import inspect
 from collections.abc import Collection
 from types import FunctionType
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
+from participant.agents.steps.objects import Fixtures, digest_of
 from participant.effects.entries import UNKNOWN_ARGUMENTS, intent_digest
 from participant.state.encoding.message_id import PrintedId
 from participant.state.encoding.models import is_pydantic
@@ -121,39 +122,82 @@ def tells(encoded: bytes) -> bool:
     return encoded not in _NOTHING
 
 
-def all_arguments(
-    function: Callable[..., Any], arguments: tuple[Any, ...], keywords: dict[str, Any], *, declared: bool
-) -> bytes:
-    """The bytes for `Entry.arguments`.
+class Compared(NamedTuple):
+    """Digests of what a step is called with, beside its intent."""
+
+    arguments: bytes = b""
+    """See `Entry.arguments`."""
+    defaults: bytes = b""
+    """Of the defaults of a local function, which hold its values as a closure does: ``lambda city=city: ...``."""
+    objects: bytes = b""
+    """Of all that `arguments` leaves out or counts only by its type (`participant.agents.steps.objects`)."""
+
+
+_NOTHING_BOUND: Final = Compared()
+
+
+def compared(
+    function: Callable[..., Any],
+    arguments: tuple[Any, ...],
+    keywords: dict[str, Any],
+    *,
+    declared: bool,
+    fixtures: Fixtures | None = None,
+) -> Compared:
+    """Read a step's function and its arguments.
 
     Values that are bound to the function count, too: those that `functools.partial` binds, and those that a lambda
-    takes from its surroundings. A value that cannot be encoded, such as a bank's client, counts by its type, if another
-    value can be.
+    takes from its surroundings. Stored entries rest on how `Compared.arguments` is made, so that must not change.
 
     Args:
         function: The step's function.
         arguments: Arguments of the call.
         keywords: Keyword arguments of the call.
         declared: The author said what counts (``intent=``).
+        fixtures: Those of the agent.
     """
-    if not declared and type(function) is FunctionType and not function.__closure__ and not function.__dict__:
-        return b""  # nothing is bound to it
+    defaults: tuple[Any, ...] = ()
+    if type(function) is FunctionType:
+        if "<locals>" in function.__qualname__:
+            defaults = (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).items())
+        if not (declared or defaults or function.__closure__ or function.__dict__):
+            return _NOTHING_BOUND
     given = [*arguments, *keywords.items()]
-    brought = [_piece(each) for each in _brought(function, alone=not given)]
-    if not declared and (given or not brought) and not any(known for known, _ in brought):
-        return b""  # the intent contains all of them already
-    pieces = [*brought, *map(_piece, given)]
-    if pieces and not any(known for known, _ in pieces):
-        return UNKNOWN_ARGUMENTS
-    return intent_digest(_encode([piece for _, piece in pieces]))
+    bound = list(_bound(function))
+    values = [value for value, is_object in bound if not (is_object and given)]
+    pieces = [*map(_piece, values)]
+    # Without ``intent=``, the intent has all that was given.
+    has_more = declared or any(known for known, _ in pieces) or bool(values and not given)
+    if has_more:
+        values, pieces = values + given, [*pieces, *map(_piece, given)]
+    digest = intent_digest(_encode([piece for _, piece in pieces])) if has_more else b""
+    if has_more and pieces and not any(known for known, _ in pieces):
+        digest = UNKNOWN_ARGUMENTS
+    left_out = [value for value, is_object in bound if is_object and given]
+    left_out += [value for value, (known, _) in zip(values, pieces, strict=True) if not known]
+    of_defaults = intent_digest(_encode([_piece(each)[1] for each in defaults])) if defaults else b""
+    return Compared(digest, of_defaults, digest_of((*left_out, *defaults), fixtures))
 
 
-def defaults_of(function: Callable[..., Any]) -> bytes:
-    """A digest of the defaults of a local function, which hold its values as a closure does: ``lambda city=city: ...``."""
-    if type(function) is not FunctionType or "<locals>" not in function.__qualname__:
-        return b""
-    values = (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).items())
-    return intent_digest(_encode([_piece(each)[1] for each in values])) if values else b""
+def values_bound_to(function: Callable[..., Any]) -> list[object]:
+    """The object of a method, and what a closure or a `functools.partial` holds."""
+    return [value for value, _ in _bound(function)]
+
+
+def spelled_with_repr(encoded: bytes, message_id: bytes) -> bytes:
+    """An encoded key or intent, as it was when ``f"{ctx.message_id}"`` gave the ``repr`` of the id."""
+    now, then = message_id.hex(), repr(bytes(message_id))
+
+    def spelled(value: object) -> object:
+        if isinstance(value, str):
+            return value.replace(now, then)
+        if isinstance(value, bytes):
+            return value.replace(now.encode(), then.encode())
+        if isinstance(value, dict):
+            return {spelled(key): spelled(each) for key, each in value.items()}
+        return tuple(map(spelled, value)) if isinstance(value, list | tuple) else value
+
+    return msgspec.msgpack.encode(spelled(msgspec.msgpack.decode(encoded))) if now.encode() in encoded else encoded
 
 
 def _piece(value: object) -> tuple[bool, bytes]:
@@ -163,8 +207,8 @@ def _piece(value: object) -> tuple[bool, bytes]:
         return False, type_name(value).encode()
 
 
-def _brought(function: Any, *, alone: bool) -> Iterator[Any]:  # noqa: ANN401 - any callable
-    """Values that are bound to a function. `alone`: it gets no arguments, so the object whose method it is counts, too."""
+def _bound(function: Any) -> Iterator[tuple[Any, bool]]:  # noqa: ANN401 - any callable
+    """Values that are bound to a function, each with whether it is the object of a method."""
     found, seen = [function], set[int]()
     while found:
         each = found.pop()
@@ -172,18 +216,17 @@ def _brought(function: Any, *, alone: bool) -> Iterator[Any]:  # noqa: ANN401 - 
             continue  # a function that refers to itself
         seen.add(id(each))
         while isinstance(each, functools.partial):
-            yield from each.args
-            yield from sorted(each.keywords.items())
+            yield from ((value, False) for value in (*each.args, *sorted(each.keywords.items())))
             each = each.func
         owner = getattr(each, "__self__", None if inspect.isroutine(each) else each)
-        if alone and not _is_code(owner):
-            yield owner
+        if not _is_code(owner):
+            yield owner, True
         for cell in getattr(each, "__closure__", None) or ():
             with contextlib.suppress(ValueError):  # not filled yet
                 if _is_code(cell.cell_contents):
                     found.append(cell.cell_contents)  # a decorator's
                 else:
-                    yield cell.cell_contents
+                    yield cell.cell_contents, False
 
 
 def _is_code(value: object) -> bool:

@@ -15,7 +15,8 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING
 
-from participant.agents.steps.owners import is_another, with_class
+from participant.agents.steps.owners import is_another, is_gone, with_class
+from participant.effects.entries import plain_name
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Iterator
@@ -23,6 +24,19 @@ if TYPE_CHECKING:
     from participant.agents.steps.rules import Call
     from participant.agents.trail import Made
     from protocol.epochs.journal import Position
+
+
+def was_renamed(made: Made, call: Call | None) -> bool:
+    """Whether new code may have given another name to a step of an earlier run.
+
+    That is so if its function is gone. Nothing shows that a ``name=`` is gone, so `call` counts as the same step if it has
+    the same intent, unless it certainly has another function.
+    """
+    function = made.traits.named or f"{plain_name(made.position[1])} {made.traits.owner}"
+    name, _, owner = function.partition(" ")
+    if (gone := is_gone(owner, name)) or call is None or call.intent != made.intent or call.name == made.position[1]:
+        return bool(gone)
+    return gone is None or function == (call.named or f"{plain_name(call.name)} {call.owner}")
 
 
 class Matcher:

@@ -71,15 +71,22 @@ def _is_another(recorded: str, owner: str) -> bool:
 
 
 @functools.lru_cache(maxsize=1024)
-def is_gone(owner: str, name: str) -> bool:
-    """Whether the program has the module or class of a step's function, and that has no such function any more."""
+def is_gone(owner: str, name: str) -> bool | None:
+    """Whether the program has no such function any more. None: it does not show, as if its module is not imported."""
     kind, _, path = owner.partition(" ")
     if kind == _CLASS:
         classes = classes_named(path, object)
         method = name.rpartition(".")[2]
-        return bool(classes) and not any(hasattr(cls, method) or hasattr(cls, "__getattr__") for cls in classes)
-    module = path.partition(":")[0]
-    return kind == _FUNCTION and name.isidentifier() and module in sys.modules and _find(path) is None
+        has_it = any(hasattr(cls, method) or hasattr(cls, "__getattr__") for cls in classes)
+        return not has_it if classes else None
+    if kind == _FUNCTION:
+        return _find(path) is None if name.isidentifier() and path.partition(":")[0] in sys.modules else None
+    around, _, digest = path.rpartition(" ")
+    if (code := getattr(_find(around), "__code__", None)) is None:
+        return None
+    if any(_digest(each) == digest or each.co_name == name != "<lambda>" for each in _within(code)):
+        return False
+    return True if name.isidentifier() else None
 
 
 def _find(path: str) -> Any:  # noqa: ANN401 - whatever has that name

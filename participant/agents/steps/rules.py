@@ -43,7 +43,7 @@ import msgspec
 
 from participant.agents.failures.policies import Retry
 from participant.agents.messages import is_message_type
-from participant.agents.steps.arguments import all_arguments, defaults_of, encoded_intent, encoded_key, tells
+from participant.agents.steps.arguments import compared, encoded_intent, encoded_key, tells
 from participant.agents.steps.codec import Codec
 from participant.agents.steps.errors import decode_error
 from participant.agents.steps.options import OPTIONS, Taken, goes_to_function, taken_by
@@ -68,6 +68,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Collection
 
     from participant.agents.context import Context
+    from participant.agents.steps.objects import Fixtures
     from participant.effects.entries import Entry
     from protocol.epochs.journal import Position
 
@@ -244,11 +245,11 @@ class TurnSteps:
 
     __slots__ = (
         "asked",
+        "broken",
         "failed",
         "futures",
         "parking",
         "positions",
-        "recorded",
         "result_bytes",
         "running",
         "timed_out",
@@ -262,8 +263,6 @@ class TurnSteps:
         """The next ordinal for each kind and name."""
         self.asked: set[Position] = set()
         """Positions that the turn came to."""
-        self.recorded: dict[tuple[str, str, bytes, bool], list[Position]] = {}
-        """Positions in the journal of earlier attempts: by kind, name, intent, and whether the call had a key."""
         self.total = 0
         self.result_bytes = 0
         self.running = 0
@@ -280,6 +279,8 @@ class TurnSteps:
         """The turn failed because something took too long."""
         self.parking: Parking | None = None
         """Why the turn is to be parked, even if its handler catches the error; None: it is not."""
+        self.broken: BaseException | None = None
+        """The attempt fails with this error of one of its tasks, whatever its handler makes of being cancelled for it."""
 
     def place(self, kind: Kind, name: str, key: bytes = b"") -> int:
         """Give a call its ordinal. A call with a key needs none and gets 0.
@@ -306,6 +307,8 @@ class TurnSteps:
         """Raise if the turn cannot commit, because it is to be parked or calls that it has not `given_up` still run."""
         if self.parking is not None:
             raise self.parking
+        if self.broken is not None:
+            raise self.broken
         if self.running > given_up:
             raise LocalProtocolError(
                 f"agent {agent}: the turn ended while {self.running} of its steps were running; await them: what a turn "
@@ -322,12 +325,16 @@ class Call(msgspec.Struct, kw_only=True):
     key: bytes
     """Encoded; empty: the author gave none."""
     intent: bytes
+    declared: bytes
+    """What the intent is the digest of."""
     compared: bytes
     """See `Entry.arguments`."""
     tells: bool
     """The intent is not empty, so it can tell this call from others of the same name."""
     shown: str
     diverged: OnDiverged
+    result: Schema
+    """Of what is recorded: the answer, the result, or what a codec makes of that."""
     place: str = ""
     """Its token, once the call has begun."""
     turn_id: bytes = b""
@@ -335,10 +342,13 @@ class Call(msgspec.Struct, kw_only=True):
     begun_by: FencingToken | None = None
     """The life in which its turn ran, from then on. A step may run on after a rollback, too."""
     holds: bytes = b""
-    """This and the next three: see `Traits`."""
+    """This and the next six: see `Traits`."""
     owner: str = ""
     lane: str = ""
     repeatable: bool = False
+    objects: bytes = b""
+    named: str = ""
+    harmless: bool = False
     traits: Traits | None = None
     """Set when it has its place."""
 
@@ -359,8 +369,6 @@ class StepCall(Call, kw_only=True):
     keywords: dict[str, Any]
     wants_token: bool
     is_async: bool
-    result: Schema
-    """Of what is recorded: with a codec, of what that makes of the result."""
     codec: Codec | None
     retry: Retry
     resolve: Callable[[str], Any] | None
@@ -371,6 +379,8 @@ class StepCall(Call, kw_only=True):
     """The time limit if the author has set none for the step."""
     inside: str = ""
     """The token with which the names of its own steps end (`participant.agents.inner`)."""
+    has_steps: bool = False
+    """Its function has taken a step, called or asked."""
 
 
 class AskCall(Call, kw_only=True):
@@ -378,7 +388,6 @@ class AskCall(Call, kw_only=True):
 
     kind = Kind.QUESTION
     question: bytes
-    answer: Schema
     timeout_ns: int | None
 
 
@@ -407,12 +416,8 @@ class Steps(Protocol):
         """Steps of these agents that have no recorded end and do not run here now; oldest first."""
         ...
 
-    def step(self, context: Context, calls: TurnSteps, call: StepCall) -> Awaitable[Any]:
-        """Do a step, or return its recorded result."""
-        ...
-
-    def ask(self, context: Context, calls: TurnSteps, call: AskCall) -> Awaitable[Any]:
-        """Ask a question, or return its recorded answer."""
+    def step(self, context: Context, calls: TurnSteps, call: Call) -> Awaitable[Any]:
+        """Do a step or ask a question, or return its recorded end."""
         ...
 
     def turn_over(self, context: Context, calls: TurnSteps, *, done: bool) -> None:
@@ -440,6 +445,7 @@ def step_call(
     timeout: object = DEFAULT_LIMIT,
     repeatable: object = NOT_GIVEN,
     codec: object = NOT_GIVEN,
+    fixtures: Fixtures | None = None,
 ) -> StepCall:
     """Check a step before anything of it takes effect, and give it its place.
 
@@ -506,7 +512,8 @@ def step_call(
     known_by = b"" if key is BY_PLACE else encoded_key(agent, f"step {shown_name}", key)
     counts: Any = (arguments, keywords) if intent is EVERYTHING else intent
     declared = encoded_intent(agent, shown_name, counts)
-    compared = all_arguments(function, arguments, keywords, declared=intent is not EVERYTHING)
+    digests = compared(function, arguments, keywords, declared=intent is not EVERYTHING, fixtures=fixtures)
+    wants_token = signature.wants_token and "token" not in keywords
     return StepCall(
         name=shown_name,
         ordinal=calls.place(Kind.STEP, shown_name, known_by),
@@ -514,7 +521,7 @@ def step_call(
         function=function,
         arguments=arguments,
         keywords=keywords,
-        wants_token=signature.wants_token and "token" not in keywords,
+        wants_token=wants_token,
         is_async=signature.is_async,
         result=result,
         codec=codec,
@@ -524,10 +531,14 @@ def step_call(
         timeout_ns=limit,
         default_seconds=default_seconds,
         intent=intent_digest(declared),
-        compared=compared,
-        holds=compared + defaults_of(function),
+        declared=declared,
+        compared=digests.arguments,
+        holds=digests.arguments + digests.defaults,
+        objects=digests.objects,
         owner=signature.owner if name is None else "",
+        named="" if name is None else _function_behind(function, signature),
         repeatable=repeats,
+        harmless=repeats or (idempotent and not wants_token),
         tells=bool(arguments or keywords) if intent is EVERYTHING else tells(declared),
         shown=shown_arguments((*arguments, *keywords.values()) if intent is EVERYTHING else intent),
         diverged="replay" if diverged == "again" else diverged,
@@ -572,9 +583,10 @@ def ask_call(
         key=known_by,
         question=data,
         shown=shown_arguments(question),
-        answer=schema,
+        result=schema,
         timeout_ns=limit,
         intent=intent_digest(declared),
+        declared=declared,
         compared=b"" if intent is EVERYTHING else intent_digest(data),
         holds=b"" if intent is EVERYTHING else intent_digest(data),
         tells=True,
@@ -714,6 +726,14 @@ class _Signature(NamedTuple):
     owner: str
     takes: dict[str, Taken]
     """Options of a step that it could take itself."""
+
+
+def _function_behind(function: Callable[..., Any], signature: _Signature) -> str:
+    """The value of `Traits.named`. The object of a method may say that it only passes the call on to another function."""
+    behind = getattr(type(holder := getattr(function, "__self__", None)), "__cleancut_function__", None)
+    if behind is not None and (real := behind(holder)) is not None:
+        signature = _signature(real)
+    return f"{signature.name} {signature.owner}"
 
 
 def _signature(function: Callable[..., Any]) -> _Signature:

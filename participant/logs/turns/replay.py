@@ -21,7 +21,7 @@ import msgspec
 
 from participant.agents import timers as timing
 from participant.agents.calls import journal as call_journal
-from participant.agents.cancelling import mark_of, put_mark
+from participant.agents.cancelling import MARK, mark_of, put_mark
 from participant.agents.commits import count_commit
 from participant.agents.context import encode_envelope
 from participant.agents.failures import dead_letters
@@ -385,7 +385,10 @@ class Replay:
     def _committed_so_far(self, agent: _Host, record: CommitRecord) -> None:
         self._put_first(agent, _turn_id(agent.host, record.message))
         if agent.mailbox and agent.mailbox[0][0].id == record.message:
-            mark = mark_of(agent.host, agent.mailbox[0][0])
+            logged = (
+                step for step in record.steps if step.position == MARK
+            )  # it says whether the handler has tidied up
+            mark = next(logged, mark_of(agent.host, agent.mailbox[0][0]))
             count_commit(agent.host)
             put_mark(agent.host, agent.mailbox[0][0].turn_id, mark)
         else:

@@ -153,7 +153,12 @@ class PromptThread(SerialThread):
     def run(self, work: Callable[[], T], then: Callable[[asyncio.Future[T]], None]) -> None:
         """Run `work`, and call `then` on the loop with its outcome."""
         loop = asyncio.get_running_loop()
-        future = loop.run_in_executor(self, work)  # a simulated loop uses no real thread
+        if self._bell is None or self._bell.loop is not loop:
+            future = loop.run_in_executor(
+                self, work
+            )  # a simulated loop uses no real thread; a real one gets its bell here
+        else:
+            self._work.put((future := loop.create_future(), work, (), self._bell.ring))
         if self._bell is not None and self._bell.loop is loop:
             self._bell.then[future] = then
         else:

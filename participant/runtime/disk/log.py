@@ -78,6 +78,9 @@ class Log:
         self._thread = PromptThread("cleancut log")
         self._waiting: deque[_Batch] = deque()
         self._write_due = self._sync_due = False
+        self._unsynced = 0
+        """The number of the oldest write that no sync has followed; 0: there is none."""
+        self._writes = 0
         self._sync_timer: asyncio.TimerHandle | None = None
         self.syncing: dict[PartName, Run] = {}
         """What the write that is under way makes durable."""
@@ -102,9 +105,9 @@ class Log:
                 part.next = part.extent.next
                 part.durable = part.written = part.next - 1
 
-    def add(self, part: PartName, first: int, records: Sequence[bytes], *, anew: bool) -> None:
+    def add(self, part: PartName, first: int, records: Sequence[bytes], size: int, *, anew: bool) -> None:
         """Put records into the next batch that has room. They stay together."""
-        waiting, size = self._waiting, sum(map(len, records))
+        waiting = self._waiting
         if anew or not waiting or waiting[-1].size + size > LOG_BATCH_TARGET_BYTES:
             waiting.append(_Batch())
         batch = waiting[-1]
@@ -114,13 +117,22 @@ class Log:
         if anew:
             batch.anew = part
 
-    def start(self, *, sync: bool = True) -> None:
-        """Begin to write what waits. Without `sync`, it becomes durable with the next record that must, or in a moment."""
+    def start(self, *, sync: bool = True, last: bool = False) -> None:
+        """Begin to write what waits.
+
+        Args:
+            sync: False: it becomes durable with the next record that must, or in a moment.
+            last: The caller adds nothing more. If no other work is ready either, the write begins now.
+        """
         self._write_due = True
         self._sync_due |= sync
         if not self.writing and not self._closed and self.failure is None:
             self.writing = True
-            asyncio.get_running_loop().call_soon(self._gather, 0, context=contextvars.Context())
+            loop = asyncio.get_running_loop()
+            if last and not getattr(loop, "_ready", True):
+                contextvars.Context().run(self._step, self._write)
+            else:
+                loop.call_soon(self._gather, 0, context=contextvars.Context())
 
     async def wait_idle(self) -> None:
         """Wait until all that waits is durable, and nothing is being written; or until the log has failed."""
@@ -135,7 +147,8 @@ class Log:
         if self._closed:
             return
         self._closed = True
-        self._no_timer()
+        if self._sync_timer is not None:
+            self._sync_timer.cancel()
         self.failure = self.failure or StoreError("put", self.home.where, "the log is closed")
         for part in self._parts:
             part.fail(self.failure)
@@ -174,7 +187,7 @@ class Log:
         sync, batch = self._sync_due, self._waiting.popleft() if self._waiting else _Batch()
         if not self._waiting:
             self._write_due = self._sync_due = False
-        if not batch.records and not (sync and self._sync_timer is not None):
+        if not batch.records and not (sync and self._unsynced):
             return False
         runs = batch.runs()
         self.syncing = runs if sync else {}
@@ -199,18 +212,26 @@ class Log:
     def _written(self, runs: dict[PartName, Run], *, sync: bool) -> None:
         for part, run in runs.items():
             self._parts[part].written = run.first + run.records_count - 1
+        self._writes += 1
         if sync:
-            self.syncs += 1
-            self._no_timer()
-        elif self._sync_timer is None:
-            self._sync_timer = asyncio.get_running_loop().call_later(LOG_UNSYNCED_SECONDS, self.start)
+            self.syncs, self._unsynced = self.syncs + 1, 0
+        elif not self._unsynced:
+            self._unsynced = self._writes
+            if self._sync_timer is None:
+                self._sync_if_still(0)
         for each in self._parts:
-            each.reached(sync=sync)
+            if each.waiters or (sync and each.durable != each.written):
+                each.reached(sync=sync)
 
-    def _no_timer(self) -> None:
-        if self._sync_timer is not None:
-            self._sync_timer.cancel()
-            self._sync_timer = None
+    def _sync_if_still(self, unsynced: int) -> None:
+        """Sync a write that has waited for half of its time since the last look. A timer for each would cost each step more."""
+        self._sync_timer = None
+        if self._unsynced and self._unsynced == unsynced:
+            self.start()
+        elif self._unsynced:
+            self._sync_timer = asyncio.get_running_loop().call_later(
+                LOG_UNSYNCED_SECONDS / 2, self._sync_if_still, self._unsynced, context=contextvars.Context()
+            )
 
     def _failed(self, error: StoreError | FencedError) -> None:
         self.failure = error
@@ -239,7 +260,7 @@ class LogPart:
         """Called with each new value of `durable`."""
         self.on_failure: Callable[[StoreError | FencedError], None] | None = None
         """Called once if the log is poisoned or fenced."""
-        self._waiters: list[tuple[int, bool, asyncio.Future[None]]] = []
+        self.waiters: list[tuple[int, bool, asyncio.Future[None]]] = []
         self._held: deque[tuple[int, Sequence[bytes], bool]] | None = None
 
     @property
@@ -296,7 +317,7 @@ class LogPart:
         self.next = first + len(records)
         self.appended_bytes += size
         if self._held is None:
-            self.log.add(self._name, first, records, anew=anew)
+            self.log.add(self._name, first, records, size, anew=anew)
         else:
             self._held.append((first, records, anew))
 
@@ -308,7 +329,7 @@ class LogPart:
         """Write the records that were kept back. With a number, only those up to it; the others are still held."""
         while self._held and (through is None or self._held[0][0] <= through):
             first, records, anew = self._held.popleft()
-            self.log.add(self._name, first, records, anew=anew)
+            self.log.add(self._name, first, records, sum(map(len, records)), anew=anew)
             self.log.start()
         if through is None:
             self._held = None
@@ -324,6 +345,11 @@ class LogPart:
         if number > self.durable:
             await self._wait(number, sync=True)
 
+    async def keep(self, *records: bytes) -> None:
+        """Add records, and wait until they and all before them are durable. Raises as `append` and `wait_durable`."""
+        if (number := self.append(*records, start=False)) > self.durable:
+            await self._wait(number, sync=True, last=True)
+
     async def wait_written(self, number: int) -> None:
         """Wait until a record outlives this process, though not yet a power cut. Raises as `wait_durable`."""
         if number > self.written:
@@ -336,14 +362,14 @@ class LogPart:
         with suppress(StoreError, FencedError):
             await self.wait_durable()
 
-    def _wait(self, number: int, *, sync: bool) -> asyncio.Future[None]:
+    def _wait(self, number: int, *, sync: bool, last: bool = False) -> asyncio.Future[None]:
         if self.log.failure is not None:
             raise self.log.failure
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiters.append((number, sync, future))
+        self.waiters.append((number, sync, future))
         run = self.log.syncing.get(self._name)
         if run is None or number >= run.first + run.records_count:
-            self.log.start(sync=sync)
+            self.log.start(sync=sync, last=last)
         return future
 
     async def drop(self, before: int) -> None:
@@ -357,13 +383,11 @@ class LogPart:
         news = sync and self.durable != self.written
         if news:
             self.durable = self.written
-        elif not self._waiters:
-            return
-        waiters, self._waiters = self._waiters, []
+        waiters, self.waiters = self.waiters, []
         for waiter in waiters:
             number, synced, future = waiter
             if number > (self.durable if synced else self.written):
-                self._waiters.append(waiter)
+                self.waiters.append(waiter)
             elif not future.done():
                 future.set_result(None)
         if news and self.on_durable is not None:
@@ -371,7 +395,7 @@ class LogPart:
 
     def fail(self, error: StoreError | FencedError) -> None:
         """For the log: nothing more will be written."""
-        waiters, self._waiters = self._waiters, []
+        waiters, self.waiters = self.waiters, []
         for _, _, future in waiters:
             if not future.done():
                 future.set_exception(error)

@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any, Final, assert_never
 import msgspec
 
 from participant.agents.steps.rules import DidNotHappen, encode_given
+from participant.agents.steps.table import LEFT_OVER
 from participant.effects.entries import Kind, State
 from participant.effects.shown import cursor, shown_effect, shown_question, standing
 from participant.runtime.operators.agent_now import agent_now
 from participant.runtime.operators.failure_answers import answer_failures
-from participant.runtime.steps.left_over import LEFT_OVER
 from participant.runtime.steps.settlement import Happened, TakeRecorded, input_token_of, settle
 from participant.state.encoding.json_schema import json_schema
 from participant.state.encoding.schema import type_name

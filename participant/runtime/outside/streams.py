@@ -31,6 +31,7 @@ from participant.agents.streaming import (
 )
 from participant.runtime.base.part import Part
 from participant.runtime.outside.reply_json import model_json
+from participant.runtime.replay.strands import this_thread
 from participant.state.warn_once import warn_once
 from protocol.calls import CALL, encode
 from protocol.control.messages import Consulted
@@ -103,14 +104,14 @@ class Streams(Part):
             )
         step = source = STEP_SOURCE.get()
         while source is not None:
-            if source.over:
-                return  # a thread has outlived its step's time limit
+            if source.over or source.unheard:
+                return  # a thread has outlived its step's time limit, or the turn has given the step up
             source = source.outer
         if threading.get_ident() == self._thread:
             self._publish(context, step, name, value)
-            return
-        with suppress(RuntimeError):  # the loop is closed
-            self._loop.call_soon_threadsafe(self._publish, context, step, name, value, context=self._outside)
+        elif step is not None or (thread := this_thread()) is None or not thread.cancelled:
+            with suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(self._publish, context, step, name, value, context=self._outside)
 
     def turn_begins(self, context: Context) -> None:
         """See `Streamer`."""

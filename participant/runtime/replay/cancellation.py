@@ -2,7 +2,8 @@
 
 A turn may be cancelled while it does not run: it is parked, waits for its retry, or was undone by a crash. It then runs
 again as far as it had come, so that its handler can tidy up. Until the handler has seen the cancellation, all that has
-no recorded end is held back.
+no recorded end is held back. After that, this holds for the strands that have not seen it
+(`participant.runtime.replay.strands`).
 """
 
 from __future__ import annotations
@@ -13,33 +14,32 @@ from participant.agents.cancelling import MARK
 from participant.runtime.replay.order import Wait
 
 if TYPE_CHECKING:
-    import asyncio
     from collections.abc import Callable
 
     from participant.runtime.replay.order import Order
-    from protocol.epochs.journal import Position
 
 
 class Cancellation(Wait):
-    """See the module.
+    """It waits in the order, as the end of a call does.
 
     Args:
         order: Hands it to the handler.
-        ended: The steps, questions and calls that have a recorded end.
         interrupt: Raises `asyncio.CancelledError` in the handler.
         seen: The handler has seen it before the commit that began this turn.
     """
 
-    __slots__ = ("_begun", "_ended", "_held", "_interrupt", "_order", "seen")
+    __slots__ = ("_begun", "_interrupt", "_order", "came_late", "seen", "was_seen")
 
-    def __init__(self, order: Order, ended: set[Position], interrupt: Callable[[], None], *, seen: bool) -> None:
+    def __init__(self, order: Order, interrupt: Callable[[], None], *, seen: bool) -> None:
         super().__init__(MARK)
         self._order = order
-        self._ended = ended
         self._interrupt = interrupt
-        self._held: list[asyncio.Future[None]] = []
         self._begun = 0
         self.seen = seen
+        self.came_late = order.begun > 0
+        """The run had made calls before, so not all of them were held back."""
+        self.was_seen = False
+        """An earlier run has seen it, and may have begun to tidy up."""
         self.give = self._give
         if not seen:
             order.ready(self)
@@ -49,21 +49,14 @@ class Cancellation(Wait):
         """Whether the handler has begun a step, a question or a call since it saw the cancellation."""
         return self.seen and self._order.begun > self._begun
 
-    def holds(self, wait: Wait) -> bool:
-        """Whether a step, question or call must not go on yet."""
-        assert self._order.trail is not None, "a call waits until it is read"
-        return not (self.seen or wait.of in self._ended or wait.of in self._order.trail.ahead)
-
-    def hold(self, wait: Wait) -> asyncio.Future[None]:
-        """Ends if the handler still waits for this after it has seen the cancellation, as through ``asyncio.shield``."""
-        wait.parks = True
-        self._held.append(self._order.loop.create_future())
-        return self._held[-1]
+    def is_unaware(self, wait: Wait) -> bool:
+        """Whether the code that makes a call goes on as if the turn were not cancelled."""
+        return not wait.released and (not self.seen or self._order.strands.is_unaware(wait.task))
 
     def _give(self) -> None:
         order = self._order
         if order.closed:
             return
-        self.seen, self._begun = True, order.begun
-        order.stalled.update(dict.fromkeys(self._held, lambda: True))
+        self.seen = order.cancelled = True
+        self._begun = order.begun
         self._interrupt()

@@ -1,7 +1,7 @@
-"""Sees the tasks that a handler starts, and the timers that it sets through asyncio's or anyio's own functions.
+"""Sees the tasks and threads that a handler starts, and the timers that it sets through asyncio's or anyio's own functions.
 
-asyncio has a hook for tasks, and none for timers. So the loop's ``call_at`` is wrapped, on the loop itself. All other
-timers pass through it unchanged: those of libraries, of the participant, and of the program outside of its turns.
+asyncio has a hook for tasks, and none for the others. So ``call_at`` and ``run_in_executor`` are wrapped, on the loop
+itself. All other timers and threads pass through unchanged: those of libraries, of the participant, and of the program outside of its turns.
 """
 
 from __future__ import annotations
@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final
-from weakref import WeakValueDictionary
 
 from participant.agents.context import Context
 from participant.agents.lanes import LANE, NO_LANE
@@ -20,6 +20,7 @@ from participant.agents.trail import LIMIT, PAUSE
 from participant.runtime.replay.order import Wait
 from participant.runtime.replay.run import run_of
 from participant.runtime.replay.set_order import keep_order_of_coroutines, lane_task
+from participant.runtime.replay.strands import ThreadStrand
 from participant.state.fields import TURN_CONTEXT
 
 if TYPE_CHECKING:
@@ -49,7 +50,7 @@ def in_own_lane(make: Callable[..., asyncio.Task[Any]], variables: contextvars.C
     if context is None:
         return make()
     order, lane = run_of(context).order, context.current_lane().task()
-    lanes = order.lanes = WeakValueDictionary() if order.lanes is None else order.lanes
+    lanes = order.strands.lanes
     # A task from before a commit keeps its name, as it would if the handler had started from its top.
     while context.committed and (other := lanes.get(lane.name)) is not None and not other.done():
         lane = context.current_lane().task()
@@ -63,21 +64,32 @@ def in_own_lane(make: Callable[..., asyncio.Task[Any]], variables: contextvars.C
         LANE.reset(before)
     if (starter := asyncio.current_task(order.loop)) is not None:
         order.tasks[starter] = None
+        order.strands.adopt(task, starter)
     order.add_task(task)
     return task
 
 
 def watch_timers(loop: asyncio.AbstractEventLoop) -> None:
-    """See the timers of handlers on this loop from now on. A second call costs next to nothing."""
+    """See the timers and threads of handlers on this loop from now on. A second call costs next to nothing."""
     if isinstance(loop.call_at, _Setter):
         return
     keep_order_of_coroutines(_turn)
     _see_limits_that_are_over()
     with contextlib.suppress(AttributeError):  # a loop that takes no attributes: its timers are not seen
         loop.call_at = _Setter(loop.call_at, loop.time)  # type: ignore[method-assign,assignment]
+        loop.run_in_executor = partial(_in_pool, loop.run_in_executor)  # type: ignore[method-assign,assignment]
         if not isinstance(loop, asyncio.BaseEventLoop):
             # uvloop's does not go through `call_at`.
             loop.call_later = _Setter(loop.call_later, float)  # type: ignore[method-assign,assignment]
+
+
+def _in_pool(real: Callable[..., Any], executor: object, func: Callable[..., object], *arguments: object) -> object:
+    """Stands for ``run_in_executor``. A pool of processes gets the function as it is, since it has to pickle that."""
+    if not (executor is None or isinstance(executor, ThreadPoolExecutor)) or (turn := _turn()) is None:
+        return real(executor, func, *arguments)
+    thread = ThreadStrand()
+    run_of(turn).order.strands.adopt(thread, asyncio.current_task())
+    return thread.start(partial(real, executor), func, *arguments)
 
 
 @cache

@@ -11,6 +11,7 @@ Rules:
     * If something is held back, and the turn neither comes to the next sight nor has anything else to do, that sight
       is passed over.
     * A cancellation comes after all ends that are recorded, and before all that is new.
+    * The calls of strands that have not seen it are *held*. They go on only if the handler has nothing else to wait for.
     * A handler that goes straight gets its ends at once.
 """
 
@@ -18,16 +19,14 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import gc
-import inspect
 from collections import defaultdict
 from functools import partial
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any, Final
-from weakref import WeakValueDictionary
 
 from participant.agents.cancelling import MARK
 from participant.agents.trail import LIMIT, PAUSE, Sight
+from participant.runtime.replay.strands import Strands, waits_outside
 from protocol.limits import PAUSES_RECORDED_MAX, REPLAY_PATIENCE_SECONDS, SIGHTS_MAX
 
 if TYPE_CHECKING:
@@ -46,13 +45,12 @@ _TASKS_AT_REST_MAX: Final = 64
 _RANKED_MAX: Final = 64
 """More recorded ends than this, whose order is not in the trail, are no race. They are handed out together."""
 _LOOK_SECONDS: Final = 0.02
-_OF_ASYNCIO: Final = frozenset({"asyncio.tasks", "asyncio.taskgroups", "asyncio.locks", "asyncio.queues"})
 
 
 class Wait:
     """A call that the handler has made, or a timer that it has set."""
 
-    __slots__ = ("error", "give", "limited", "of", "parks", "racy", "rank", "seconds")
+    __slots__ = ("error", "give", "limited", "of", "parks", "racy", "rank", "released", "seconds", "task")
 
     def __init__(self, of: Position, seconds: float = 0.0) -> None:
         self.of = of
@@ -70,6 +68,10 @@ class Wait:
         """No ledger keeps its end, so it may take longer the next time."""
         self.limited = False
         """It has a short time limit of its own, with which it races."""
+        self.task: asyncio.Task[Any] | None = None
+        """That awaits the call, while it is at work."""
+        self.released = False
+        """It was held, and may go on."""
 
 
 class Order:
@@ -102,10 +104,14 @@ class Order:
         """Each future ends when its condition holds, or when the turn has nothing else to do."""
         self.at_rest: Callable[[], None] | None = None
         """Called once, when no call is open and the tasks have come to rest, or when the order is closed."""
-        self.lanes: WeakValueDictionary[str, asyncio.Task[Any]] | None = None
-        """The tasks that the handler has started, by their lanes."""
+        self.held: dict[asyncio.Future[None], Wait] = {}
+        """Calls that wait because the turn is cancelled."""
+        self.cancelled = False
+        """The handler has seen the cancellation."""
+        self._strands: Strands | None = None
+        self._going_on: list[Callable[[], None]] = []
         self.unseen: Callable[[], set[Position]] = set
-        """The recorded ends that a cancelled turn has not seen, and the begun steps that it has not come to."""
+        """The recorded ends that a cancelled turn has not seen, and the begun steps and the commit that it has not come to."""
         self.has_steps_left: Callable[[], bool] = bool
         """Whether an earlier run has done steps to which this one has not come, with the same to go by."""
         self.may_commit: Callable[[], bool] = bool
@@ -123,6 +129,13 @@ class Order:
         self.looks: Looks | None = None
         """See `participant.state.in_step.HandlerAtRest`, also for the next two methods."""
 
+    @property
+    def strands(self) -> Strands:
+        """What the handler has started. Most handlers start nothing."""
+        if self._strands is None:
+            self._strands = Strands()
+        return self._strands
+
     def rest(self) -> object:
         """Two results are equal only if no code of the handler has run in between. Any thread may ask."""
         if not self.tasks:
@@ -135,11 +148,11 @@ class Order:
 
     def waits_outside(self) -> bool:
         """Whether the handler waits for a thread or a socket of its own."""
-        return any(map(_waits_outside, list(self.tasks)))
+        return any(map(waits_outside, list(self.tasks)))
 
     def lanes_at_work(self) -> set[str]:
         """Lanes that pause, or wait for a thread or a socket of their own."""
-        outside = (lane for lane, task in (self.lanes or {}).items() if task in self.tasks and _waits_outside(task))
+        outside = (lane for lane, task in self.strands.lanes.items() if task in self.tasks and waits_outside(task))
         return {*outside, *(of[1] for of in self.timers if of[0] == PAUSE)}
 
     # --- from the turn ------------------------------------------------------------------------------------------------
@@ -152,11 +165,12 @@ class Order:
             self.tasks = {each: None for each in self.tasks if not each.done()}
             self._prune_at = 2 * len(self.tasks) + _TASKS_LOOKED_AT
 
-    def begin(self) -> None:
-        """The handler makes a call, which may rest on a race of its timers."""
+    def begin(self) -> int:
+        """The handler makes a call, which may rest on a race of its timers. Returns its number."""
         self.begun += 1
         if self._raced_early and self.trail is not None:
             self.trail.due, self._raced_early = True, False
+        return self.begun
 
     def open(self, wait: Wait) -> None:
         """A call is awaited from now on."""
@@ -198,9 +212,21 @@ class Order:
 
     def changed(self) -> None:
         """The turn has made or given up a call or a timer. That matters only if something is held back."""
-        if self._ready or self.unplaced or self.stalled or self.at_rest or (self.trail and self.trail.ahead):
+        held_back = self._ready or self.unplaced or self.stalled or self.held
+        if held_back or self.at_rest or (self.trail and self.trail.ahead):
             self._calm = 0
             self.wake()
+
+    def when_going_on(self, call: Callable[[], None]) -> None:
+        """Call when the handler has reacted to what it has just seen: its tasks rest again, or its run has ended."""
+        self._going_on.append(call)
+        self._calm = 0
+        self.wake()
+
+    def _have_gone_on(self) -> None:
+        calls, self._going_on = self._going_on, []
+        for call in calls:
+            call()
 
     def wake(self) -> None:
         """Look soon whether something can be handed out."""
@@ -215,6 +241,8 @@ class Order:
             self._alarm.cancel()
         if self.at_rest is not None:
             self.loop.call_soon(self.at_rest, context=contextvars.Context())
+        if self._going_on:
+            self.loop.call_soon(self._have_gone_on, context=contextvars.Context())
         self._give_all()
 
     def begin_anew(self, seen: Callable[[list[Sight]], None]) -> None:
@@ -246,7 +274,9 @@ class Order:
             self.busy, self._spins = False, 0
             if self.looks is not None:
                 self.looks.look()
-            if self.trail is None or not self._hand_out(self.trail):
+            if self._going_on:
+                self._have_gone_on()
+            if self.trail is None or not (self._hand_out(self.trail) or self._end_holding()):
                 return
             self._calm = 0
         self.wake()
@@ -276,6 +306,7 @@ class Order:
             # The turn may have seen these, and died before it wrote that down. They come before all that is new.
             if not all(of in self._ready for of in self._ranked):
                 return False
+            self._stuck_since = self._stuck_since if self._strayed else None
             ranked = sorted(self._ranked.values(), key=lambda wait: wait.rank or 0)
             return self._give_new(ranked if len(ranked) > _RANKED_MAX else ranked[:1])
         if self.unplaced:
@@ -283,6 +314,26 @@ class Order:
         if self._ready:
             return self._give_cancelled(trail) if MARK in self._ready else self._give_next(trail)
         return bool(self.stalled) and self._when_stuck(trail, partial(self._unstall, condition=False))
+
+    def _end_holding(self) -> bool:
+        """Let the held calls go on if the handler waits for their strands, as through ``asyncio.shield``."""
+        if not (self.held and self.cancelled) or self._ready or self.unplaced or self.trail is None:
+            return False
+        if not all(self.strands.is_unaware(wait.task) for wait in self.calls.values()):
+            self._stuck_since = None
+            return False
+        # A handler that commits has tidied up. The calls belong to the turn that ends, so they are cancelled.
+        return self._release(cancel=True) if self.at_rest else self._when_stuck(self.trail, self._release)
+
+    def _release(self, *, cancel: bool = False) -> bool:
+        held, self.held = self.held, {}
+        for future, wait in held.items():
+            if cancel and wait.task is not None:
+                wait.task.cancel()
+            elif not future.done():
+                wait.released = True
+                future.set_result(None)
+        return True
 
     def _give_next(self, trail: Trail) -> bool:
         ready = self._ready.values()
@@ -350,7 +401,8 @@ class Order:
             return go_on()
         if over := [wait for wait in pauses if wait.of in self._ready]:
             return self._give_new(over)
-        if not (expects or pauses or (not (self.unplaced and self.all_matched) and self.waits_outside())):
+        lanes_may_come = not (self.unplaced and self.all_matched)
+        if not (expects or pauses or (lanes_may_come and self.strands.work_outside(list(self.tasks)))):
             return go_on()
         self.busy = True
         if self._alarm is not None:
@@ -425,25 +477,3 @@ class Order:
             self.trail.due, self._raced_early = due, True
         elif raced_sights:
             self._seen(raced_sights)
-
-
-def _waits_outside(task: asyncio.Task[Any]) -> bool:
-    """Whether a task waits for a thread or a socket, and not for other tasks or a timer."""
-    waiter = getattr(task, "_fut_waiter", None)
-    if task.done() or isinstance(waiter, asyncio.Task) or type(waiter).__module__ in _OF_ASYNCIO:
-        return False
-    inner: Any = task.get_coro()
-    frame = None
-    while True:
-        if type(inner).__name__ == "async_generator_asend":
-            # No attribute leads from an ``async for`` to its generator.
-            inner = next(filter(inspect.isasyncgen, gc.get_referents(inner)), None)
-        if getattr(inner, "cr_frame", None) is not None:
-            frame, inner = inner.cr_frame, inner.cr_await
-        elif getattr(inner, "ag_frame", None) is not None:
-            frame, inner = inner.ag_frame, inner.ag_await
-        elif frame is None:
-            return True
-        else:  # a framework's subclass of a queue has ways to wait of its own
-            is_queue = isinstance(frame.f_locals.get("self"), asyncio.Queue)
-            return not is_queue and frame.f_globals.get("__name__") not in _OF_ASYNCIO

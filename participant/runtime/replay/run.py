@@ -16,15 +16,24 @@ from participant.agents.cancelling import MARK, later_turns
 from participant.agents.failures.failed_steps import round_of
 from participant.agents.inner import top_of
 from participant.agents.lanes import LANE, NO_LANE
-from participant.agents.steps.errors import decode_error, encode_error
-from participant.agents.steps.matching import Matcher
-from participant.agents.steps.owners import is_gone
-from participant.agents.steps.rules import Parking, QuestionExpired, StepFailed, TurnSteps, finished_of
-from participant.agents.trail import LIMIT, PAUSE, Made, Page, Trail, Traits, decode_page, decode_traits
-from participant.effects.entries import WITHDRAWN, Kind, State, in_step, plain_name, step_around
+from participant.agents.steps.errors import encode_error
+from participant.agents.steps.matching import Matcher, was_renamed
+from participant.agents.steps.rules import (
+    Parking,
+    QuestionExpired,
+    StepCall,
+    StepFailed,
+    TurnSteps,
+    finished_of,
+)
+from participant.agents.trail import LIMIT, Made, Page, Trail, Traits, decode_page, decode_traits
+from participant.effects.entries import WITHDRAWN, Kind, State, in_step, step_around
+from participant.runtime.replay.attempt import Attempt
 from participant.runtime.replay.cancellation import Cancellation
 from participant.runtime.replay.order import Order, Wait
+from participant.runtime.replay.supervision import end_parked, watch_strand
 from participant.runtime.turns.hooks import WAITS
+from participant.state.warn_once import warn_once
 from protocol.calls import CALL, CANCELLED, decode_note
 from protocol.control.alerts import one_line
 from protocol.envelope import Envelope
@@ -39,19 +48,21 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
     from participant.agents.host import AgentHost
+    from participant.agents.inner import InnerContext
     from participant.agents.steps.rules import Call
     from participant.agents.trail import Sight
     from participant.effects.entries import Entry
+    from participant.effects.ledger import Known
     from protocol.epochs.journal import FinishedStep, Position
 
 log = logging.getLogger("cleancut.participant.turns")
 
-_CAUSES_MAX: Final = 16
 _SWALLOWED_MAX: Final = 100
 """A handler that catches its parking so often is cancelled, or a loop of its own would never end."""
 _NO_MATCHES: Final = Matcher((), by_order=True)
 """Until the trail is read."""
 _NOWHERE: Final[Position] = ("", "", 0, b"")
+_COMMIT: Final[Position] = ("commit", "", 0, b"")
 _LATE_RESULT_BYTES_MAX: Final = 4_096
 """The results of a race's many losers may all go into one page."""
 _RUNS_ON: Final = "the turn has not waited for its end, so it may have happened"
@@ -88,7 +99,7 @@ class TrailLedger(Protocol):
 class Begun(Wait):
     """A call, from when the handler makes it."""
 
-    __slots__ = ("call", "placed", "request", "sent", "task")
+    __slots__ = ("call", "number", "placed", "request", "sent")
 
     def __init__(self, of: Position, call: Call | None) -> None:
         super().__init__(of)
@@ -100,8 +111,8 @@ class Begun(Wait):
         """An earlier run has sent that request."""
         self.placed: asyncio.Future[None] | None = None
         """Set while it has no place yet."""
-        self.task: asyncio.Task[Any] | None = None
-        """That awaits it, while it is at work."""
+        self.number = 0
+        """Among the calls of its run, from 1."""
 
 
 class Run:
@@ -113,6 +124,15 @@ class Run:
         self._ledger = cast("TrailLedger | None", None if host.steps is None else host.steps.trails)
         self.order = Order(self._seen)
         self.matcher = _NO_MATCHES
+        self.has_past = False
+        """An earlier run may have left something."""
+        self.handler: asyncio.Task[Any] | None = None
+        self.step: StepCall | None = None
+        """Of a step's run: the task that calls its function, and the step."""
+        self._alike: dict[tuple[str, str, bytes, bool], list[Position]] = {}
+        """Positions in the journal of earlier runs: by kind, name, intent, and whether the call had a key."""
+        self._attempt = Attempt()
+        self._has_later_turns: bool | None = None
         self.undone = False
         """See `TurnRun`."""
         self.too_early = False
@@ -134,7 +154,6 @@ class Run:
         """Of a handler's run: what earlier runs have done inside its steps. The journal may never get these."""
         self._unread: list[Begun] = []
         self._keyed: defaultdict[Position, int] = defaultdict(int)
-        self._raised: list[tuple[Exception, Position]] = []
         self._heard: dict[int, None] = {}
         """Each value that `Traits.heard` has had in this run."""
         self._followed = self._swallowed = 0
@@ -203,7 +222,8 @@ class Run:
         failures, turn = self._context.attempt - 1, self._host.turn
         self._heard[0 if turn is None else crc32(turn.envelope.body)] = None
         within = self._context.within
-        if (journal or entries) and (not within or within in run_of(top_of(self._context)).have_run):
+        self.has_past = bool(journal or entries) and (not within or within in run_of(top_of(self._context)).have_run)
+        if self.has_past:
             if not within:
                 self.have_run = {step_around(each[1]) for each in journal} | {
                     step_around(each.name) for each in entries
@@ -220,6 +240,8 @@ class Run:
         trail.turn_id, trail.name = self._context.turn_id, in_step("", self._context.within)
         if MARK in trail.ahead:
             self.cancel()  # the order may still be on its way
+            if self.cancellation is not None:
+                self.cancellation.was_seen = True
         unread, self._unread = self._unread, []
         for begun in unread:
             self._place(begun)
@@ -234,6 +256,8 @@ class Run:
         known = {made.position: made for made in trail.calls}
         ends = {step.position: step.intent for step in journal.values() if step.kind in _OWN_RECORDS}
         by_order = False
+        for position, step in journal.items():
+            self._alike.setdefault((step.kind, step.name, step.intent, bool(step.key)), []).append(position)
         self._failed = {step.position for step in journal.values() if step.state != State.DONE}
         # An entry that this turn has taken over from another has that turn's position.
         own = (each for each in entries if each.kind is not Kind.TRAIL and each.message_id == self._context.turn_id)
@@ -272,22 +296,24 @@ class Run:
             each[0] == CALL for each in self._host.journals.get(self.trail.turn_id, ())
         )
 
-    def left_over(self, *, after_failures: bool = False) -> Iterator[Made]:
+    def left_over(self, call: Call | None = None, *, after_failures: bool = False) -> Iterator[Made]:
         """Steps of an earlier run to which this one has not come, although it has had the same to go by.
 
-        With `after_failures`, also those that an attempt has finished which has failed since.
+        The attempt after a failure may take another way. So steps from before count only if new code may have renamed
+        them, perhaps to `call`. With `after_failures`, all count that such an attempt has finished.
         """
         trail = self.trail
 
         def counts(made: Made) -> bool:
             traits = made.traits
-            done = made.position in self._ranks or made.position in self.tokens
-            stands = after_failures and made.position in self._ranks and made.position not in self._failed
-            if not done or (traits.failures != trail.failures and not stands):
-                return False
             same = traits.past == self._past and traits.heard in self._heard
+            stands = after_failures and made.position in self._ranks and made.position not in self._failed
+            if traits.failures != trail.failures and not stands:
+                # Steps inside a step that is done again get new tokens.
+                harmless = traits.harmless and not run_of(top_of(self._context)).have_run - {""}
+                return not harmless and was_renamed(made, call if same else None)
             # No order of messages explains a function that was renamed.
-            return same or is_gone(traits.owner, plain_name(made.position[1]))
+            return (made.position in self._ranks or made.position in self.tokens) and (same or was_renamed(made, None))
 
         return self.matcher.left_over(counts)
 
@@ -297,44 +323,86 @@ class Run:
         """The turn's message is cancelled. The handler learns that when it has come as far as it had before."""
         caller = self._host.caller
         if self.cancellation is None and caller is not None:
-            interrupt = partial(caller.interrupt, self._context)
-            self.cancellation = Cancellation(self.order, self._ended, interrupt, seen=seen)
+            self.cancellation = Cancellation(self.order, self._interrupt, seen=seen)
             self.order.may_commit, self.order.unseen = self._may_commit, self._unseen
             if not seen:
                 self.read()
 
+    def _interrupt(self) -> None:
+        """Give the cancellation to the handler, and end the questions of all its strands: nobody is going to answer them."""
+        assert self._host.caller is not None, "turns have a scheduler"
+        self._host.caller.interrupt(self._context)
+        self.order.strands.cancelled()
+        for run, begun in list(self.at_work()):
+            asks = begun.call is not None and begun.call.kind is Kind.QUESTION
+            if asks and begun.task is not None and run.is_unaware(begun):
+                begun.task.cancel()
+
     def _unseen(self) -> set[Position]:
         trail = self.trail
         left = (made for made in self.matcher.left.values() if made.traits.failures == trail.failures)
-        begun = {made.position for made in left if made.position in self.tokens}
-        return begun | (self._ended and self._ended.difference(sight.of for sight in trail.sights[: trail.at]))
+        unseen = {made.position for made in left if made.position in self.tokens}
+        unseen |= self._ended.difference(sight.of for sight in trail.sights[: trail.at]) if self._ended else set()
+        return unseen | {_COMMIT} if self._went_on() else unseen
+
+    def _went_on(self) -> bool:
+        """Whether an earlier run has committed this turn and done more, before a rollback. It may have tidied up there."""
+        turn, ledger = self._host.turn, self._ledger
+        if MARK in self.trail.ahead or ledger is None or turn is None or self.cancelled:
+            return False
+        if self._has_later_turns is None:
+            later = (ledger.earlier(self._host, each) for each in later_turns(self._host, turn.envelope))
+            self._has_later_turns = any(later)
+        return self._has_later_turns
 
     def _may_commit(self) -> bool:
-        if self.is_behind():
-            return True  # the handler has started from its top, and is on its way to where it was
-        turn = self._host.turn
-        if MARK in self.trail.ahead or self._ledger is None or turn is None:
-            return False
-        return any(self._ledger.earlier(self._host, later) for later in later_turns(self._host, turn.envelope))
+        # If it is behind, the handler has started from its top, and is on its way to where it was.
+        return self.is_behind() or self._went_on()
 
     @property
     def cancelled(self) -> bool:
         """See `TurnRun`."""
         return self.cancellation is not None and self.cancellation.seen
 
+    def is_unaware(self, begun: Begun) -> bool:
+        """Whether the turn is cancelled, and the code that makes this call does not know that."""
+        if self.cancellation is not None:
+            return self.cancellation.is_unaware(begun)
+        around = self._around()
+        return around is not None and around[0].is_unaware(around[1])
+
+    def _around(self) -> tuple[Run, Begun] | None:
+        """In the run of a step's function, once the turn is cancelled: the wait for that step."""
+        if self.step is None or not self._context.cancelled:
+            return None
+        outer = run_of(cast("InnerContext", self._context).outer)
+        return next(((outer, each) for run, each in outer.at_work() if each.call is self.step), None)
+
+    def has_ended(self, begun: Begun) -> bool:
+        """Whether a call has a recorded end."""
+        return begun.of in self._ended or begun.of in self.trail.ahead
+
     def holds(self, begun: Begun) -> bool:
-        """Whether a call must not go on, because the turn is cancelled and its handler does not know that yet."""
-        if self.cancellation is None or not self.cancellation.holds(begun):
+        """Whether a call must not go on because of a cancellation."""
+        if not self.is_unaware(begun) or self.has_ended(begun):
             return False
         # After a rollback a call to an agent is made again, and steps that were done may rest on its answer.
-        return begun.call is not None or MARK in self.trail.ahead or not self.order.unseen()
+        return begun.call is not None or self._context.cancelled or MARK in self.trail.ahead or not self.order.unseen()
 
     async def hold(self, begun: Begun) -> None:
-        """Wait while `holds` says so."""
-        assert self.cancellation is not None, "it holds the call"
-        future = self.cancellation.hold(begun)
+        """Wait until the call is cancelled, or until the handler cannot go on without it."""
+        if (around := self._around()) is not None:
+            await around[0].hold(around[1])
+            return
+        future: asyncio.Future[None] = self.order.loop.create_future()
         self.calls.futures.append(future)
-        await future
+        self.order.held[future], begun.parks = begun, True
+        self.order.changed()
+        try:
+            await future
+        finally:
+            self.order.held.pop(future, None)
+        begun.parks = False
 
     def has_come_further(self) -> bool:
         """Whether a later attempt than this one has come further, before a rollback undid both."""
@@ -363,10 +431,13 @@ class Run:
             # A turn may come to one key several times.
             begun.of = str(call.kind), call.name, self._keyed[call.position], call.key
             self._keyed[call.position] += 1
-        self.order.begin()
-        if self.read() is None:
+        begun.number = self.order.begin()
+        if self.order.trail is None and self.read() is None:
             begun.placed = self.order.loop.create_future()
             self._unread.append(begun)
+        elif not self.has_past and not call.key:
+            begun.of = call.position
+            self.note(call)
         else:
             self._place(begun)
         return begun
@@ -375,7 +446,7 @@ class Run:
         """The handler makes a call, or sleeps."""
         begun = Begun(of, None)
         begun.racy = True
-        self.order.begin()
+        begun.number = self.order.begin()
         self.read()
         return begun
 
@@ -417,11 +488,31 @@ class Run:
 
     def note(self, call: Call) -> None:
         """Write into the trail that the run has come to a step or question."""
-        trail = self.trail
+        trail, heard = self.trail, next(reversed(self._heard))
         call.traits = Traits(
-            call.holds, call.owner, call.lane, call.repeatable, trail.failures, self._past, next(reversed(self._heard))
-        )
+            call.holds, call.owner, call.lane, call.repeatable, trail.failures, self._past, heard, call.harmless,
+            call.objects, call.named,
+        )  # fmt: skip
         trail.calls.append(Made(call.position, call.intent, call.traits))
+
+    def moved(self, begun: Begun) -> None:
+        """A step or question has got another name or key, which an earlier run may have had for it."""
+        assert begun.call is not None, "only these have names"
+        position = begun.call.position
+        self.matcher.left.pop(position, None)
+        if position in self._ended:
+            self._ended.remove(position)
+            self._ended.add(begun.of)
+        self.note(begun.call)
+
+    def keyed_otherwise(self, call: Call) -> FinishedStep | None:
+        """A finished call in the journal whose key newer code has added or removed. Each is given once."""
+        journal, asked = self._host.journals.get(self._context.turn_id, {}), self.calls.asked
+        alike = self._alike.get((call.kind, call.name, call.intent, not call.key), ())
+        found = next((journal[each] for each in alike if each in journal and each not in asked), None)
+        if found is not None:
+            asked.add(found.position)
+        return found
 
     def heard(self, answer: bytes) -> None:
         """The handler has got the answer to a call. After a rollback it may be another one."""
@@ -435,23 +526,21 @@ class Run:
             and begun.of not in self.trail.errors
         )
 
-    def is_new(self, call: Call) -> bool:
-        """Whether the turn has run before, and no run has finished this call."""
-        return bool(self.matcher.left) and call.position not in self._ranks
+    def passes_steps(self, call: Call) -> bool:
+        """Whether no run has finished this call, and steps are left over."""
+        return bool(self.matcher.left) and call.position not in self._ranks and any(self.left_over(call))
 
     def looks_further(self, begun: Begun) -> bool:
         """Whether the journal's end at a step's position may be that of another call with the same key."""
         return begun.of in self.trail.errors or (begun.call is not None and self.matcher.clashes(begun.call))
 
-    def raise_recorded(self, begun: Begun) -> None:
-        """Raise the error that an earlier run has seen of this call, if it has seen one."""
-        trail, call = self.order.trail, begun.call
-        if trail is None or (error := trail.errors.get(begun.of)) is None:
-            return
-        made = None if call is None else self.matcher.earlier.get(call.position)
-        if call is None or made is None or made.intent == call.intent or call.diverged == "replay":
-            begun.error = error
-            raise decode_error(error)
+    def error_of(self, begun: Begun) -> bytes | None:
+        """The error that an earlier run has seen of this call; None: it has seen none."""
+        call, error = begun.call, self.trail.errors.get(begun.of)
+        made = None if call is None or error is None else self.matcher.earlier.get(call.position)
+        return (
+            error if call is None or made is None or made.intent == call.intent or call.diverged == "replay" else None
+        )
 
     async def through(self, begun: Begun, work: Callable[[], Coroutine[Any, Any, Any]]) -> Any:  # noqa: ANN401 - the call's own
         """Do a call, and end as it has ended when its time has come."""
@@ -464,6 +553,11 @@ class Run:
                     "It belongs to the turn that has ended; make it after the commit, or await it before"
                 )
             self._refuse_if_parked()
+        if self.follows and begun.number == 1 and self.cancelled:
+            warn_once(
+                f"an agent {self._host.id.partition('/')[0]} goes on tidying up after ctx.commit(). That commit says that "
+                "the cancelled turn has tidied up, so a crash just after it leaves the rest out. Commit last"
+            )
         order.tasks.pop(task, None)  # type: ignore[arg-type]  # None is never there
         lane = LANE.set(NO_LANE)
         value, error = None, None
@@ -484,6 +578,10 @@ class Run:
                 if _is_an_end(raised) or begun.error:
                     self.mishap(begun.call or begun.request, raised, again=bool(begun.error))
                     begun.error = begun.error or encode_error(raised)
+            if error is None and begun.call is not None:
+                self._attempt.rests(begun.number)
+            else:
+                self._note_effect(begun, error)
             begun.task = None
             begun.parks = isinstance(error, Parking)
             if begun.parks or not order.passes(begun):
@@ -492,6 +590,8 @@ class Run:
             task = None  # the collector runs this, in any context
             raise
         except BaseException:
+            if begun.task is not None:
+                self._note_effect(begun, None)
             if begun.task is not None or begun.parks:
                 self.give_up(begun)
             order.drop(begun)
@@ -503,8 +603,26 @@ class Run:
                 order.add_task(task)
         if error is None:
             return value
-        self._raised.append((error, begun.of))
+        self._attempt.raised.append((error, begun.of))
+        if task is not None and task is not self._handler_task():
+            task.remove_done_callback(self._strand_ended)
+            task.add_done_callback(self._strand_ended)
         raise error
+
+    def _note_effect(self, begun: Begun, error: Exception | None) -> None:
+        """A call has no result of a step or question. Note whether the next attempt may do without it."""
+        if isinstance(call := begun.call, StepCall):
+            call.has_steps = call.has_steps or call.place in run_of(top_of(self._context)).have_run
+            self._attempt.has_no_result(call, begun.of, begun.number, error)
+        elif call is not None or begun.request is not None:  # and no sleep
+            self._attempt.rests(begun.number)
+
+    def _handler_task(self) -> asyncio.Task[Any] | None:
+        turn = self._host.turn
+        return turn.task if turn is not None and turn.context is self._context else self.handler
+
+    def _strand_ended(self, task: asyncio.Task[Any]) -> None:
+        watch_strand(self._context, self._handler_task(), task)
 
     def _came_to(self, begun: Begun) -> bool:
         """Whether an earlier run has."""
@@ -520,11 +638,14 @@ class Run:
                 self._ending.add(task)
                 task.add_done_callback(self._ending.discard)
 
-    async def _wait_for_place(self, begun: Begun) -> None:
+    async def _wait_until_read(self) -> None:
         while self.read() is None:
             assert self._ledger is not None, "only a ledger takes time"
             await self._ledger.wait_earlier(self._host, self._context.turn_id)
             self.cancel_if_over()
+
+    async def _wait_for_place(self, begun: Begun) -> None:
+        await self._wait_until_read()
         if begun.placed is not None:
             self.calls.futures.append(begun.placed)
             await begun.placed
@@ -557,6 +678,7 @@ class Run:
             calls.parking = parking
             self.trail.parked()
             self.order.close()
+            end_parked(self._context, self._handler_task())
 
     def _refuse_if_parked(self) -> None:
         """The order is closed in both cases, so callers look at that first."""
@@ -595,6 +717,20 @@ class Run:
             await self._ledger.keep(self._context, trail, durable=durable)
             self.cancel_if_over()
 
+    async def record_beginning(self) -> None:
+        """A message is about to leave for another agent, which may act on it. So this turn may have something to undo.
+
+        After a rollback only the effect ledger can tell that. Without an entry there, a cancellation would drop the turn's
+        message, and its handler would not tidy up.
+        """
+        if self._ledger is None or self._context.within or self._host.beginning:
+            return
+        await self._wait_until_read()
+        if not self.calls.tokens:
+            self.trail.due = self.trail.due or not self.trail.pages
+            # With logged turns, the message leaves only after a sync of the same log.
+            await self.keep(durable=not self._host.state.logged)
+
     def time(self, of: Position, first: int) -> int:
         """See `Trail.time`."""
         trail = self.read()
@@ -629,14 +765,14 @@ class Run:
             reason = one_line(describe(error), REASON_CHARS_MAX)
             self._note_end(what, "failed", 0 if again else read_clocks().wall, reason)
 
-    def ended_late(self, call: Call, task: asyncio.Task[FinishedStep]) -> None:
+    def ended_late(self, call: Call, task: asyncio.Task[Known]) -> None:
         """A step has ended after the handler had given up waiting for it."""
         if task.cancelled() or isinstance(error := task.exception(), Parking):
             return
         if error is not None:
             self.mishap(call, error)
-        else:
-            end = step_of(task.result(), {})
+        elif task.result().entry.ended:
+            end = step_of(finished_of(task.result().entry), {})
             result = end.result if len(end.result) <= _LATE_RESULT_BYTES_MAX else left_out(end.result)
             self._note_end(call, end.state, end.ended, end.reason, result)
 
@@ -719,8 +855,9 @@ class Run:
     def given_up(self) -> int:
         """See `TurnRun`."""
         waits = (cast("Begun", wait) for wait in self.order.calls.values())
-        cancelled = (each.call is not None and each.task is not None and each.task.cancelling() > 0 for each in waits)
-        return sum(cancelled) + len(self._ending)
+        tasks = (each.task for each in waits if each.call is not None and each.task is not None)
+        unwanted = (task.cancelling() > 0 or (self.cancelled and self.order.strands.is_unaware(task)) for task in tasks)
+        return sum(unwanted) + len(self._ending)
 
     def write(self) -> None:
         """See `TurnRun`."""
@@ -738,26 +875,11 @@ class Run:
             return
         if for_good:
             self.mishaps(over=True)
-        raised = {id(each): of for each, of in self._raised}
-        causes = list(_causes(error, raised, _CAUSES_MAX))
-        ending = {raised[id(each)] for each in causes if id(each) in raised}
-        seen = trail.sights[: trail.at]
-        if any(isinstance(each, TimeoutError) and id(each) not in raised for each in causes):
-            ending.update([sight.of for sight in seen if sight.of[0] == LIMIT][-1:])
-        # The handler may have made an error of its own of one that it had caught. That shows when it fails again.
-        again = for_good or trail.at <= self._followed
-
-        def forget(sight: Sight) -> bool:
-            # If the attempt has failed half way along the trail, steps of an earlier run rest on what it saw last.
-            last, ended = sight.begun >= self.order.begun and not trail.ahead, sight.of in ending
-            if sight.of[0] == CALL:
-                # A handler that has made up for a call's error, with a refund for instance, must not succeed later.
-                return bool(sight.error) and last and (ended or again)
-            if sight.of[0] == PAUSE and not sight.raced:
-                return last
-            return ended or (last and again and (bool(sight.error) or sight.of[0] in {PAUSE, LIMIT}))
-
-        trail.failed(forget)
+        for run, begun in self.at_work():
+            if run is self:
+                self._note_effect(begun, None)
+        again, behind = for_good or trail.at <= self._followed, any(self.left_over(after_failures=True))
+        trail.failed(self._attempt.forgets(error, trail, self.order.begun, again=again, behind=behind))
 
     def close(self) -> None:
         """See `TurnRun`."""
@@ -766,6 +888,9 @@ class Run:
             cut_off()
         if not self.commits:
             self.order.close()
+            for _, begun in list(self.at_work()):
+                if begun.task is not None and not begun.task.cancelling() and not begun.task.get_loop().is_closed():
+                    begun.task.cancel()
 
 
 def run_of(context: Context) -> Run:
@@ -801,14 +926,3 @@ def _is_an_end(error: Exception) -> bool:
     if isinstance(error, StepFailed | QuestionExpired):
         return False
     return isinstance(error, CallFailed) or not isinstance(error, SnapshotError)
-
-
-def _causes(error: BaseException | None, of_calls: dict[int, Position], depth: int) -> Iterator[BaseException]:
-    """An error and what has led to it. What was being handled when a call failed has not: the call was the fallback."""
-    if error is None or not depth:
-        return
-    yield error
-    if id(error) not in of_calls:
-        members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
-        for each in (error.__cause__ or error.__context__, *members):
-            yield from _causes(each, of_calls, depth - 1)

@@ -1,4 +1,4 @@
-"""Does a step: claims it, calls its function, and records the end. Also decides what to do about a claim without an end."""
+"""Does a step: claims it, calls its function, and records the end. Also asks its resolver about a claim without an end."""
 
 from __future__ import annotations
 
@@ -17,49 +17,44 @@ from participant.agents.in_threads import call_hooked
 from participant.agents.lanes import LANE, NO_LANE
 from participant.agents.running import watched
 from participant.agents.steps.errors import encode_error
-from participant.agents.steps.owners import is_another, with_class
 from participant.agents.steps.rules import (
     IN_STEP,
     INNER,
-    AskCall,
     DidNotHappen,
     InDoubt,
     NotDone,
     Parking,
-    StepDiverged,
     StepFailed,
     StepUndecided,
     encode_result,
-    finished_of,
     is_async,
 )
+from participant.agents.steps.table import Facts, Resolve, decide
 from participant.agents.streaming import StepSource
-from participant.agents.trail import owner_in
 from participant.agents.usage import noted
 from participant.effects.entries import State, plain_name
-from participant.effects.ledger import Claimed
-from participant.effects.reach import shown
+from participant.effects.ledger import Claimed, Known
 from participant.hooks import StepInfo
 from participant.runtime.replay.run import run_of
 from participant.runtime.steps.inner import InnerSteps
-from participant.runtime.steps.time_limit import TimeLimit
+from participant.runtime.steps.time_limit import LateTimers, TimeLimit
 from participant.runtime.turns.exits import EXITS, contained
 from protocol.errors import FencedError, Unsavable, describe
 from protocol.measures import TimesByName
 from protocol.system.failpoints import fp
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection
+    from collections.abc import Awaitable, Callable
     from contextlib import AbstractContextManager
 
     from participant.agents.context import Context
     from participant.agents.steps.rules import StepCall
+    from participant.agents.steps.table import Do
     from participant.effects.entries import Entry
-    from participant.effects.ledger import Known
     from participant.runtime.lease import LeaseKeeper
     from participant.runtime.steps.ledger_client import LedgerClient
+    from participant.runtime.steps.running import RunningStep
     from participant.runtime.turns.hooks import Hooks
-    from protocol.epochs.journal import FinishedStep
 
 log = logging.getLogger("cleancut.participant.steps")
 
@@ -73,10 +68,6 @@ _CONFIRMS_MAX: Final = 3
 """A claim is confirmed at most so often, even if the ledger is so slow that it is old again each time."""
 
 
-class NameTaken(Exception):
-    """A method of another class has a step with this name and key, such as ``charges.create`` beside ``refunds.create``."""
-
-
 class _NotBegun(Exception):
     """A function was not called after all: while it waited to begin, the lease ran out or its agent moved."""
 
@@ -86,7 +77,7 @@ class StepCaller:
 
     Args:
         ledger: The effect ledger that records them.
-        pause: Waits between two attempts. Called with the step's token and nanoseconds.
+        pause: Waits between two attempts. Called with the step and nanoseconds.
         hooks: They go around each call of a step's function or resolver.
         lease: Says when a step that must not be repeated may begin; None: always.
     """
@@ -94,7 +85,7 @@ class StepCaller:
     def __init__(
         self,
         ledger: LedgerClient,
-        pause: Callable[[str, int], Awaitable[None]],
+        pause: Callable[[RunningStep, int], Awaitable[None]],
         hooks: Hooks | None,
         lease: LeaseKeeper | None,
     ) -> None:
@@ -103,15 +94,10 @@ class StepCaller:
         self._instead = None if hooks is None else hooks.instead
         self._ledger = ledger
         self._pause = pause
+        self._timers = LateTimers()
         self.counts = dict.fromkeys(("steps_done", "steps_replayed", "steps_in_doubt", "steps_diverged"), 0)
         self.times = TimesByName()
         """Of attempts, by the step's name."""
-        self.calling: set[str] = set()
-        """Tokens of steps whose function is being called."""
-        if lease is not None:
-            lease.calls = self.calling
-        self.elsewhere: set[str] = set()
-        """Those among them whose agent has moved to another participant. They are not called here again."""
         self.inner: dict[str, InnerSteps] = {}
         """The steps that are taking steps themselves, by token."""
         self._claiming: dict[bytes, asyncio.Event | None] = {}
@@ -124,114 +110,57 @@ class StepCaller:
                 answered = self._claiming[claim] = self._claiming[claim] or asyncio.Event()
                 await answered.wait()
 
-    async def perform(
-        self,
-        agent: str,
-        context: Context,
-        call: StepCall,
-        token: str,
-        *,
-        unheard: Collection[str] = (),
-        unclear: str = "",
-        longer: str = "",
-    ) -> FinishedStep:
-        """Return the step's recorded end, or do the step.
-
-        Args:
-            agent: The agent that makes the step.
-            context: Context of its turn.
-            call: The step.
-            token: The step's token.
-            unheard: Other effect ledgers that may know of this step, and that cannot be asked here.
-            unclear: Why a person has to decide whether the step was done at another place; "": it is clear.
-            longer: The token that a method with a key has if another class has taken its name.
+    async def perform(self, context: Context, do: Do, facts: Facts | None, step: RunningStep) -> Known:
+        """Claim a step, and do it if the table says so. Returns its end, or the claim about which the table is to be asked.
 
         Raises:
-            NameTaken: Another class has.
-            Parking: Somebody outside has to decide.
+            Parking: Its resolver cannot tell, or a step inside it has parked.
             Exception: The error that the function raised at its last attempt.
         """
-        entry = self._ledger.new_entry(agent, context, call, token)
-        entry.reason = unclear
+        ledger, call, token = self._ledger, step.call, step.token
+        entry = ledger.new_entry(step.agent, context, call, token)
+        entry.reason = do.doubt if do.for_a_person else ""
         self._claiming[entry.claim_id] = None
         lease = None if call.idempotent else self._lease
         try:
-            if lease is not None and not lease.use() and await self._is_new(token):
+            if lease is not None and not lease.use() and await ledger.ask(lambda: ledger.backend.entry(token)) is None:
                 await lease.wait()  # before the claim, which would leave the step in doubt at the next host
-            doubtful = bool(unheard) and not call.idempotent and await self._is_new(token)
             fp("effect.before_claim")
-            asked_at = self._ledger.now()
-            answer = await self._ledger.ask(lambda: self._ledger.backend.claim(entry, self._ledger.fence()))
+            asked_at = ledger.now()
+            answer = await ledger.ask(lambda: ledger.backend.claim(entry, ledger.fence()))
         finally:
             if (answered := self._claiming.pop(entry.claim_id)) is not None:
                 answered.set()
         fp("effect.claimed")
-        claim_id = entry.claim_id
-        if not isinstance(answer, Claimed):
-            known = answer.entry
-            self.check_owner(agent, call, known)
-            if known.ended:
-                self.counts["steps_replayed"] += 1
-                return finished_of(known)
-            if known.reason:
-                raise self._unclear(agent, call, token, known.reason)
-            resolvable = call.diverged == "replay" and call.resolve is not None and not call.idempotent
-            stands = call.repeatable and call.diverged == "replay"
-            if call.intent not in {known.intent, known.accepted} and not resolvable and not stands:
-                # The step may have happened with the other arguments. So it must not be tried with these.
-                raise self.diverged(agent, call, token, known.shown)
-            foreign = self._ledger.backend.shared and known.session != entry.session
-            if lease is not None and (unheard or foreign):
-                await lease.outwait_others(moved=bool(unheard) or known.participant != entry.participant)
-            found = await self._reconcile(
-                agent, context, call, token, known.claim_id, answer.doubt or "was begun, and no end of it is known"
-            )
-            if not isinstance(found, bytes):
-                return found
-            claim_id, asked_at = found, _LONG_AGO
-        elif longer and not await self._is_new(longer):
-            # The other class's step has given the plain name back since.
-            await self._end_anyhow(token, claim_id, State.RELEASED)
-            raise NameTaken
-        elif unclear:
-            raise self._unclear(agent, call, token, unclear)
-        elif doubtful:
-            if lease is not None:
-                await lease.outwait_others(moved=True)
-            what = f"may have been done before: its agent was at {shown(unheard)}"
-            found = await self._reconcile(agent, context, call, token, claim_id, what)
-            if not isinstance(found, bytes):
-                return found
-            claim_id, asked_at = found, _LONG_AGO
-        return await self._attempts(agent, context, call, token, claim_id, asked_at)
+        if not step.has_started:
+            await asyncio.sleep(0)  # with a ledger in memory, a handler's steps would never let the event loop go on
+        if isinstance(answer, Claimed):
+            if not do.doubt:
+                return await self._attempts(step, context, entry.claim_id, asked_at)
+            answer = Known(answer.entry, do.doubt)
+        if answer.entry.ended:
+            self.counts["steps_replayed"] += 1
+            return answer
+        # The table is asked here, so that the step gets its end even if its turn has stopped waiting.
+        verdict = decide(call, Facts(agent=step.agent, claimed=answer))
+        if not isinstance(verdict, Resolve):
+            return answer
+        claim, moved = verdict.claim, facts is not None and bool(facts.unheard)
+        if lease is not None and (moved or (ledger.backend.shared and claim.session != entry.session)):
+            await lease.outwait_others(moved=moved or claim.participant != entry.participant)
+        found = await self._reconcile(step, context, claim.claim_id, verdict.doubt)
+        return await self._attempts(step, context, found, _LONG_AGO) if isinstance(found, bytes) else found
 
-    def check_owner(self, agent: str, call: StepCall, known: Entry) -> None:
-        """Raise if what is known under a step's key was done by another function of the same name.
-
-        Raises:
-            NameTaken: Both are methods, so this one can have its class in its name.
-            StepDiverged: They are not, and nobody has said that they are one step.
-        """
-        owner = owner_in(known.traits) if call.key else ""
-        if not is_another(owner, call.owner) or known.accepted == call.intent:
-            return
-        if with_class(call.name, call.owner):
-            raise NameTaken
-        why = f"{known.shown} by another function of that name ({owner}; name=... tells them apart)"
-        raise self.diverged(agent, call, known.token, why)
-
-    async def make_again(self, agent: str, context: Context, call: StepCall, token: str) -> FinishedStep:
+    async def make_again(self, context: Context, do: Do, step: RunningStep) -> Known:
         """Make an idempotent call once more, while the first one may hang. Both have the same claim, and the first end counts.
 
         Raises:
             Exception: The error that the function raised at its last attempt.
         """
-        entry = await self._ledger.ask(lambda: self._ledger.backend.entry(token))
+        entry = await self._ledger.ask(lambda: self._ledger.backend.entry(step.token))
         if entry is None or entry.state is State.RELEASED:
-            return await self.perform(agent, context, call, token)
-        if entry.ended:
-            return finished_of(entry)
-        return await self._attempts(agent, context, call, token, entry.claim_id, _LONG_AGO)
+            return await self.perform(context, do, None, step)
+        return Known(entry) if entry.ended else await self._attempts(step, context, entry.claim_id, _LONG_AGO)
 
     async def run_again(self, context: Context, call: StepCall, token: str) -> Any:  # noqa: ANN401 - the user's own
         """Run the function of a step that has its end. It finds its inner steps, and its own end is not recorded."""
@@ -251,30 +180,25 @@ class StepCaller:
                 context.self_id, call.name, describe(error),
             )  # fmt: skip
 
-    async def _is_new(self, token: str) -> bool:
-        return await self._ledger.ask(lambda: self._ledger.backend.entry(token)) is None
-
-    async def _attempts(
-        self, agent: str, context: Context, call: StepCall, token: str, claim_id: bytes, asked_at: int
-    ) -> FinishedStep:
-        attempt = 1
-        source: StepSource | None = None
+    async def _attempts(self, step: RunningStep, context: Context, claim_id: bytes, asked_at: int) -> Known:
+        call, token, attempt = step.call, step.token, 1
         lease = None if call.idempotent else self._lease
-        check = None if lease is None else partial(self._check_begin, lease, token)
+        check = None if lease is None else partial(self._check_begin, lease, step)
         while True:
             if lease is not None and not lease.use():
                 await lease.wait()
-            if not call.idempotent:
-                found = await self._confirm(agent, context, call, token, claim_id, asked_at)
+            if (began := self._ledger.now()) - asked_at >= CLAIM_FRESH_NS and not call.idempotent:
+                found = await self._confirm(step, context, claim_id, asked_at)
                 if not isinstance(found, bytes):
                     return found
-                claim_id = found
-            doubtful = True
-            if source is not None and source.number and (caller := context.host.caller) and caller.streams:
-                caller.streams.step_again(context, source, call.name)
-            source = StepSource(None if source is None else source.usage)
-            self.calling.add(token)
-            began = self._ledger.now()
+                claim_id, began = found, self._ledger.now()
+            doubtful, before = True, step.source
+            if before is not None and before.number and (caller := context.host.caller) and caller.streams:
+                caller.streams.step_again(context, before, call.name)
+            source = step.source = StepSource(None if before is None else before.usage)
+            source.unheard, step.calling = not step.waiters, True
+            if self._lease is not None:
+                self._lease.calls += 1
             try:
                 around = InnerSteps(context, call, token, self.inner) if call.idempotent else _NO_HOOKS
                 with self._hooked(context, call, token, attempt), around as inner, source:
@@ -285,8 +209,8 @@ class StepCaller:
                         self.times[plain_name(call.name)].add(self._ledger.now() - began)
                 fp("effect.called")
             except _NotBegun:
-                if token in self.elsewhere:
-                    raise asyncio.CancelledError from None  # as `StepRunner.stay` does with a step that has not begun
+                if step.elsewhere:
+                    raise asyncio.CancelledError from None  # as `RunningSteps.stay` does with a step that has not begun
                 continue
             except Parking:
                 raise  # of a step inside this one
@@ -299,32 +223,33 @@ class StepCaller:
                 failure = error
             else:
                 notes = noted("", source.usage, "", ()) if inner is None else inner.notes(source.usage)
-                return await self._record(agent, call, token, claim_id, value, notes)
+                return await self._record(step, claim_id, value, notes)
             finally:
-                self.calling.discard(token)
-            if attempt >= call.retry.attempts or token in self.elsewhere:
+                step.calling = False
+                if self._lease is not None:
+                    self._lease.calls -= 1
+            if attempt >= call.retry.attempts or step.elsewhere:
                 if not doubtful:
-                    await self._end_anyhow(token, claim_id, State.RELEASED)
+                    await self._end(token, claim_id, State.RELEASED)
                 raise failure
-            log.info("agent %s: step %s failed, attempt %d: %s", agent, call.name, attempt, describe(failure))
+            log.info("agent %s: step %s failed, attempt %d: %s", step.agent, call.name, attempt, describe(failure))
             if call.turn_id == context.turn_id:  # else the turn has gone on without it, through a commit
                 run_of(context).mishap(call, failure)
-            await self._pause(token, call.retry.backoff.wait_ns(attempt))
+            await self._pause(step, call.retry.backoff.wait_ns(attempt))
             attempt, asked_at = attempt + 1, _LONG_AGO
             if doubtful:
-                found = await self._reconcile(agent, context, call, token, claim_id, f"raised {describe(failure)}")
+                found = await self._reconcile(step, context, claim_id, f"raised {describe(failure)}")
                 if not isinstance(found, bytes):
                     return found
                 claim_id = found
 
-    def _check_begin(self, lease: LeaseKeeper, token: str) -> None:
+    @staticmethod
+    def _check_begin(lease: LeaseKeeper, step: RunningStep) -> None:
         """The last look before a function begins, in its own thread: it may have waited long for one, or for the event loop."""
-        if not lease.holds() or token in self.elsewhere:
+        if not lease.holds() or step.elsewhere:
             raise _NotBegun("the participant's lease has run out, or the agent has moved, so the call was not made")
 
-    async def _confirm(
-        self, agent: str, context: Context, call: StepCall, token: str, claim_id: bytes, asked_at: int
-    ) -> FinishedStep | bytes:
+    async def _confirm(self, step: RunningStep, context: Context, claim_id: bytes, asked_at: int) -> Known | bytes:
         """Check before a call that the claim is still ours. Returns its id, or the end that somebody else has given the step.
 
         Raises:
@@ -335,12 +260,12 @@ class StepCaller:
             if now - asked_at < CLAIM_FRESH_NS:
                 break
             asked_at = now
-            held = await self._ledger.ask(partial(self._hold, token, claim_id))
+            held = await self._ledger.ask(partial(self._hold, step.token, claim_id))
             if isinstance(held, Claimed):
                 continue
             if held.entry.ended:
-                return finished_of(held.entry)
-            again = await self._claim_again(agent, context, call, held.entry)
+                return held
+            again = await self._claim_again(step, context, held.entry)
             if again is None:
                 raise _taken_over(held.entry)
             claim_id = again
@@ -349,17 +274,16 @@ class StepCaller:
     async def _hold(self, token: str, claim_id: bytes) -> Claimed | Known:
         return await self._ledger.backend.take(token, self._ledger.fence(), claim_id, before=claim_id)
 
-    async def _claim_again(self, agent: str, context: Context, call: StepCall, released: Entry) -> bytes | None:
+    async def _claim_again(self, step: RunningStep, context: Context, released: Entry) -> bytes | None:
         """Claim a step again after an operator has said that it did not happen. None: somebody else has claimed it."""
-        entry = self._ledger.new_entry(agent, context, call, released.token)
+        entry = self._ledger.new_entry(step.agent, context, step.call, released.token)
         # The call's turn may have been undone, and another turn may have taken the step over since.
         entry.places = released.places or entry.places
         again = await self._ledger.ask(lambda: self._ledger.backend.claim(entry, self._ledger.fence()))
         return entry.claim_id if isinstance(again, Claimed) else None
 
-    async def _record(
-        self, agent: str, call: StepCall, token: str, claim_id: bytes, value: object, note: str = ""
-    ) -> FinishedStep:
+    async def _record(self, step: RunningStep, claim_id: bytes, value: object, note: str = "") -> Known:
+        agent, call, token = step.agent, step.call, step.token
         try:
             data = encode_result(call.result, value, agent, call.name, call.codec)
         except Unsavable as error:
@@ -368,14 +292,13 @@ class StepCaller:
         self.counts["steps_done"] += 1
         return await self._end(token, claim_id, State.DONE, result=data, reason=note)
 
-    async def _reconcile(
-        self, agent: str, context: Context, call: StepCall, token: str, before: bytes, what: str
-    ) -> FinishedStep | bytes:
+    async def _reconcile(self, step: RunningStep, context: Context, before: bytes, what: str) -> Known | bytes:
         """Find out what became of a claim without an end. Returns the step's end, or a claim id with which to make the call.
 
         Raises:
             StepUndecided: Nobody here can tell.
         """
+        agent, call, token = step.agent, step.call, step.token
         claim_id = secrets.token_bytes(_CLAIM_ID_BYTES)
         value: object = None
         resolved = False
@@ -387,15 +310,15 @@ class StepCaller:
         )
         if not isinstance(taken, Claimed):
             if taken.entry.ended:
-                return finished_of(taken.entry)
+                return taken
             if taken.entry.state is State.CLAIMED:
                 raise self._undecided(agent, call, token, what, "somebody else goes on with it")
-            again = await self._claim_again(agent, context, call, taken.entry)
+            again = await self._claim_again(step, context, taken.entry)
             if again is None:
                 raise self._undecided(agent, call, token, what, "somebody else took it over")
             return again
         if resolved:
-            return await self._record(agent, call, token, claim_id, value)
+            return await self._record(step, claim_id, value)
         return claim_id
 
     async def _resolve(self, agent: str, context: Context, call: StepCall, token: str, what: str) -> object:
@@ -456,11 +379,11 @@ class StepCaller:
         if call.timeout_ns is None:
             limit.inner = inner
             # Most calls have no limit of their own, so they do not pay for a second task.
-            return await limit.within(made, "; timeout=... sets another limit")
+            return await limit.within(made, self._timers, "; timeout=... sets another limit")
         called = asyncio.get_running_loop().create_task(made)
         called.add_done_callback(_look_at)
         try:
-            await limit.within(asyncio.wait({called}))
+            await limit.within(asyncio.wait({called}), self._timers)
         except TimeoutError:
             if not called.done():
                 raise
@@ -501,45 +424,20 @@ class StepCaller:
     def _keywords(self, call: StepCall, token: str) -> dict[str, Any]:
         return {**call.keywords, "token": token} if call.wants_token else call.keywords
 
-    async def _end(
-        self, token: str, claim_id: bytes, state: State, *, result: bytes = b"", reason: str = ""
-    ) -> FinishedStep:
-        fp("effect.before_record")
-        found = await self._end_anyhow(token, claim_id, state, result=result, reason=reason)
-        fp("effect.recorded")
-        # If somebody else has given the step an end meanwhile (an operator, or a newer process), that one counts.
-        return finished_of(found)
-
-    async def _end_anyhow(
-        self, token: str, claim_id: bytes, state: State, *, result: bytes = b"", reason: str = ""
-    ) -> Entry:
-        found = await self._ledger.ask(
-            lambda: self._ledger.backend.end(
-                token, self._ledger.fence(), claim_id, state, result=result, reason=reason
-            ),
+    async def _end(self, token: str, claim_id: bytes, state: State, *, result: bytes = b"", reason: str = "") -> Known:
+        """If somebody else has given the step an end meanwhile (an operator, or a newer process), that one counts."""
+        ledger = self._ledger
+        if state is not State.RELEASED:
+            fp("effect.before_record")
+        found = await ledger.ask(
+            lambda: ledger.backend.end(token, ledger.fence(), claim_id, state, result=result, reason=reason),
             at_once=True,
         )
-        if isinstance(found, Claimed) or found.entry.ended:
-            return found.entry
-        raise _taken_over(found.entry)
-
-    def diverged(self, agent: str, call: StepCall | AskCall, token: str, recorded: str) -> StepDiverged:
-        """The error for a step that was done with another intent."""
-        self.counts["steps_diverged"] += 1
-        schema = call.answer if isinstance(call, AskCall) else call.result
-        return StepDiverged(agent, name_of(call), token, call.intent, schema, recorded=recorded, wanted=call.shown)
-
-    def _unclear(self, agent: str, call: StepCall, token: str, why: str) -> StepUndecided:
-        self.counts["steps_in_doubt"] += 1
-        return StepUndecided(
-            agent,
-            call.name,
-            token,
-            call.intent,
-            call.result,
-            f"agent {agent}: step {call.name} {why}. Find out whether it is one of them, and settle {token}: with its result, or as not "
-            "done, to have it done. A step with key=... is known wherever it comes",
-        )
+        if not isinstance(found, Claimed) and not found.entry.ended:
+            raise _taken_over(found.entry)
+        if state is not State.RELEASED:
+            fp("effect.recorded")
+        return Known(found.entry)
 
     def _undecided(self, agent: str, call: StepCall, token: str, what: str, why: str) -> StepUndecided:
         self.counts["steps_in_doubt"] += 1
@@ -563,8 +461,3 @@ def _taken_over(entry: Entry) -> FencedError:
     return FencedError(
         f"step {entry.name} of {entry.agent} is under way here, and session {entry.session} of {entry.participant} has taken it over"
     )
-
-
-def name_of(call: StepCall | AskCall) -> str:
-    """A step's name, for people."""
-    return "question" if isinstance(call, AskCall) else call.name

@@ -59,6 +59,9 @@ class InnerSteps:
         if self._cut_off and isinstance(error, Exception | None):
             raise asyncio.CancelledError
         try:
+            if calls is not None and calls.broken is not None:
+                run_of(context).failed(calls.broken, for_good=False)
+                raise calls.broken
             if calls is not None and (error is None or calls.parking is not None):
                 calls.check_over(context.self_id, run_of(context).given_up())
             elif calls is not None and isinstance(error, Exception):
@@ -85,7 +88,9 @@ class InnerSteps:
         if outer.closed or outer.turn_id != self._call.turn_id:
             self._cut_off = self.context.closed = True
             raise asyncio.CancelledError
-        self.used = True
+        self.used = self._call.has_steps = True
+        run = run_of(self.context)
+        run.handler, run.step = self._task, self._call
         self._running[self._token] = self
         run_of(outer).inner[self.context] = self.cut_off
 

@@ -251,7 +251,7 @@ class LocalEffects:
             # This starts no write: the claim that follows takes the page along, in the same sync.
             self._open_log().append(*map(encode_change, changes), start=False)
         else:
-            await self._keep(changes)
+            await self._open_log().keep(*map(encode_change, changes))
         return answer
 
     async def take(self, token: str, fence: FencingToken, claim_id: bytes, *, before: bytes) -> Claimed | Known:
@@ -300,7 +300,8 @@ class LocalEffects:
     async def entry(self, token: str) -> Entry | None:
         """See `EffectBackend.entry`."""
         found = self._view().get(token)
-        await self._keep(())
+        if found is not None or not token:  # no crash can bring an entry that is not there; "" only waits for the disk
+            await self._keep(())
         return found
 
     async def entries(self, states: Collection[State] = (State.CLAIMED,)) -> list[Entry]:

@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING
 
 from participant.agents.failures.failed_steps import round_of
 from participant.agents.steps.owners import is_another
-from participant.agents.steps.rules import AskCall
-from participant.agents.trail import owner_in
+from participant.agents.trail import objects_in, owner_in
 from participant.effects.entries import State
 from participant.effects.undone import UndoneEffects, Wanted
 from participant.runtime.steps.undone_reader import UndoneReader
@@ -210,6 +209,9 @@ class Places:
             replays=call.diverged == "replay",
             anew=round_of(host.journals.get(context.turn_id, {}), call.position) > 0,
             is_another=lambda entry: is_another(owner_in(entry.traits), call.owner),
+            objects=call.objects,
+            objects_of=lambda entry: objects_in(entry.traits),
+            harmless=call.harmless,
         )
         if undone.partial:
             await self._read(host.id, undone, wanted)
@@ -227,8 +229,7 @@ class Places:
             self._unsaid.pop(found.token, None)
         if undone.asks(call.place):
             await self._look_what_was_decided(undone, found.token, self._ledger.place(host.id, context, call))
-        # To ask a question twice does no harm, so that need not be clear.
-        return found.token, "" if isinstance(call, AskCall) else found.unclear
+        return found.token, found.unclear
 
     async def _learned(self, host: AgentHost) -> UndoneEffects | None:
         if self.learning is not None:

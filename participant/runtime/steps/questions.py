@@ -6,11 +6,12 @@ A question keeps its text. If its turn asks another one in its place, it is with
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 from participant.agents.host import WaitingQuestion
-from participant.agents.steps.rules import PLAIN, encode_given, finished_of
+from participant.agents.steps.rules import PLAIN, encode_given
 from participant.effects.entries import WITHDRAWN, Kind, State, intent_digest, reworded_token
 from participant.effects.ledger import Claimed
 from participant.runtime.replay.run import run_of
@@ -18,7 +19,7 @@ from protocol.epochs.journal import ANSWERED_BY
 from protocol.errors import Refused
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Coroutine, Iterable, Iterator
+    from collections.abc import Callable, Container, Iterable
 
     from participant.agents.context import Context
     from participant.agents.host import AgentHost
@@ -26,27 +27,11 @@ if TYPE_CHECKING:
     from participant.effects.entries import Entry
     from participant.runtime.base.clock import Clock
     from participant.runtime.steps.ledger_client import LedgerClient
-    from protocol.epochs.journal import FinishedStep
+    from participant.runtime.steps.running import Runner
 
 _CHECK_SECONDS: Final = 5.0
 _CHECKED_AT_ONCE: Final = 16
 _REWORDED_MAX: Final = 16
-
-
-class Runner(Protocol):
-    """What questions need of `participant.runtime.steps.runner.StepRunner`."""
-
-    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
-        """Do something in the background."""
-        ...
-
-    def note_waiting(self, context: Context, calls: TurnSteps) -> None:
-        """Update whether a turn only waits."""
-        ...
-
-    def look(self) -> None:
-        """Look into a shared ledger for answers that others have taken."""
-        ...
 
 
 class Questions:
@@ -73,7 +58,7 @@ class Questions:
         self._clock = clock
         self._runner = runner
         self._tell = tell
-        self.awaited: dict[str, list[asyncio.Future[FinishedStep]]] = {}
+        self.awaited: dict[str, list[asyncio.Future[Entry]]] = {}
         """Turns that wait for an answer, by token. A question with a key may be asked twice at the same time."""
         self.asked = self.replayed = 0
         self._checking: asyncio.Task[None] | None = None
@@ -129,29 +114,25 @@ class Questions:
             _unlist(host, token)
         return None if isinstance(found, Claimed) else found.entry
 
-    async def end_of(
-        self, host: AgentHost, context: Context, calls: TurnSteps, call: AskCall, token: str
-    ) -> tuple[str, FinishedStep]:
-        """Ask a question, or find its recorded end. Returns the token of its present wording, and that end."""
+    async def end_of(self, host: AgentHost, context: Context, calls: TurnSteps, call: AskCall, token: str) -> Entry:
+        """Ask a question, or find its recorded end. Returns the entry of its present wording."""
         token = _last_wording(host, token)
         while True:
             calls.tokens[token] = None
             await run_of(context).keep(durable=False)
             finished = await self._answer_of(host, context, calls, call, token)
             if finished.reason != WITHDRAWN:
-                return token, finished
+                return finished
             _unlist(host, token)
             token = reworded_token(token)
 
-    async def _answer_of(
-        self, host: AgentHost, context: Context, calls: TurnSteps, call: AskCall, token: str
-    ) -> FinishedStep:
+    async def _answer_of(self, host: AgentHost, context: Context, calls: TurnSteps, call: AskCall, token: str) -> Entry:
         entry = self._ledger.new_entry(host.id, context, call, token)
         entry.payload = call.question
         if (shown := host.questions.get(token)) is not None and shown.question != call.question:
             # People have seen this token with another text, perhaps at a participant with another ledger.
             entry.payload, entry.intent = shown.question, intent_digest(shown.question)
-        future: asyncio.Future[FinishedStep] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[Entry] = asyncio.get_running_loop().create_future()
         # Do this before the claim, since the answer may come as soon as people can see the question.
         self.awaited.setdefault(token, []).append(future)
         calls.futures.append(future)
@@ -168,7 +149,7 @@ class Questions:
                 known = ended.entry
             if known.ended:
                 self.replayed += 1
-                return finished_of(known)
+                return known
             question = self._question(host, context, call, token)
             self._runner.look()
             if question.deadline is not None:
@@ -193,7 +174,7 @@ class Questions:
         now = self._clock.now()
         known = host.questions.get(token)
         if known is not None:
-            known.answer, known.unsure = call.answer, False
+            known.answer, known.unsure = call.result, False
             known.message_id, known.ordinal = context.turn_id, call.ordinal
             return known
         question = host.questions[token] = WaitingQuestion(
@@ -202,7 +183,7 @@ class Questions:
             ordinal=call.ordinal,
             question=call.question,
             deadline=None if call.timeout_ns is None else now + call.timeout_ns,
-            answer=call.answer,
+            answer=call.result,
             at=now,
         )
         self.asked += 1
@@ -223,19 +204,45 @@ class Questions:
         """Wake the turns that wait for a question, if its entry has an end."""
         for future in self.awaited.get(entry.token, ()) if entry.ended else ():
             if not future.done():
-                future.set_result(finished_of(entry))
+                future.set_result(entry)
+
+    def withdraw_all(self, host: AgentHost, turn: bytes, earlier: Iterable[Entry]) -> None:
+        """Withdraw the open questions of a turn. `earlier`: entries of its earlier runs, to which this one has not come."""
+        tokens = [token for token, question in host.questions.items() if question.message_id == turn]
+        for token in (*tokens, *(each.token for each in earlier if each.kind is Kind.QUESTION and not each.ended)):
+            self.withdraw(host, token)
+
+    def withdraw_wordings(self, host: AgentHost, token: str, asked: Container[str]) -> None:
+        """Withdraw a question, with its later wordings as far as they are listed or were asked."""
+        self.withdraw(host, token)
+        while (token := reworded_token(token)) in asked or token in host.questions:
+            self.withdraw(host, token)
+
+    def withdraw_orphans(self, host: AgentHost) -> None:
+        """A crash may have come after the end of a cancelled turn was saved, and before its questions were withdrawn."""
+        if host.undone is not None and (asked := host.undone.open_questions()):
+            turns = {message.turn_id for message, _ in host.unhandled()}
+            for entry in asked:
+                if entry.had_by[-1].message_id not in turns and entry.token not in host.questions:
+                    self.withdraw(host, entry.token)
+
+    def withdraw(self, host: AgentHost, token: str) -> None:
+        """Withdraw a question, unless it has an end."""
+        ledger = self._ledger
+
+        async def end() -> None:
+            with suppress(Refused):  # it was not asked yet
+                await ledger.ask(
+                    lambda: ledger.backend.end(token, ledger.fence(), b"", State.EXPIRED, reason=WITHDRAWN)
+                )
+
+        host.questions.pop(token, None)
+        self._runner.spawn(end())
 
 
 def _unlist(host: AgentHost, token: str) -> None:
     if host.questions.pop(token, None) is not None:
         host.touch()
-
-
-def wordings(token: str, asked: Container[str]) -> Iterator[str]:
-    """A question's token, and those of its later wordings that were asked."""
-    yield token
-    while (token := reworded_token(token)) in asked:
-        yield token
 
 
 def _last_wording(host: AgentHost, token: str) -> str:

@@ -1,8 +1,7 @@
-"""Runs the steps and questions of a participant, and records them in its effect ledger.
+"""A participant's steps and questions: puts their parts together, and tells the effect ledger of turns and rollbacks.
 
-A step's function runs in a task of its own. If its turn is cancelled or fails meanwhile, the task goes on, and its end
-is recorded. When the turn comes to this place again, it joins the task or finds the result. Only the end of the
-participant cancels the task, unless the step is `repeatable` (`participant.runtime.steps.stopping`).
+`dispatch` leads each call of a turn to its end, `running` has the steps that run, `attempts` calls their functions, and
+`questions` waits for people.
 
 If the ledger does not answer, it is asked again as long as the turn lasts. Meanwhile this agent waits, and others go
 on. If the ledger is broken for good, or says that this process is a zombie, the participant ends.
@@ -16,36 +15,24 @@ import functools
 import logging
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
-import msgspec
-
-from participant.agents.failures.failed_steps import in_the_way, next_round, round_of
-from participant.agents.inner import top_of
-from participant.agents.steps.owners import with_class
-from participant.agents.steps.rules import (
-    AskCall,
-    DoubtfulStep,
-    TurnSteps,
-    ask_call,
-    encode_given,
-    finished_of,
-    outcome_of,
-)
+from participant.agents.failures.failed_steps import round_of
+from participant.agents.steps.rules import DoubtfulStep, encode_given
+from participant.agents.steps.table import LEFT_OVER
 from participant.agents.trail import decode_page
-from participant.effects.entries import Kind, State, effect_token, in_step, round_token, step_around
-from participant.effects.ledger import Claimed
+from participant.effects.entries import Kind, State, step_around
 from participant.effects.undone import History
 from participant.runtime.base.part import Part
-from participant.runtime.replay.run import Begun, Run, is_busy, run_of
-from participant.runtime.steps.attempts import NameTaken, StepCaller, name_of
-from participant.runtime.steps.inner import misses_calls, only_waits
+from participant.runtime.replay.run import Run, is_busy, run_of
+from participant.runtime.steps.attempts import StepCaller
+from participant.runtime.steps.dispatch import Dispatcher
+from participant.runtime.steps.inner import only_waits
 from participant.runtime.steps.ledger_client import LedgerClient, LedgerListener
-from participant.runtime.steps.left_over import LEFT_OVER, LeftOver
 from participant.runtime.steps.places import Places
-from participant.runtime.steps.questions import Questions, wordings
-from participant.runtime.steps.stopping import Stopper
+from participant.runtime.steps.questions import Questions
+from participant.runtime.steps.running import RunningSteps
 from participant.runtime.steps.trails import Trails
-from protocol.errors import ConfigError, FencedError, LimitExceeded, Refused, StoreError
-from protocol.limits import ROLLBACK_TOLD_SECONDS, TURN_RESULTS_BYTES_MAX
+from protocol.errors import ConfigError, FencedError, Refused, StoreError
+from protocol.limits import ROLLBACK_TOLD_SECONDS
 from protocol.shards import NO_SHARDS, Shards
 
 if TYPE_CHECKING:
@@ -53,17 +40,16 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
     from participant.agents.host import AgentHost
-    from participant.agents.steps.rules import Call, StepCall
+    from participant.agents.steps.rules import Call, TurnSteps
     from participant.agents.trail import Trail
     from participant.effects.backend import EffectBackend
     from participant.effects.entries import Entry
-    from participant.effects.ledger import Known
+    from participant.effects.ledger import Claimed, Known
     from participant.runtime.base.clock import Clock
     from participant.runtime.lease import LeaseKeeper
     from participant.runtime.steps.places import Expected
     from participant.runtime.turns.hooks import Hooks
     from participant.state.encoding.schema import Schema
-    from protocol.epochs.journal import FinishedStep, Position
     from protocol.ids import ClusterIdentity
     from protocol.outputs.output import FencingToken
     from protocol.restore.ancestry import Ancestry
@@ -71,7 +57,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant.steps")
 
 _CLOSE_SECONDS: Final = 1.0
-_KINDS: Final = {kind.value: kind for kind in Kind}
+_KINDS: Final = frozenset(kind.value for kind in Kind)
 _LOOK_NS: Final = 2_000_000_000
 """Pause between two looks into a shared ledger, for decisions that turns here wait for."""
 
@@ -134,29 +120,16 @@ class StepRunner(Part):
         """What only some effect ledgers have."""
         self.search = self._ledger.search
         self._places = Places(self._ledger, hosts)
-        self._caller = StepCaller(self._ledger, self._pause, hooks, lease)
+        self._running = RunningSteps(self._ledger, self)
+        self.stay = self._running.stay
+        self._caller = StepCaller(self._ledger, self._running.pause, hooks, lease)
         self.times = self._caller.times
-        self.left_over = LeftOver(self._ledger, self._token_at)
         self.questions = Questions(self._ledger, hosts, clock, self, listener.question_asked)
         self.trails = Trails(self._ledger, self._places, cluster, self.spawn)
-        self._running: dict[str, asyncio.Task[FinishedStep]] = {}
-        """Tasks of steps that run, by token."""
-        self._repeatable: set[str] = set()
-        """Those among them that may be stopped."""
-        self.stopper = Stopper(self._ledger, self._running, self.spawn)
-        self._ends: dict[asyncio.Task[FinishedStep], list[asyncio.Future[None]]] = {}
-        """What the turns await that wait for such a task."""
-        self._late: set[str] = set()
-        """Tokens of those among them that a turn has given up because they took too long."""
-        self._hanging: dict[asyncio.Task[FinishedStep], str] = {}
-        """Tasks that may hang, so that their call was repeated beside them; with their tokens."""
-        self._doing: dict[str, str] = {}
-        """Agents of the steps that run, by token."""
+        self.dispatcher = Dispatcher(
+            self, self._ledger, self._places, self._running, self._caller, self.questions, cluster
+        )
         self._looking: asyncio.Task[None] | None = None
-        self._waiters: dict[str, list[tuple[Context, TurnSteps]]] = {}
-        """Turns that await a step, by the step's token."""
-        self._pausing: set[str] = set()
-        """Tokens of steps that pause between two attempts."""
         self._others: set[asyncio.Task[None]] = set()
         self._waiting: dict[Context, None] = {}
         """Turns that only wait, for an answer or for time to pass."""
@@ -172,27 +145,22 @@ class StepRunner(Part):
 
     # --- from contexts ------------------------------------------------------------------------------------------------
 
-    def step(self, context: Context, calls: TurnSteps, call: StepCall) -> Awaitable[Any]:
-        """See `Steps.step`."""
+    def step(self, context: Context, calls: TurnSteps, call: Call) -> Awaitable[Any]:
+        """Do a step or ask a question, or return its recorded end."""
         run = run_of(context)
         begun = run.begin(call)
-        return run.through(begun, functools.partial(self._step, context, calls, call, begun))
-
-    def ask(self, context: Context, calls: TurnSteps, call: AskCall) -> Awaitable[Any]:
-        """See `Steps.ask`."""
-        run = run_of(context)
-        begun = run.begin(call)
-        return run.through(begun, functools.partial(self._ask, context, calls, call, begun))
+        return run.through(begun, functools.partial(self.dispatcher.lead, context, calls, run, begun, call))
 
     def turn_over(self, context: Context, calls: TurnSteps, *, done: bool) -> None:
         """See `Steps.turn_over`."""
         self._waiting.pop(context, None)
         for future in calls.futures:
             future.cancel()
-        for token in sorted(self._repeatable & calls.tokens.keys()) if done and self._repeatable else ():
-            self._stop(token)
-        if calls.timed_out:
-            self._late.update(calls.tokens.keys() & self._running.keys())
+        running = self._running.by_token
+        for step in [running[token] for token in calls.tokens if token in running] if running else ():
+            step.late = step.late or calls.timed_out
+            if done and step.call.repeatable:
+                self._running.stop(step)
         self.trails.turn_over(context)
         run = cast("Run | None", context.run)
         if done and run is not None and not calls.failed:
@@ -213,7 +181,7 @@ class StepRunner(Part):
             if step.kind == Kind.TRAIL:
                 yield from self.trails.tokens(context, context.turn_id, step.name, decode_page(step.result).number)
             else:
-                yield self._token_at(host, context, step.position, round_of(journal, step.position))
+                yield self.dispatcher.token_at(host, context, step.position, round_of(journal, step.position))
 
     # --- from the participant -----------------------------------------------------------------------------------------
 
@@ -231,9 +199,8 @@ class StepRunner(Part):
     def agents_in_steps(self) -> set[str]:
         """Agents with a step that runs, even if its turn has ended."""
         inner = self._caller.inner
-        return {
-            agent for token, agent in self._doing.items() if token not in inner or not only_waits(inner[token].context)
-        }
+        steps = self._running.by_token.values()
+        return {step.agent for step in steps if step.token not in inner or not only_waits(inner[step.token].context)}
 
     async def agents_with_undone(self) -> set[str]:
         """See `Places.agents_with_undone`."""
@@ -292,22 +259,6 @@ class StepRunner(Part):
             await self._learn(history, undone)
 
         self._places.learning = self._begun(learn())
-
-    def stay(self, agents: Container[str]) -> None:
-        """Only these agents stay here in the next incarnation. Others may soon run at another participant.
-
-        If a call for one of the others is under way, it goes on, since it cannot be taken back. Its end is recorded,
-        unless the new host has taken the step over. No further call is made here for such an agent. If a step is
-        claimed and its function does not run, the step is dropped here: the new host finds out what became of the
-        claim.
-        """
-        for token, agent in self._doing.items():
-            if agent in agents:
-                self._caller.elsewhere.discard(token)
-            elif token in self._caller.calling:
-                self._caller.elsewhere.add(token)
-            else:
-                self._running[token].cancel()
 
     async def wait_rollbacks_known(self) -> None:
         """Return when the ledger knows of all rollbacks, so that an epoch may be reported.
@@ -370,7 +321,7 @@ class StepRunner(Part):
         """
         found = await self.entries()
         known = {entry.token for entry in found}
-        for token in dict.fromkeys(self._hanging.values()):
+        for token in dict.fromkeys(step.token for step in self._running.hanging):
             entry = None if token in known else await self.entry(token)
             if entry is not None:
                 found.append(entry)
@@ -381,7 +332,7 @@ class StepRunner(Part):
         return tuple(
             DoubtfulStep(step=entry.name, ordinal=entry.ordinal, token=entry.token, shown=entry.shown)
             for entry in await self.entries()
-            if entry.kind is Kind.STEP and entry.agent in agents and entry.token not in self._running
+            if entry.kind is Kind.STEP and entry.agent in agents and entry.token not in self.running
         )
 
     async def entry(self, token: str) -> Entry | None:
@@ -391,7 +342,7 @@ class StepRunner(Part):
     @property
     def running(self) -> Container[str]:
         """Tokens of steps that run here now."""
-        return self._running.keys()
+        return self._running.by_token.keys()
 
     async def settle(
         self, token: str, state: State, value: object = None, schema: Schema | None = None
@@ -402,15 +353,15 @@ class StepRunner(Part):
             Refused: There is no such step, or it runs now.
             Unsavable: The result does not have the type that the step returns.
         """
-        if token in self._running and (token not in self._late or self._waiters.get(token)):
+        step = self._running.by_token.get(token)
+        if step is not None and (not step.late or step.waiters):
             raise Refused(
                 "under-way", f"step {token[:64]!a} is being done here; wait for its end, or give the step a timeout=..."
             )
         data = encode_given(schema, value, "result") if state is State.DONE else b""
         settled = await self._ledger.ask(lambda: self.backend.settle(token, self._ledger.fence(), state, result=data))
-        if token in self._late and not self._waiters.get(token):
-            # A turn that comes to this step must not wait for its old call any more.
-            self._let_go(token)
+        if step is not None and step.late and not step.waiters:
+            self._running.let_go(step)
         return settled
 
     async def accept(self, token: str, intent: bytes) -> Known:
@@ -429,15 +380,15 @@ class StepRunner(Part):
     def stop(self) -> None:
         """Cancel what runs, and begin nothing new. This process may not have any effect any more."""
         self._closed = self._ledger.closed = True
-        for task in (*self._running.values(), *self._hanging):
-            task.cancel()
+        for step in self._running:
+            self._running.cancel(step)
         if self._looking is not None:
             self._looking.cancel()
 
     async def close(self) -> None:
         """Cancel what runs, and close the ledger."""
         self.stop()
-        tasks: list[asyncio.Task[Any]] = [*self._running.values(), *self._hanging]
+        tasks: list[asyncio.Task[Any]] = [step.task for step in self._running]
         if self._looking is not None:
             tasks.append(self._looking)
         if tasks:
@@ -455,329 +406,11 @@ class StepRunner(Part):
             **self._caller.counts,
             "steps_replayed": self._caller.counts["steps_replayed"] + self.questions.replayed,
             **self.extras.statistics(),
-            "steps_running": len(self._running),
+            "steps_running": len(self._running.by_token),
             "questions_asked": self.questions.asked,
             "questions_open": len(self.questions.awaited),
             "ledger_retries": self._ledger.retries,
         }
-
-    # --- steps --------------------------------------------------------------------------------------------------------
-
-    async def _step(self, context: Context, calls: TurnSteps, call: StepCall, begun: Begun) -> Any:  # noqa: ANN401 - the step's own type
-        host = self._begin(context, calls, call)
-        token = call.place
-        try:
-            if host.beginning:
-                token = await self._past_failures(host, context, calls, call)
-            run = run_of(context)
-            finished = host.journals.get(context.turn_id, {}).get(call.position)
-            if finished is not None and run.looks_further(begun):
-                finished = None
-            if finished is not None:
-                self._caller.counts["steps_replayed"] += 1
-            while finished is None:
-                if run.cancellation is not None and run.holds(begun):
-                    await self._hold(host, context, calls, call, begun)
-                token, unclear = call.place, ""
-                if host.undone is not None:
-                    token, unclear = await self._places.token(host, context, call)
-                    calls.come_to(call.place, token)
-                run.raise_recorded(begun)
-                if calls.recorded:
-                    finished = await self._keyed_otherwise(host, context, calls, call, token)
-                if finished is None and run.is_new(call):
-                    await self.left_over.check(host, context, begun, call, token)
-                if run.in_ledger or context.closed or calls.parking is not None or run.too_early:
-                    await run.keep(durable=False)
-                try:
-                    finished = finished or await self._finished(host, context, calls, call, token, unclear)
-                except NameTaken:
-                    self._take_longer_name(host, context, calls, call, token)
-                    continue
-                if finished.state != State.DONE and await self._begun_anew(host, context, calls, call, finished):
-                    finished = None
-            if finished.intent != call.intent:
-                await self._accept_divergence(context, calls, call, token, finished.shown, begun)
-            undone = finished.reason and misses_calls(context, finished, taken_over=token != call.place)
-            if call.again and (undone or finished.intent != call.intent):
-                call.inside = self._inside(host, context, call, token)
-                return await asyncio.get_running_loop().create_task(self._caller.run_again(context, call, token))
-            if undone:
-                call.inside = self._inside(host, context, call, token)
-                await asyncio.get_running_loop().create_task(self._caller.call_again(context, call, token))
-            calls.result_bytes += len(finished.result)
-            if calls.result_bytes > TURN_RESULTS_BYTES_MAX:
-                raise LimitExceeded(
-                    f"agent {host.id}: with step {call.name} the results of this turn have more than "
-                    f"{TURN_RESULTS_BYTES_MAX} bytes; spread the work over several turns"
-                )
-            self._keep(host, context, call, finished)
-            result = outcome_of(finished, call.result, host.id)
-            return result if call.codec is None else call.codec.decode(result)
-        except asyncio.CancelledError:
-            # After a rollback the turn comes to the step again, and so the step goes on.
-            cancelled = top_of(context).cancelled
-            if (token in self._repeatable and (cancelled or not context.closed)) or (
-                cancelled and token in self._caller.inner
-            ):
-                self._stop(token)
-            elif cancelled:
-                self.stopper.abandon(token, repeatable=call.repeatable)
-            raise
-        finally:
-            self._leave(context, calls)
-
-    async def _hold(self, host: AgentHost, context: Context, calls: TurnSteps, call: Call, begun: Begun) -> None:
-        """See `Run.holds`. The call keeps what an earlier run has begun at its place, and takes no result of another turn."""
-        run = run_of(context)
-        if call.position in run.tokens:
-            calls.come_to(call.place, (await self._places.token(host, context, call))[0])
-        if run.holds(begun):
-            await run.hold(begun)
-
-    def _stop(self, token: str) -> None:
-        if token in self._running and all(context.closed for context, _ in self._waiters.get(token, ())):
-            self.stopper.stop(token, self._running[token])
-            self._let_go(token)
-
-    def _take_longer_name(
-        self, host: AgentHost, context: Context, calls: TurnSteps, call: StepCall, taken: str
-    ) -> None:
-        calls.tokens.pop(taken, None)
-        call.name = with_class(call.name, call.owner)
-        call.place = self._place(host, context, call)
-        calls.tokens[call.place] = None
-        calls.asked.add(call.position)
-        run_of(context).note(call)
-
-    async def _keyed_otherwise(
-        self, host: AgentHost, context: Context, calls: TurnSteps, call: Call, token: str
-    ) -> FinishedStep | None:
-        """Find a finished call in the turn's journal whose key newer code has added or removed.
-
-        This is needed if the effect ledger at hand does not know the call. None: there is no such call.
-        """
-        journal = host.journals.get(context.turn_id, {})
-        alike = calls.recorded.get((call.kind, call.name, call.intent, not call.key), ())
-        found = next((journal[each] for each in alike if each in journal and each not in calls.asked), None)
-        if found is None:
-            return None
-        calls.asked.add(found.position)
-        if await self.entry(token) is not None:
-            return None
-        if not context.closed:
-            # The caller adds it again, at its new position.
-            journal.pop(found.position, None)
-        return found
-
-    async def _finished(
-        self, host: AgentHost, context: Context, calls: TurnSteps, call: StepCall, token: str, unclear: str
-    ) -> FinishedStep:
-        """Return the step's recorded end, or do the step."""
-        task = self._running.get(token)
-        joins = task is not None
-        if task is None:
-            name = with_class(call.name, call.owner) if call.key else ""
-            longer = name and self._token_at(host, context, (call.kind, name, 0, call.key), 0)
-            call.inside = self._inside(host, context, call, token)
-            work = self._caller.perform(
-                host.id, context, call, token, unheard=host.unheard, unclear=unclear, longer=longer
-            )
-            task = self._begin_step(token, call, work)
-        elif token in self._late and call.idempotent:
-            # An earlier attempt of the turn has given this call up, so it may hang.
-            call.inside = self._inside(host, context, call, token)
-            again = self._caller.make_again(host.id, context, call, token)
-            task = self._begin_step(token, call, self._first(token, task, again))
-        self._late.discard(token)
-        # The agent may have been renamed since the step began, so note its current name.
-        self._doing[token] = host.id
-        self._caller.elsewhere.discard(token)
-        waiter, run = (context, calls), run_of(context)
-        waiters = self._waiters.setdefault(token, [])
-        waiters.append(waiter)
-        if token in self._pausing:
-            calls.waiting += 1
-            self.note_waiting(context, calls)
-        # The turn may be cancelled, but the step must go on. `asyncio.shield` would take two more callbacks.
-        ended: asyncio.Future[None] = task.get_loop().create_future()
-        self._ends[task].append(ended)
-        try:
-            await ended
-        except asyncio.CancelledError:
-            task.add_done_callback(functools.partial(run.ended_late, call))
-            raise
-        finally:
-            waiters.remove(waiter)
-            if token in self._pausing:
-                calls.waiting -= 1
-        if joins and task.cancelled() and call.idempotent and not (self._closed or context.closed):
-            # It was made of steps, and has ended with the run that began it.
-            return await self._finished(host, context, calls, call, token, unclear)
-        finished = task.result()
-        if joins and call.key and (known := await self.entry(token)) is not None:
-            self._caller.check_owner(host.id, call, known)
-        return finished
-
-    def _inside(self, host: AgentHost, context: Context, call: StepCall, token: str) -> str:
-        """See `StepCall.inside`. It is the same in each round, so that a retry finds the inner steps that were done."""
-        if token == call.place and round_of(host.journals.get(context.turn_id, {}), call.position):
-            return self._token_at(host, context, call.position, 0)
-        return token
-
-    def _begin_step(
-        self, token: str, call: StepCall, work: Coroutine[Any, Any, FinishedStep]
-    ) -> asyncio.Task[FinishedStep]:
-        task = asyncio.get_running_loop().create_task(work, name=f"step {call.name}")
-        self._running[token], self._ends[task] = task, []
-        if call.repeatable:
-            self._repeatable.add(token)
-        task.add_done_callback(functools.partial(self._performed, token))
-        return task
-
-    def _let_go(self, token: str) -> None:
-        task = self._running.pop(token)
-        self._repeatable.discard(token)
-        self._late.discard(token)
-        self._doing.pop(token, None)
-        self._waiters.pop(token, None)
-        self._hang(task, token)
-
-    def _hang(self, task: asyncio.Task[FinishedStep], token: str) -> None:
-        self._hanging[task] = token
-        task.add_done_callback(self._hanging.pop)
-
-    async def _first(
-        self, token: str, hanging: asyncio.Task[FinishedStep], again: Coroutine[Any, Any, FinishedStep]
-    ) -> FinishedStep:
-        """Wait for a call that may hang, or for its repetition, whichever ends first. The old call is not cancelled."""
-        self._hang(hanging, token)
-        made = asyncio.get_running_loop().create_task(again)
-        try:
-            await asyncio.wait({hanging, made}, return_when=asyncio.FIRST_COMPLETED)
-            if hanging.done() and not hanging.cancelled() and hanging.exception() is None:
-                return hanging.result()
-            return await made
-        finally:
-            made.cancel()
-
-    async def _pause(self, token: str, ns: int) -> None:
-        """Pause between two attempts of a step. Turns that await it count as waiting meanwhile."""
-        if ns <= 0:
-            await asyncio.sleep(0)
-            return
-        self._pausing.add(token)
-        for context, calls in self._waiters.get(token, ()):
-            calls.waiting += 1
-            self.note_waiting(context, calls)
-        try:
-            await self._ledger.sleep(ns)
-        finally:
-            self._pausing.discard(token)
-            for context, calls in self._waiters.get(token, ()):
-                calls.waiting -= 1
-                self.note_waiting(context, calls)
-
-    def _performed(self, token: str, task: asyncio.Task[FinishedStep]) -> None:
-        for ended in self._ends.pop(task):
-            if not ended.done():
-                ended.set_result(None)
-        if self._running.get(token) is task:
-            del self._running[token]
-            self._repeatable.discard(token)
-            self._doing.pop(token, None)
-            self._caller.elsewhere.discard(token)
-            self._waiters.pop(token, None)
-            self._late.discard(token)
-        if not task.cancelled():
-            # Mark the error as seen. A turn that awaits the step has it; if the turn has ended, the ledger has the step
-            # as in doubt.
-            task.exception()
-
-    # --- what diverges ------------------------------------------------------------------------------------------------
-
-    async def _accept_divergence(
-        self, context: Context, calls: TurnSteps, call: StepCall | AskCall, token: str, shown: str, begun: Begun | None
-    ) -> None:
-        """Return if a step that has diverged may take its recorded end.
-
-        Raises:
-            StepDiverged: It may not.
-        """
-        agent = context.self_id
-        if call.diverged == "replay":
-            return
-        known = await self._ledger.ask(lambda: self.backend.entry(token))
-        if known is not None and known.accepted == call.intent:
-            return
-        run = run_of(context)
-        if begun is not None and run.cancellation is not None and not run.cancelled:
-            await run.hold(begun)  # nobody need decide for a turn that is cancelled
-        if call.diverged == "ask" and await self._ask_divergence(context, calls, call, token, shown) == "replay":
-            await self._ledger.ask(lambda: self.backend.accept(token, self._ledger.fence(), call.intent))
-            return
-        raise self._caller.diverged(agent, call, token, shown)
-
-    async def _ask_divergence(
-        self, context: Context, calls: TurnSteps, call: StepCall | AskCall, token: str, shown: str
-    ) -> object:
-        """Ask a person about a step that has diverged. With the answer ``replay``, its recorded end is taken."""
-        step = name_of(call)
-        question = ask_call(
-            context.self_id,
-            calls,
-            {
-                "question": f"step {step} was done, and now wants something else; answer replay to have the recorded end taken",
-                "step": step,
-                "token": token,
-                "recorded": shown,
-                "wanted": call.shown,
-            },
-            answer=Any,
-            timeout=None,
-            intent=(token, call.intent),
-            diverged="replay",
-            # This question has a name, so that the agent's own questions keep their places.
-            name=in_step(f"diverged {token} {call.intent.hex()}", context.within),
-        )
-        run = run_of(context)
-        run.note(question)
-        run.order.insists = True  # what came after this step waits for the person, too
-        calls.running -= 1
-        try:
-            return await self._ask(context, calls, question)
-        finally:
-            calls.running += 1
-
-    # --- questions ----------------------------------------------------------------------------------------------------
-
-    async def _ask(self, context: Context, calls: TurnSteps, call: AskCall, begun: Begun | None = None) -> Any:  # noqa: ANN401 - the answer's own type
-        host = self._begin(context, calls, call)
-        token = call.place
-        try:
-            finished = host.journals.get(context.turn_id, {}).get(call.position)
-            while finished is None:
-                if begun is not None and run_of(context).holds(begun):
-                    await self._hold(host, context, calls, call, begun)
-                token, _ = await self._places.token(host, context, call)
-                calls.come_to(call.place, token)
-                finished = await self._keyed_otherwise(host, context, calls, call, token)
-                if finished is None:
-                    token, finished = await self.questions.end_of(host, context, calls, call, token)
-                if await self._begun_anew(host, context, calls, call, finished):
-                    finished = None
-            if finished.intent != call.intent:
-                await self._accept_divergence(context, calls, call, token, finished.shown, begun)
-            self._keep(host, context, call, finished)
-            host.questions.pop(token, None)
-            return outcome_of(finished, call.answer, host.id)
-        except asyncio.CancelledError:
-            if top_of(context).cancelled:
-                for wording in wordings(token, calls.tokens):
-                    self.stopper.withdraw_one(host, wording)
-            raise
-        finally:
-            self._leave(context, calls)
 
     # --- what others decide -------------------------------------------------------------------------------------------
 
@@ -825,7 +458,7 @@ class StepRunner(Part):
         await self._caller.wait_claimed()
         await self._places.learn(history, undone)
         for host in undone.hosts:
-            self.stopper.withdraw_orphans(host)
+            self.questions.withdraw_orphans(host)
 
     async def _close_turn(
         self, context: Context, calls: TurnSteps, trail: Trail | None, after: int, incarnation: int
@@ -850,93 +483,16 @@ class StepRunner(Part):
 
     # --- turns --------------------------------------------------------------------------------------------------------
 
-    def _begin(self, context: Context, calls: TurnSteps, call: Call) -> AgentHost:
-        context.check_open()
-        host = cast("AgentHost", context.host)
-        if not calls.asked:
-            for position, each in host.journals.get(context.turn_id, {}).items():
-                calls.recorded.setdefault((each.kind, each.name, each.intent, bool(each.key)), []).append(position)
-        position, call.turn_id, call.begun_by = call.position, context.turn_id, self._fence()
-        number = round_of(host.journals.get(context.turn_id, {}), position)
-        call.place = self._token_at(host, context, position, number)
-        calls.tokens[call.place] = None
-        calls.asked.add(position)
-        calls.running += 1
-        if self._waiting:
-            self.note_waiting(context, calls)
-        return host
-
-    def _place(self, host: AgentHost, context: Context, call: Call, ahead: int = 0) -> str:
-        """The token of a call's place, in its current round or a later one."""
-        number = round_of(host.journals.get(context.turn_id, {}), call.position) + ahead
-        return self._token_at(host, context, call.position, number)
-
-    def _token_at(self, host: AgentHost, context: Context, position: Position, number: int) -> str:
-        kind, name, ordinal, key = position
-        return round_token(
-            effect_token(self._cluster(), host.lineage, context.turn_id, _KINDS[kind], name, ordinal, key), number
-        )
-
-    async def _begun_anew(
-        self, host: AgentHost, context: Context, calls: TurnSteps, call: Call, end: FinishedStep
-    ) -> bool:
-        """Move a failed call to its next round, if another message with its key, or an earlier process, has begun that round."""
-        if not (call.key or host.beginning) or end.state == State.DONE.value:
-            return False
-        place = self._place(host, context, call, ahead=1)
-        if await self.entry(place) is None or context.closed:
-            return False
-        self._next_round(host, context, calls, call, end)
-        return True
-
-    async def _past_failures(self, host: AgentHost, context: Context, calls: TurnSteps, call: StepCall) -> str:
-        """Move a step of an agent's beginning to the first round in which it can succeed. Returns that round's token."""
-        while True:
-            known = host.journals.get(context.turn_id, {}).get(call.position)
-            entry = await self.entry(call.place) if known is None else None
-            if entry is not None and entry.state is not State.RELEASED:
-                # A call without an end may have happened, so it counts as done.
-                known = finished_of(entry if entry.ended else msgspec.structs.replace(entry, state=State.DONE))
-            if known is None or context.closed or not in_the_way(known, call):
-                return call.place
-            self._next_round(host, context, calls, call, known)
-
-    def _next_round(self, host: AgentHost, context: Context, calls: TurnSteps, call: Call, end: FinishedStep) -> None:
-        self._keep(host, context, call, end)
-        journal = host.journals[context.turn_id]
-        next_round(journal, journal[call.position])
-        call.place = self._place(host, context, call)
-        calls.tokens[call.place] = None
-
-    def _leave(self, context: Context, calls: TurnSteps) -> None:
-        calls.running -= 1
-        if calls.waiting or self._waiting:
-            self.note_waiting(context, calls)
-
     def note_waiting(self, context: Context, calls: TurnSteps) -> None:
         """Update which turns only wait."""
         if calls.waiting and calls.waiting == calls.running and not context.closed:
             self._waiting[context] = None
-        else:
+        elif self._waiting:
             self._waiting.pop(context, None)
-
-    def _keep(self, host: AgentHost, context: Context, call: Call, finished: FinishedStep) -> None:
-        """Add a finished step to the journal of its turn, which cuts save."""
-        position = finished.position
-        if host.history is None:
-            finished = msgspec.structs.replace(finished, began=0, ended=0)
-        if (finished.message_id, position) != (context.turn_id, call.position):
-            # Another turn has done this step.
-            finished = msgspec.structs.replace(
-                finished, message_id=context.turn_id, name=call.name, ordinal=call.ordinal, key=call.key
-            )
-            position = finished.position
-        if not context.closed and call.turn_id == context.turn_id:
-            host.journals.setdefault(context.turn_id, {})[position] = finished
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
         """Do something in the background that no turn waits for."""
-        return self._begun(self._guarded(coroutine))
+        return self._begun(coroutine if self._closed else self._guarded(coroutine))
 
     def _begun(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
         if self._closed:

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, TypeAlias, assert_never
 
 from participant.agents.host import WaitingQuestion
 from participant.agents.steps.rules import PLAIN, DidNotHappen
+from participant.agents.steps.table import LEFT_OVER
 from participant.effects.entries import State
 from participant.effects.ledger import Claimed, EffectLedger
-from participant.runtime.steps.left_over import LEFT_OVER
 from protocol.errors import Refused, SnapshotError
 from protocol.plain import Plain
 

@@ -7,6 +7,7 @@ A call that only waits for a thread has done nothing outside, so it must not fai
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import logging
 import os
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -24,11 +25,32 @@ T = TypeVar("T")
 
 log = logging.getLogger("cleancut.participant.steps")
 
+_LATE_SECONDS: Final = 1.0
 _SAY_SECONDS: Final = 60.0
 """The log names a call that has waited so long for a thread."""
 _threads: Final = DaemonThreads(STEP_THREADS_MAX, "participant-step")
 """The loop's own few threads write the logs, so calls that hang must not use them up."""
 os.register_at_fork(after_in_child=_threads.reset)
+
+
+class LateTimers:
+    """Sets the timers of long limits a second late, all together. Most calls have ended by then, and need none."""
+
+    def __init__(self) -> None:
+        self.waiting: dict[TimeLimit, asyncio.Task[object]] = {}
+        self._due = False
+
+    def add(self, limit: TimeLimit, task: asyncio.Task[object]) -> None:
+        """A call has begun. It takes itself out of `waiting` when it ends."""
+        self.waiting[limit] = task
+        if not self._due:
+            self._due = True
+            task.get_loop().call_later(_LATE_SECONDS, self._set, context=contextvars.Context())
+
+    def _set(self) -> None:
+        waiting, self.waiting, self._due = self.waiting, {}, False
+        for limit, task in waiting.items():
+            limit.set_timer(task)
 
 
 class TimeLimit:
@@ -40,6 +62,7 @@ class TimeLimit:
         self._loop = asyncio.get_running_loop()
         self._step = step
         self._over = False
+        self._timer: asyncio.TimerHandle | None = None
         self._seconds = seconds
         self._queued_at = self._loop.time()
         self._began: float | None = self._queued_at
@@ -63,7 +86,7 @@ class TimeLimit:
         self._began = None
         return self._loop.run_in_executor(_threads, watched(begin))
 
-    async def within(self, made: Awaitable[T], advice: str = "") -> T:
+    async def within(self, made: Awaitable[T], late: LateTimers, advice: str = "") -> T:
         """Await the call, and cancel that when its time is over.
 
         Raises:
@@ -75,17 +98,28 @@ class TimeLimit:
         task = asyncio.current_task(self._loop)
         assert task is not None, "a step has its own"
         cancelling = task.cancelling()
-        self._timer = self._loop.call_at(self._queued_at + self._seconds, self._look, task, self._seconds)
+        if self._seconds > _LATE_SECONDS:
+            late.add(self, task)
+        else:
+            self.set_timer(task)
         try:
             return await made
         except (asyncio.CancelledError, TimeoutError):
             if not self._over or task.cancelling() > cancelling + 1:
                 raise
         finally:
-            self._timer.cancel()
+            if self._timer is None:
+                del late.waiting[self]
+            else:
+                self._timer.cancel()
             if self._over:
                 task.uncancel()
         raise TimeoutError(f"step {self._step} took longer than {self._seconds:g} s{advice}")
+
+    def set_timer(self, task: asyncio.Task[object]) -> None:
+        """Have the call's task cancelled when its time is over."""
+        assert self._seconds is not None, "it has a limit"
+        self._timer = self._loop.call_at(self._queued_at + self._seconds, self._look, task, self._seconds)
 
     def _look(self, task: asyncio.Task[object], seconds: float) -> None:
         if self.inner is not None and self.inner.used:

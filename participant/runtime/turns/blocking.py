@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import logging
+import sys
 import threading
 from concurrent.futures import Executor, Future
 from queue import SimpleQueue
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from participant.agents.context import Context
     from participant.agents.host import AgentHost
     from participant.runtime.base.tasks import TaskSet
+    from participant.runtime.replay.strands import Strands
 
 log = logging.getLogger("cleancut.participant.turns")
 
@@ -95,6 +97,8 @@ class _HandlerThread(threading.Thread):
     def _wait(self, call: Callable[[], Awaitable[Any]]) -> Any:  # noqa: ANN401 - the call's own
         if threading.current_thread() is not self:
             return self._other.wait(self._turn, call)
+        if isinstance(sys.exception(), asyncio.CancelledError):
+            self.interrupted = False  # a thread that it has waited for has told it
         # First the new future, then the look at the flag: `abandon` goes the other way, so one of them sees the other.
         self._answer = Future()
         if self._abandoned:
@@ -137,11 +141,12 @@ class BlockingTurns:
         if thread.interrupted:
             raise asyncio.CancelledError
 
-    def interrupt(self, host: AgentHost) -> bool:
+    def interrupt(self, host: AgentHost, strands: Strands) -> bool:
         """Have a handler's next call raise `asyncio.CancelledError`. Returns False if its task is to be cancelled instead."""
         thread = self._running.get(host)
         if thread is not None:
             thread.interrupted = True
+            strands.untold = lambda: thread.interrupted and not thread.in_call
         return thread is not None and not thread.in_call
 
     async def _serve(self, thread: _HandlerThread, request: _Request, context: Context) -> _Request | None:

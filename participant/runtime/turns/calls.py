@@ -28,6 +28,7 @@ from participant.agents.calls.journal import Places, Request
 from participant.agents.context import Context, too_long
 from participant.agents.host import AgentHost
 from participant.agents.inner import top_of
+from participant.agents.steps.errors import decode_error
 from participant.effects.entries import intent_digest
 from participant.runtime.base.clock import Cancellable
 from participant.runtime.replay.run import Begun, is_busy, run_of
@@ -285,8 +286,7 @@ class CallRunner:
             self._write(host, None, [signal(host.id, target, CANCEL_TYPE, ids) for target, ids in requests.items()])
 
     def time_of_day(self) -> int:
-        """Nanoseconds since 1970."""
-        """See `Caller`. A clock that a test moves has a time of day of its own."""
+        """Nanoseconds since 1970. A clock that a test moves has a time of day of its own."""
         return cast("int", getattr(self._clock, "wall", self.around.wall)())
 
     @staticmethod
@@ -337,15 +337,20 @@ class CallRunner:
             read = self.around.is_read(envelope, request) or _read_key(envelope) in run.trail.reads
             if not read:
                 await run.keep(durable=True)
+                await run.record_beginning()
+            if context.cancelled and run.holds(begun):
+                await run.hold(begun)
             first(envelope, read=read)
         if run.trail.reads and (before := run.trail.reads.get(_read_key(envelope))):
             self._note(caller, name, identity, answer=decode_answer(before))
-        if run.holds(begun):
+        if not context.cancelled and run.holds(begun):
             # The request is sent all the same: the other agent may have begun on it before a rollback, and may tidy up.
             self._cancel_calls(caller.host, [caller.entry(name, identity)])
             await run.hold(begun)
         run.last_call = identity
-        run.raise_recorded(begun)
+        if (recorded := run.error_of(begun)) is not None:
+            begun.error = recorded
+            raise decode_error(recorded)
         note = decode_note(caller.entry(name, identity).result)
         if not note.error and note.answer is None:
             if not note.since:

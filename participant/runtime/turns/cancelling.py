@@ -12,7 +12,7 @@ import logging
 from typing import TYPE_CHECKING, cast
 
 from participant.agents.calls.answers import rejection, rejection_in, signal
-from participant.agents.cancelling import is_due, later_turns, mark_of
+from participant.agents.cancelling import has_tidied_up, is_due, later_turns, mark_of
 from participant.agents.host import TurnResult
 from participant.logs.turns.writer import Committed
 from participant.runtime.replay.run import run_of
@@ -82,15 +82,17 @@ class Cancelling:
 
     def interrupt(self, context: Context) -> None:
         """Raise `asyncio.CancelledError` in a handler, and withdraw its questions."""
-        host = cast("AgentHost", context.host)
-        self._withdraw(host, context.turn_id)
+        host, run = cast("AgentHost", context.host), run_of(context)
+        # If an earlier run has tidied up, the open questions may be of that. The others end with the waits for them.
+        if run.cancellation is not None and not run.cancellation.was_seen:
+            self._withdraw(host, context.turn_id)
         assert host.turn is not None and host.turn.task is not None, "it waits"  # noqa: PT018 - no test
-        if not self._threads.interrupt(host):
+        if not self._threads.interrupt(host, run.order.strands):
             host.turn.task.cancel()
 
     def _withdraw(self, host: AgentHost, turn: bytes) -> None:
         if self._steps is not None:
-            self._steps.stopper.withdraw(host, turn, self._steps.trails.earlier(host, turn) or ())
+            self._steps.questions.withdraw_all(host, turn, self._steps.trails.earlier(host, turn) or ())
 
     def sweep(self, host: AgentHost) -> None:
         """Drop the marked messages that wait, or let them go on if their handlers may want to tidy up."""
@@ -105,10 +107,11 @@ class Cancelling:
         self.drop(host, [each for each in marked if each[0].id not in failed and self.has_run(host, each[0]) is False])
 
     def has_run(self, host: AgentHost, message: Envelope) -> bool | None:
-        """Whether a turn has left anything of a marked message; None: the effect ledger is still being read."""
+        """Whether a turn has left anything of a marked message to tidy up; None: the effect ledger is still being read."""
         turn = message.turn_id
         asks = any(each.message_id == turn for each in host.questions.values())
-        if asks or len(host.journals[turn]) > 1 or message.commits or not is_due(host, message):
+        has_committed = message.commits and not has_tidied_up(host, message)
+        if asks or len(host.journals[turn]) > 1 or has_committed or not is_due(host, message):
             return True
         if self._steps is None:
             return False
@@ -140,15 +143,16 @@ class Cancelling:
         host, cancellation = cast("AgentHost", context.host), run.cancellation
         if cancellation is None or (error is None and cancellation.seen):
             return False
-        failed = isinstance(error, Exception) or (context.calls is not None and context.calls.parking is not None)
-        if failed and (cancellation.tidies_up or run.has_come_further()):
+        parks = context.calls is not None and context.calls.parking is not None
+        if (parks or isinstance(error, Exception)) and (cancellation.tidies_up or run.has_come_further()):
             return False
         try:
             host.state.rollback()
         except Exception:  # noqa: BLE001 - a user's restore(): `Turn.rollback` stops the agent
             return False
-        if not cancellation.seen and run.cancel_earlier():
-            # The handler has ended before the cancellation reached it. It gets it at its last wait in the next run.
+        if not cancellation.seen and ((parks and cancellation.came_late) or run.cancel_earlier()):
+            # The handler has ended before the cancellation reached it. The next run gets it in place of what has parked
+            # this one, or at its last wait.
             turn.abandon()
             return True
         if cancellation.seen and isinstance(error, Exception):

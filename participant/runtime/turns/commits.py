@@ -6,7 +6,8 @@ Rules:
     * A handler that has started from its top may come to the commit that began this turn. If it has done nothing by then,
       and an earlier run has gone on from there, that commit is not made again.
     * Any other commit that would leave a finished step behind parks the turn, since the next turn could repeat the step.
-    * While the agent is being handed over, the handler stays in its commit. So no step is cut off.
+    * While the agent is being handed over, the handler stays in its commit. So no step is cut off. A cancelled one goes on to
+      its end, since it would not run again.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
     from participant.agents.host import AgentHost
     from participant.agents.trail import Made
     from participant.runtime.replay.run import Run
-    from participant.runtime.steps.left_over import LeftOver
+    from participant.runtime.steps.dispatch import Dispatcher
     from protocol.epochs.journal import Position
 
 log = logging.getLogger("cleancut.participant.turns")
@@ -62,11 +63,11 @@ class _Wanted:
 
 
 class Commits:
-    """The commits of one participant's handlers. `left_over` is None if it has no effect ledger."""
+    """The commits of one participant's handlers. `steps` is None if it has no effect ledger."""
 
-    def __init__(self, scheduler: Scheduler, left_over: LeftOver | None) -> None:
+    def __init__(self, scheduler: Scheduler, steps: Dispatcher | None) -> None:
         self._scheduler = scheduler
-        self._left_over = left_over
+        self._steps = steps
         self._wanted: dict[Run, _Wanted] = {}
         self.resting: dict[asyncio.Future[None], AgentHost] = {}
         """Handlers that have committed, and whose agents may begin no turn now."""
@@ -76,16 +77,18 @@ class Commits:
         context.check_open()
         host, passed = cast("AgentHost", context.host), set["Position"]()
         run = run_of(context)
-        while (left := await self._at_rest(context, run, passed)) and self._left_over is not None:
+        if context.sends:
+            await run.record_beginning()
+        while (left := await self._at_rest(context, run, passed)) and self._steps is not None:
             try:
-                await self._left_over.check_commit(host, context, left)
+                await self._steps.check_commit(host, context, left)
             except Parking as parking:
                 run.park(parking)
                 raise
             if context.run is not run:
                 break  # another task has come through first
             passed.update(made.position for made in left)
-        if self._scheduler.holds_back(host) and not context.closed:
+        if self._scheduler.holds_back(host) and not context.closed and not run.cancelled:
             future: asyncio.Future[None] = run.order.loop.create_future()
             self.resting[future] = host
             try:
@@ -155,7 +158,7 @@ class Commits:
         if from_top and behind and idle:
             return []
         left = [made for made in run.left_over(after_failures=from_top) if made.position not in wanted.passed]
-        if not left or self._left_over is None:
+        if not left or self._steps is None:
             _warn_if_half_way(context, run, wanted.lanes)
             self._scheduler.commit_so_far(host, progress=not (behind or idle))
             return []

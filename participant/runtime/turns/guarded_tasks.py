@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -33,21 +34,43 @@ def guard_tasks() -> None:
     """Guard the tasks that turns start on the running loop from now on. A second call costs next to nothing."""
     loop = asyncio.get_running_loop()
     watch_timers(loop)
-    factory = loop.get_task_factory()
-    if type(factory) is not _Factory:
-        loop.set_task_factory(_Factory(factory))
+    if type(loop.get_task_factory()) is not _Factory:
+        if not isinstance(loop.set_task_factory, _Installer):
+            with suppress(AttributeError):  # a loop that takes no attributes gets ours back with each turn
+                loop.set_task_factory = _Installer(loop.set_task_factory)  # type: ignore[method-assign]
+        install = loop.set_task_factory
+        (install if isinstance(install, _Installer) else _Installer(install))(loop.get_task_factory())
         split_default_pool(loop)
+
+
+class _Installer:
+    """Stands for ``set_task_factory``, and keeps ours the outermost. Libraries for tracing set theirs at any time."""
+
+    def __init__(self, real: Callable[..., None]) -> None:
+        self._real = real
+        self._newest: _Factory | None = None
+
+    def __call__(self, factory: Any) -> None:  # noqa: ANN401 - asyncio's own
+        ours = factory if type(factory) is _Factory else _Factory(factory)
+        if factory is not None and not callable(factory):
+            self._real(factory)  # it raises
+        # The new one may call the one that it has found, which must not number the same task again.
+        if self._newest is not None:
+            self._newest.outermost = False
+        ours.outermost, self._newest = True, ours
+        self._real(ours)
 
 
 class _Factory:
     def __init__(self, before: Callable[..., Any] | None) -> None:
         self._before = before
+        self.outermost = True
 
     def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:  # noqa: ANN401 - asyncio's own
         context = options.get("context")
         turn = TURN_CONTEXT.get() if context is None else context.get(TURN_CONTEXT)
         # The participant's own task for a step sees to exits by itself.
-        if turn is None or (LANE.get() is NO_LANE and not IN_STEP.get() and WATCH.get() is None):
+        if turn is None or not self.outermost or (LANE.get() is NO_LANE and not IN_STEP.get() and WATCH.get() is None):
             return self._make(loop, coroutine, options)
         if asyncio.iscoroutine(coroutine):
             coroutine = _Guarded(coroutine, WATCH.get() if context is None else context.get(WATCH))

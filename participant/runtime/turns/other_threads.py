@@ -18,6 +18,7 @@ from participant.agents.running import IN_THREAD
 from participant.agents.steps.rules import INNER
 from participant.runtime.base.threads import DaemonThreads
 from participant.runtime.replay.run import run_of
+from participant.runtime.replay.strands import this_thread
 from participant.runtime.turns.default_pool import pool_of_turns
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
@@ -85,14 +86,17 @@ class OtherThreads:
     def _submit(self, context: Context, call: Callable[[], Awaitable[Any]]) -> Future[Any]:
         context.check_open()
         answer: Future[Any] = Future()
-        variables = contextvars.copy_context()
+        variables, thread = contextvars.copy_context(), this_thread() or threading.current_thread()
         # A thread of a plain pool has none of the turn's variables.
         variables.run(TURN_CONTEXT.set, top_of(context))
         variables.run(IN_THREAD.set, None)
 
         async def make() -> Any:  # noqa: ANN401 - the call's own
             context.check_open()
-            run_of(INNER.get() or context).has_threads = True
+            run, task = run_of(INNER.get() or context), asyncio.current_task()
+            assert task is not None, "`begin` has made it"
+            run.has_threads = True
+            run.order.strands.call_for(thread, task)
             return await call()
 
         def begin() -> None:

@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from msgspec.structs import replace
 
-from participant.agents.cancelling import mark_of, put_mark
+from participant.agents.cancelling import MARK, mark_of, put_mark, tidied_mark
 from participant.agents.commits import begin_next
 from participant.agents.failures.deaths import verdict
 from participant.agents.failures.policies import DeadLettered, RetryAfter, Stopped
@@ -143,7 +143,7 @@ class TurnScheduler(Part):
         self._worker_tasks: set[asyncio.Task[Any]] = set()
         self._cancelling = Cancelling(steps, self._threads, self._cancelled)
         self.calls = CallRunner(clock, self._send_now, self._in_handler, self._cancelling)
-        self._commits = Commits(self, None if steps is None else steps.left_over)
+        self._commits = Commits(self, None if steps is None else steps.dispatcher)
         self.calls.commit = self._commits.commit
         self.paused = False
         """No turn begins. Running ones go on."""
@@ -695,6 +695,9 @@ class TurnScheduler(Part):
             result = turn.commit(self._clock.now(), so_far=True)
         finally:
             run.commits = False
+        if run.cancelled:
+            mark = tidied_mark(turn.envelope.turn_id)
+            result = replace(result, steps=(*(step for step in result.steps if step.position != MARK), mark))
         run.after_commit()
         self.turns += 1
         self._committed(self._runners[host.id], turn, replace(result, past=host.past), so_far=True)
@@ -900,6 +903,8 @@ class TurnScheduler(Part):
         """The handler has returned, or has raised this."""
         if runner.host.turn is not turn:
             return  # it was abandoned
+        if turn.context.calls is not None:
+            failure = turn.context.calls.broken or failure
         if failure is not None:
             self._failed(runner, turn, failure)
         elif turn.context.run is None or not self._cancelling.ends(turn, None):

@@ -78,13 +78,14 @@ class MixedJudge(SameWayJudge):
         text = f"a job fails at each attempt, although its services work: {job}, {handler}"
         self.require(attempt <= ATTEMPTS_MAX, "P10", text)
         where, incarnation = self._hits.get(job, (life.name, 0))
-        if where != life.name and incarnation < life.ghost.incarnation and not self._has_paid(job):
-            # The manual's limit: after a rollback that moves its agent, an order may be too late for a turn without a record.
+        if where != life.name and incarnation < life.ghost.incarnation and not self._has_tidied(job):
+            # The manual's limit: after a rollback that moves its agent, an order may be too late for a turn that has no record
+            # of it. That record is certain only once the tidying has reached the world.
             self.cancels.jobs[job].hit = False
         return self.cancels.begins(job)
 
-    def _has_paid(self, job: str) -> bool:
-        return any(_job_of(what) == job for what in self._paid)
+    def _has_tidied(self, job: str) -> bool:
+        return any(what.startswith(f"{job}/tidy ") for what in (*self._paid, *self._questions))
 
     def got(self, what: str, result: object) -> None:
         """A handler has the result of a call about `what`."""
@@ -134,6 +135,8 @@ class MixedJudge(SameWayJudge):
 
     def hit(self, life: ParticipantLife, job: str) -> None:
         """An order to cancel is acknowledged, and has found this job."""
+        if not life.machine.router.is_here(self.cancels.jobs[job].agent):
+            return  # the manual's limit: the order follows its agent to the next host, where the turn may begin first
         self._hits[job] = life.name, life.ghost.incarnation
         self.cancels.hit(job)
 

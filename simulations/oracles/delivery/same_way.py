@@ -2,13 +2,16 @@
 
 * What a run had seen when it made a call that then reached the outside is *binding*. Each later run sees the same ends in
   the same order, and each part of its handler comes to the same result.
+* An attempt that fails unbinds what it saw after its last call that has got a result or had an effect. Otherwise its retry
+  could not ask a service again whose error it has caught.
 * A result or an answer that a run has got is the one that every run gets at that place, and it is that of its own call.
 * Each effect happens once.
 
 What a run has seen after its last such call may be forgotten in a crash: nothing outside rests on it. The result of a step stays
 even then, with one exception. If turns and steps share a log on the own disk, a handler gets a result once it is written, and
 the next sync makes it durable and checks who owns the log. So such a result may be lost if the power or that sync fails first,
-or if another process had taken the log before. An answer waits for its sync, and is never lost.
+or if another process had taken the log before. With the log in PostgreSQL, the same holds if the process ends before its next
+commit. An answer waits for its sync, and is never lost.
 """
 
 from __future__ import annotations
@@ -16,13 +19,17 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
+from participant.agents.steps.rules import Parking
 from protocol.system.folder import LOG_NAME
 from simulations.storage.log_disk import Unsynced
 from simulations.world.prng import stream
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from participant import Context
+    from participant.runtime.disk.log import LogPart
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantLife
 
@@ -39,9 +46,12 @@ class _Job:
     """Binding: place and end, in order."""
     decisions: dict[str, str] = field(default_factory=dict)
     """Binding: place -> the result of that part of the handler."""
+    firm_ends: int = 0
+    firm_decisions: set[str] = field(default_factory=set)
+    """As much of these two as a result or an effect rests on."""
     results: dict[tuple[str, str], object] = field(default_factory=dict)
     """By place, and by what the call was about."""
-    unsynced: dict[tuple[str, str], list[Unsynced]] = field(default_factory=dict)
+    unsynced: dict[tuple[str, str], Sequence[Unsynced | _Uncommitted]] = field(default_factory=dict)
     """For the result of a step: what was not durable of its log when a handler got it."""
 
     def may_have_lost(self, key: tuple[str, str]) -> bool:
@@ -56,6 +66,12 @@ class SeenSoFar(NamedTuple):
     run: TurnRun
     ends: int
     decisions: int
+
+    def carries_weight(self) -> None:
+        """The call has got a result, or has had an effect."""
+        known = self.run.known
+        known.firm_ends = max(known.firm_ends, self.ends)
+        known.firm_decisions.update(place for place, _ in self.run.decisions[: self.decisions])
 
 
 class TurnRun:
@@ -72,6 +88,16 @@ class TurnRun:
         """An earlier run has got a result."""
         self.ends: list[tuple[str, str]] = []
         self.decisions: list[tuple[str, str]] = []
+        self.has_failed = False
+
+    def __enter__(self) -> None:
+        """An error that leaves the block fails the attempt."""
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if isinstance(error, Exception) and not isinstance(error, Parking) and self._counts():
+            known, self.has_failed = self.known, True
+            del known.ends[known.firm_ends :]
+            known.decisions = {place: each for place, each in known.decisions.items() if place in known.firm_decisions}
 
     def so_far(self) -> SeenSoFar:
         """The present moment."""
@@ -149,7 +175,7 @@ class SameWayJudge:
     def reached_outside(self, caller: SeenSoFar) -> None:
         """A tool is called, or a person reads a question."""
         run, known = caller.run, caller.run.known
-        if run.number >= known.bound_by and caller.ends >= len(known.ends):
+        if not run.has_failed and run.number >= known.bound_by and caller.ends >= len(known.ends):
             known.bound_by, known.ends = run.number, run.ends[: caller.ends]
             known.decisions.update(run.decisions[: caller.decisions])
 
@@ -182,9 +208,23 @@ class SameWayJudge:
         return "; ".join(f"{name}, {job.runs} runs: {job.handler}" for name, job in list(self._jobs.items())[-3:])
 
 
-def _unsynced(life: ParticipantLife) -> list[Unsynced]:
+class _Uncommitted:
+    """The changes of steps that a process has not had committed yet, at one moment."""
+
+    def __init__(self, part: LogPart) -> None:
+        self._part, self._last = part, part.next - 1
+
+    @property
+    def lost(self) -> bool:
+        """Whether it has not learnt since that the server has them."""
+        return self._part.durable < self._last
+
+
+def _unsynced(life: ParticipantLife) -> Sequence[Unsynced | _Uncommitted]:
     """What is not durable of the log that has the results of this process's steps."""
     options = life.cluster.options
+    if options.turns and options.database and life.driver is not None and life.driver.log is not None:
+        return [_Uncommitted(life.driver.log.effects)]
     if not options.turns or options.elsewhere:  # then agents move, and share an effect ledger
         return []
     if life.folder is not None and life.folder.is_replaced():

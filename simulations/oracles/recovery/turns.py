@@ -98,11 +98,15 @@ class AgentNow(NamedTuple):
     failed: Failed = Failed()
 
 
+def _line_of(message: Envelope) -> tuple[str, bytes]:
+    return message.source, message.id if message.source == message.target and message.attempts else b""
+
+
 def agent_now(host: AgentHost, state: bytes) -> AgentNow:
     """The state of a host's agent, without messages that it gets only because it came back."""
     waiting = [message for message in host.unhandled() if message[0].type != RESTORED_TYPE]
-    # While one of them waits for its retry, only the order of each sender counts.
-    mailbox = [data for _, data in sorted(waiting, key=lambda message: message[0].source)]
+    # While one of them waits for its retry, only the order of each sender counts. A timer that has failed holds up no other.
+    mailbox = [data for _, data in sorted(waiting, key=lambda message: _line_of(message[0]))]
     return AgentNow(state, mailbox, timers_of(host), Failed.of(host))
 
 

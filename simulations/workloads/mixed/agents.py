@@ -126,11 +126,12 @@ class Desk(Agent, kind="desk"):
                 await ctx.commit()
                 self.life.cluster.probes.hit("mixed.committed")
             walk = self._walk(ctx, job, str(number), plan.rounds[number])
-            await walk.node(plan.rounds[number], job.name)
-            if plan.fails:
-                await walk.close()
-        if plan.has_bug and not workload.code.is_new(self.life):
-            raise ValueError("a bug that the new code mends")
+            with walk.run:
+                await walk.node(plan.rounds[number], job.name)
+                if plan.fails:
+                    await walk.close()
+                if plan.has_bug and number == len(plan.rounds) - 1 and not workload.code.is_new(self.life):
+                    raise ValueError("a bug that the new code mends")
 
     def _walk(self, ctx: Context, job: JobRun, part: str, tree: Node) -> MixedWalk:
         run = self._workload.judged.begins(self.life, ctx, f"{job.name}/{part}", str(tree))

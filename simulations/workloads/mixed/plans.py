@@ -80,6 +80,8 @@ class _Drawing:
         parts = [self._part(f".{place}") for place in range(self._random.pick((1, 1, 2)))]
         if self._options.change in {"function", "step"}:
             parts.insert(0, Node("renamed", ".fee"))
+        if "background" in self._on and stream(self._options.seed, f"background {self._name}").chance(1, 2):
+            return Node("background", "", (Node("chain", "&", tuple(parts)),))
         return Node("chain", "", tuple(parts))
 
     def _part(self, path: str) -> Node:

@@ -37,6 +37,7 @@ class MixedWalk(InnerWalk):
         self, workload: Mixed, life: ParticipantLife, ctx: Context, run: TurnRun, job: JobRun, *, tidies: bool = False
     ) -> None:
         super().__init__(workload, life, ctx, run)
+        self.run = run
         self._mixed = workload
         self._bank = workload.tools
         self._job = job
@@ -127,6 +128,13 @@ class MixedWalk(InnerWalk):
         async with _tasks(work() for _ in range(int(node.how))):
             await queue.join()
         return sorted(results.items())
+
+    async def _background(self, node: Node, given: str) -> object:
+        """A task that the handler does not cancel when it is cancelled itself."""
+        task = asyncio.create_task(self.node(node.children[0], given))
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())
+        await asyncio.wait({task})
+        return task.result()
 
     async def _in_thread(self, node: Node, given: str) -> object:
         """A tool loop in a real thread, which makes its calls through ``ctx.blocking``."""

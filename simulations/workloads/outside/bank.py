@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from participant.sinks.base import SinkOutput
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantLife
+    from simulations.world.prng import Prng
 
 PAUSE_NS_MAX: Final = 400 * MS
 FAILS: Final = 24
@@ -154,8 +155,17 @@ class Ways:
     def __init__(self, outside: Outside, life: ParticipantLife) -> None:
         self._outside = outside
         self._life = life
-        self._random = stream(life.cluster.options.seed, f"outside:{life.name}:{life.number}")
-        self._doubt = stream(life.cluster.options.seed, f"doubt:{life.name}:{life.number}")
+        dice = [stream(life.cluster.options.seed, f"{name}:{life.name}:{life.number}") for name in ("outside", "doubt")]
+        # Chance is the network's, and no attribute of a client. Steps would compare it, and never know two clients as equal.
+        self._dice = lambda number: dice[number]
+
+    @property
+    def _random(self) -> Prng:
+        return self._dice(0)
+
+    @property
+    def _doubt(self) -> Prng:
+        return self._dice(1)
 
     async def charge(self, order: str, cents: int, *, token: str) -> int:
         """Charge at the idempotent counter."""

@@ -48,7 +48,8 @@ class InnerWalk(Walk):
             judged = self._workload.judged
             judged.reached_outside(CALLER.get())
             run = judged.begins(self._life, current(), name, str(child))
-            return await InnerWalk(self._workload, self._life, current(), run).node(child, given)
+            with run:
+                return await InnerWalk(self._workload, self._life, current(), run).node(child, given)
 
         return await self.end(node.path, "", lambda: self._ctx.step(sub_agent, name, given, idempotent=True))
 
@@ -102,9 +103,10 @@ class Looper(Actor, kind="actor"):
         random = stream(workload.options.seed, f"round {name}")
         tree = with_inner_steps(random, draw_tree(random, depth=2))
         run = workload.judged.begins(self.life, ctx, name, str(tree))
-        self.result = await InnerWalk(workload, self.life, ctx, run).node(tree, self.result)
-        CALLER.set(run.so_far())
-        await ctx.step(workload.tools.close, name, idempotent=True)
+        with run:
+            self.result = await InnerWalk(workload, self.life, ctx, run).node(tree, self.result)
+            CALLER.set(run.so_far())
+            await ctx.step(workload.tools.close, name, idempotent=True)
 
     @handler
     def on_note(self, ctx: Context, note: Note) -> None:

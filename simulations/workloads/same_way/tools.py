@@ -103,6 +103,8 @@ class Tools:
 
     def _act(self, what: str, token: str) -> str:
         self._judge.effect(what, token)
+        if (caller := CALLER.get(None)) is not None:
+            caller.carries_weight()
         result = self._results[token] = self._result(what)
         return result
 

@@ -49,13 +49,15 @@ class Walk:
 
     async def end(self, path: str, what: str, call: Callable[[], Awaitable[Any]], *, is_answer: bool = False) -> Any:  # noqa: ANN401 - the call's own
         """Make a step, question or call, whose result begins with `what`."""
-        CALLER.set(self._run.so_far())
+        CALLER.set(caller := self._run.so_far())
         try:
             result = await call()
         except Exception as error:
             if isinstance(error, _CAUGHT):
                 self._run.saw_error(path, f"{type(error).__name__}: {error}")
             raise
+        if result is not None:  # a sleep has none
+            caller.carries_weight()
         self._run.saw(path, what, result, is_answer=is_answer)
         return result
 

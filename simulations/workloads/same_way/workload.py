@@ -109,9 +109,10 @@ class Actor(_Connected, kind="actor"):
         if change:
             self.result = await self._changed(ctx, walk, run, renamed=change == "renamed")
         else:
-            self.result = await walk.node(tree, name)
-            CALLER.set(run.so_far())
-            await ctx.step(workload.tools.close, name, idempotent=True)
+            with run:
+                self.result = await walk.node(tree, name)
+                CALLER.set(run.so_far())
+                await ctx.step(workload.tools.close, name, idempotent=True)
         workload.judged.expect(_USER.get() == self.id, f"{self.id} has lost its context variable")
         if workload.switch.on:
             for _ in range(2):

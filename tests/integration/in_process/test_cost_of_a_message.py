@@ -1,5 +1,6 @@
 """Counts the calls of the project's functions that work takes. Unlike its time, that does not depend on the machine."""
 
+import asyncio
 import itertools
 import sys
 from contextlib import contextmanager
@@ -60,3 +61,29 @@ async def test_the_digest_of_a_call_with_a_token_is_computed_once(tmp_path):
         with calls() as names:
             await participant.call("shelf/one", Parcel(1), token="first")
     assert names.count("MessageRegistry.spellings") == 1
+
+
+class Walker(Agent, kind="walker"):
+    @handler
+    async def on_parcel(self, ctx: Context, parcel: Parcel) -> None:
+        for number in range(parcel.number):
+            await ctx.step(nothing, number)
+
+
+async def nothing(number: int) -> int:
+    return number
+
+
+async def test_a_step_without_a_past_takes_three_rounds_of_the_loop_and_no_matching(tmp_path, monkeypatch):
+    rounds, loop = [], asyncio.get_running_loop()
+    async with Participant(Walker("one"), folder=tmp_path) as participant:
+        await participant.wait_idle()
+        once = loop._run_once
+        monkeypatch.setattr(loop, "_run_once", lambda: (rounds.append(len(names)), once()))
+        with calls() as names:
+            await participant.call("walker/one", Parcel(50))
+    steps = [place for place, name in enumerate(names) if name == "nothing"]
+    assert min(sum(start < each <= end for each in rounds) for start, end in itertools.pairwise(steps)) == 3
+    step = shortest_round(names, "nothing")
+    assert len(step) <= 220, step
+    assert not [name for name in step if name.startswith(("Matcher", "Facts", "Places"))]

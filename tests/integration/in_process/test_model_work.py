@@ -23,7 +23,7 @@ from participant import (
     migration,
     value,
 )
-from participant.runtime.steps import runner
+from participant.runtime.steps import dispatch
 from participant.sinks import MemorySink
 from participant.testing import Cluster
 from protocol.errors import LocalProtocolError
@@ -141,7 +141,7 @@ async def test_the_results_of_one_turn_are_bounded(monkeypatch):
         for _ in range(3):
             await ctx.step(bytes, MIB)
 
-    monkeypatch.setattr(runner, "TURN_RESULTS_BYTES_MAX", 2 * MIB)
+    monkeypatch.setattr(dispatch, "TURN_RESULTS_BYTES_MAX", 2 * MIB)
     assert "several turns" in await refusal(work)
 
 

@@ -453,7 +453,7 @@ async def test_what_has_ended_an_attempt_is_tried_again(tmp_path, ends):
         assert cluster["clerk/main"].results == ["at last"]
 
 
-async def test_an_error_stays_dealt_with_when_its_fallback_fails(tmp_path):
+async def test_the_retry_asks_the_first_service_again_if_the_fallback_has_done_nothing(tmp_path):
     async def provider(name):
         World.done.append(name)
         if len(World.done) < 3:
@@ -470,7 +470,7 @@ async def test_an_error_stays_dealt_with_when_its_fallback_fails(tmp_path):
     async with Cluster(Clerk("main"), local=str(tmp_path)) as cluster:
         await cluster.send("clerk/main", Go())
         await cluster.advance(1)
-    assert World.done == ["first", "second", "second"]
+    assert World.done == ["first", "second", "first"]
 
 
 async def test_a_run_that_fails_half_way_keeps_the_errors_on_which_later_steps_rest(tmp_path):

@@ -450,7 +450,7 @@ async def test_a_call_under_way_is_tried_again_by_the_turn_that_joins_it_under_a
         cluster.clock.move_to(cluster.clock.now() + 61 * 1_000_000_000)
         steps = participant._driver.steps
         assert steps is not None
-        await until(lambda: any(steps._waiters.values()))
+        await until(lambda: any(step.waiters for step in steps._running))
         gate.set()
         await cluster.idle()
         assert Bank.charges == ["o1"]

@@ -178,6 +178,11 @@ async def test_with_epoch_a_new_id_that_declares_the_agent_gets_its_input_and_re
         await old.ingest("desk/main", Order("acknowledged"), token="acknowledged")
         await until(lambda: old.agents[0].sold == 2)
         await vanish(old)
+
+        async def is_missed():
+            return (await shop.record("billing-1"))["state"] != "member"
+
+        await until(is_missed)  # until then it has the agent, and another id is refused
         new = await shop.start("billing-2", "main", takes=False)
         await shop.has_left("billing-1")
         await until(lambda: any(each.id == "desk/main" and each.sold == 2 for each in new.agents))

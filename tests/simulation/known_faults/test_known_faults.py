@@ -16,17 +16,8 @@ FILES = sorted(Path(__file__).parent.glob("*.json"))
 FAILS_WITH = {
     "canary-that-vanishes": "comes back anew",
     "code-that-loads-no-agent": "code that cannot load an agent is given it",
-    "function-renamed-after-a-failed-attempt": "a payment is made twice",
     "log-given-up-for-a-new-version": "comes back anew",
     "logged-turns-on-migrated-state": "state is not what its version means",
-    "question-of-a-thread-in-a-cancelled-turn": "a job fails at each attempt",
-    "question-while-tidying-up": "a question changes its token",
-    "receipt-of-another-customer": "the receipt of another customer",
-    "service-that-is-never-asked-again": "a job fails at each attempt",
-    "slow-repeatable-step-under-a-limit": "a job fails at each attempt",
-    "step-in-doubt-in-a-queue-worker": "an agent hangs",
-    "step-renamed-after-a-failed-attempt": "a payment is made twice",
-    "thread-of-a-cancelled-turn": "a cancelled turn begins something new",
 }
 
 

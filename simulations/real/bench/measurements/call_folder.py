@@ -25,7 +25,7 @@ async def run(settings: Settings) -> list[Row]:
     async with systems() as each:
         cases = [("a call in one folder", 0, 0, 0.25)]
         if await each.control_syncs():
-            cases.append(("a call with ten steps, each sync 2 ms slower", 10, 2, 0.7))
+            cases.append(("a call with ten steps, each sync 2 ms slower", 10, 2, 0.6))
         callers = {"Cleancut": await each.start(python_program("counter", "counter", "folder", "turn"))}
         if "DBOS" in peers:
             callers["DBOS"] = await each.start(await each.dbos_command(peers["DBOS"]))

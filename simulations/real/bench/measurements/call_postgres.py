@@ -38,7 +38,7 @@ async def run(settings: Settings) -> list[Row]:
         for caller in callers.values():
             await each.per_second(caller, seconds, clients)
         rows, beside = [], partial(rows_beside_peers, NAME, peers=peers)
-        for case, steps, bars in (("a call", 0, {"DBOS": 1.0}), ("a call with ten steps", 10, {})):
+        for case, steps, bars in (("a call", 0, {"DBOS": 1.0}), ("a call with ten steps", 10, {"DBOS": 0.7})):
             one = {name: partial(each.median_ms, caller, seconds, steps=steps) for name, caller in callers.items()}
             rows += beside(f"{case}, log in PostgreSQL", "ms", await in_turns(one, cycles), bars=bars)
         many = {name: partial(each.per_second, caller, long, clients) for name, caller in callers.items()}

@@ -8,7 +8,8 @@ import msgspec
 import pydantic
 import pytest
 
-from participant.agents.steps.arguments import all_arguments, encoded_intent
+from participant.agents.steps.arguments import compared as arguments_of
+from participant.agents.steps.arguments import encoded_intent
 from participant.effects.entries import UNKNOWN_ARGUMENTS
 
 
@@ -32,7 +33,7 @@ class Payment:
 
 
 def told(function: Any, *arguments: Any, declared: bool = False, **keywords: Any) -> bytes:
-    return all_arguments(function, arguments, keywords, declared=declared)
+    return arguments_of(function, arguments, keywords, declared=declared).arguments
 
 
 def logged(function: Any) -> Any:

@@ -1,0 +1,445 @@
+"""Leads each step and question of a turn to its end: reads what is known, asks the table, and does what that says.
+
+The table is `participant.agents.steps.table`. Nothing here decides whether a step has happened.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, assert_never, cast
+
+import msgspec
+
+from participant.agents.context import Context
+from participant.agents.failures.failed_steps import next_round, round_of
+from participant.agents.host import AgentHost
+from participant.agents.inner import top_of
+from participant.agents.steps.arguments import spelled_with_repr
+from participant.agents.steps.errors import decode_error
+from participant.agents.steps.rules import AskCall, Call, StepCall, TurnSteps, ask_call, outcome_of, step_call
+from participant.agents.steps.table import (
+    Ask,
+    Copy,
+    Do,
+    Facts,
+    Move,
+    Need,
+    Park,
+    Raised,
+    Recorded,
+    Resolve,
+    Source,
+    Spelling,
+    before_commit,
+    decide,
+    name_of,
+)
+from participant.effects.entries import Kind, State, effect_token, in_step, intent_digest, round_token
+from participant.effects.ledger import Claimed, Known
+from participant.runtime.replay.run import Begun, Run, run_of
+from participant.runtime.steps.inner import misses_calls
+from participant.runtime.steps.running import RunningStep
+from protocol.errors import LimitExceeded
+from protocol.limits import TURN_RESULTS_BYTES_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from participant.agents.trail import Made
+    from participant.effects.entries import Entry
+    from participant.runtime.steps.attempts import StepCaller
+    from participant.runtime.steps.ledger_client import LedgerClient
+    from participant.runtime.steps.places import Places
+    from participant.runtime.steps.questions import Questions
+    from participant.runtime.steps.running import Runner, RunningSteps
+    from protocol.epochs.journal import FinishedStep, Position
+    from protocol.ids import ClusterIdentity
+
+_KINDS: Final = {kind.value: kind for kind in Kind}
+_NO_JOURNAL: Final[dict[Position, FinishedStep]] = {}
+
+
+class _Way(msgspec.Struct):
+    """One call on its way to its end."""
+
+    host: AgentHost
+    context: Context
+    calls: TurnSteps
+    run: Run
+    begun: Begun
+    call: Call
+    token: str = ""
+    """The one that it has, as far as that is known."""
+    facts: Facts | None = None
+    """None: it certainly has no past."""
+    claimed: Known | None = None
+
+
+class Dispatcher:
+    """Serves all turns of one participant."""
+
+    def __init__(
+        self,
+        runner: Runner,
+        ledger: LedgerClient,
+        places: Places,
+        running: RunningSteps,
+        caller: StepCaller,
+        questions: Questions,
+        cluster: Callable[[], ClusterIdentity],
+    ) -> None:
+        self._runner = runner
+        self._ledger = ledger
+        self._places = places
+        self._running = running
+        self._caller = caller
+        self._questions = questions
+        self._cluster = cluster
+
+    async def lead(self, context: Context, calls: TurnSteps, run: Run, begun: Begun, call: Call) -> Any:  # noqa: ANN401 - the call's own type
+        """Return what a step or a question returns, or raise what it raises."""
+        context.check_open()
+        host: AgentHost = context.host  # type: ignore[assignment]  # `cast` is a call, and each step comes here
+        way, position = _Way(host, context, calls, run, begun, call), call.position
+        call.turn_id, call.begun_by = context.turn_id, self._ledger.fence()
+        may_be_held = run.cancellation or (context.within and context.cancelled)
+        if run.has_past or call.key or host.undone or host.unheard or may_be_held or host.beginning:
+            self._enter(way)
+        else:
+            way.token = call.place = self.token_at(host, context, position, 0)
+            calls.tokens[call.place] = None
+        calls.asked.add(position)
+        calls.running += 1
+        if calls.waiting:
+            self._runner.note_waiting(context, calls)
+        try:
+            verdict = decide(call, way.facts)
+            while not isinstance(verdict, Recorded):
+                await (self._do(way, verdict) if isinstance(verdict, Do) else self._act(way, verdict))
+                verdict = decide(call, self._facts(way) if way.facts else way.claimed)
+            end = verdict.end
+            if isinstance(call, StepCall) and (end.reason or call.again) and (again := self._again(way, call, end)):
+                result = await asyncio.get_running_loop().create_task(again)
+                if call.again:
+                    return result
+            return self._outcome(way, end)
+        except asyncio.CancelledError:
+            self._given_up(way)
+            raise
+        finally:
+            calls.running -= 1
+            self._runner.note_waiting(context, calls)
+
+    def token_at(self, host: AgentHost, context: Context, position: Position, number: int) -> str:
+        """The token of a position in a turn, for a round."""
+        kind, name, ordinal, key = position
+        token = effect_token(self._cluster(), host.lineage, context.turn_id, _KINDS[kind], name, ordinal, key)
+        return round_token(token, number) if number else token
+
+    # --- reading ------------------------------------------------------------------------------------------------------
+
+    def _enter(self, way: _Way) -> None:
+        """Put a call at its place, of which nothing has been read yet."""
+        host, context, call = way.host, way.context, way.call
+        number = round_of(host.journals.get(context.turn_id, _NO_JOURNAL), call.position)
+        way.token = call.place = self.token_at(host, context, call.position, number)
+        way.calls.tokens[call.place] = None
+        way.facts, way.claimed = self._new_facts(way), None
+        if (printed := context.message_id.hex()) in call.name or printed.encode() in call.key + call.declared:
+            name, spelled = call.name.replace(printed, repr(bytes(context.message_id))), spelled_with_repr
+            key, declared = spelled(call.key, context.message_id), spelled(call.declared, context.message_id)
+            way.facts.spelling = Spelling(name, key, intent_digest(declared))
+        self._facts(way)
+
+    def _new_facts(self, way: _Way) -> Facts:
+        host = way.host
+        return Facts(
+            agent=host.id,
+            token_at=partial(self.token_at, host, way.context),
+            beginning=host.beginning,
+            unheard=host.unheard,
+        )
+
+    @staticmethod
+    def _facts(way: _Way) -> Facts | None:
+        """Bring up to date what the run knows without asking the effect ledger."""
+        facts, run, begun = way.facts, way.run, way.begun
+        if facts is not None:
+            facts.failed_before = run.trail.failures > 0
+            facts.cancelled = run.is_unaware(begun)
+            facts.claimed = way.claimed
+            if facts.claimed is None:
+                facts.journal = way.host.journals.get(way.context.turn_id, _NO_JOURNAL)
+                facts.error, facts.shares_position = run.error_of(begun), run.looks_further(begun)
+                facts.has_ended, facts.passes_steps = run.has_ended(begun), run.passes_steps(way.call)
+        return facts
+
+    async def _read(self, way: _Way, facts: Facts, what: str | Source) -> None:
+        host, context, run, call = way.host, way.context, way.run, way.call
+        if isinstance(what, str):
+            facts.entries[what] = await self._entry(what)
+        elif what is Source.TOKEN:
+            way.token, facts.unclear = await self._places.token(host, context, call)
+            way.calls.come_to(call.place, way.token)
+            facts.token, facts.alike = way.token, run.keyed_otherwise(call)
+        elif what is Source.LEFT_OVER:
+            await run.stall(way.begun, lambda: not run.passes_steps(call))
+            facts.left_over = await self._left_over(host, context, call, list(run.left_over(call)))
+        elif not facts.token and call.position in run.tokens:
+            # The call keeps what an earlier run has begun at its place, and takes no result of another turn.
+            await self._read(way, facts, Source.TOKEN)
+        else:
+            await run.hold(way.begun)
+            facts.entries.clear()
+
+    async def _entry(self, token: str) -> Entry | None:
+        return await self._ledger.ask(partial(self._ledger.backend.entry, token))
+
+    async def _left_over(self, host: AgentHost, context: Context, call: Call, steps: Iterable[Made]) -> list[Entry]:
+        """The entries of those of these steps that were done, or may have been."""
+        found, run = [], run_of(context)
+        for made in steps:
+            journal = host.journals.get(context.turn_id, _NO_JOURNAL)
+            number, end = round_of(journal, made.position), journal.get(made.position)
+            token = run.tokens.get(made.position) or self.token_at(host, context, made.position, number)
+            entry = await self._entry(token)
+            if entry is None and end is not None and end.state == State.DONE.value:
+                # It was done at another participant. A decision about it needs an entry here.
+                fields = {name: getattr(end, name) for name in ("name", "ordinal", "key", "intent", "shown")}
+                like, traits = (
+                    self._ledger.new_entry(host.id, context, call, token),
+                    msgspec.msgpack.encode(made.traits),
+                )
+                entry = await self._put(msgspec.structs.replace(like, places=(), traits=traits, **fields), end.result)
+            run.cancel_if_over()
+            if entry is not None and entry.state in {State.DONE, State.CLAIMED}:
+                run.calls.tokens[entry.token] = None
+                found.append(entry)
+        return found
+
+    async def check_commit(self, host: AgentHost, context: Context, left_over: list[Made]) -> None:
+        """Return if a commit may leave these steps behind.
+
+        Raises:
+            Parking: It may not.
+        """
+        commit = step_call(
+            host.id, TurnSteps(), lambda: None, (), {},
+            name="ctx.commit", retry=None, resolve=None, idempotent=False, intent=(), diverged="refuse",
+        )  # fmt: skip
+        if (why := before_commit(host.id, commit, await self._left_over(host, context, commit, left_over))) is not None:
+            raise why
+
+    # --- acting -------------------------------------------------------------------------------------------------------
+
+    async def _act(self, way: _Way, verdict: Raised | Resolve | Park | Copy | Move | Need | Ask) -> None:
+        facts, call = way.facts, way.call
+        assert facts is not None, "a call without a past is done"
+        match verdict:
+            case Need(what):
+                await self._read(way, facts, what)
+            case Raised(error):
+                way.begun.error = error
+                raise decode_error(error)
+            case Park(why):
+                self._caller.counts["steps_in_doubt" if why.cause == "in-doubt" else "steps_diverged"] += 1
+                raise why
+            case Resolve(claim):
+                # The turn has joined a step that was begun with other arguments. Its own task is going to resolve it.
+                await self._do(way, Do(claim.token))
+            case Copy(token, result):
+                entry = self._ledger.new_entry(way.host.id, way.context, call, token)
+                way.claimed = Known(await self._put(entry, result))
+            case Move():
+                self._move(way, verdict)
+            case Ask(token, end):
+                facts.person_refused = await self._ask_about(way, token, end) != "replay"
+                if not facts.person_refused:
+                    await self._ledger.ask(
+                        lambda: self._ledger.backend.accept(token, self._ledger.fence(), call.intent)
+                    )
+                facts.entries.clear()
+            case _:
+                assert_never(verdict)
+
+    async def _do(self, way: _Way, do: Do) -> None:
+        """Claim a token, and ask the question or make the call. If the step runs already, wait for that."""
+        context, calls, run, call = way.context, way.calls, way.run, way.call
+        if run.order.closed or run.in_ledger:
+            await run.keep(durable=False)
+            if run.holds(way.begun):
+                way.facts = way.facts or self._new_facts(way)
+                return
+        if type(call) is AskCall:
+            known = Known(await self._questions.end_of(way.host, context, calls, call, do.token))
+        else:
+            assert isinstance(call, StepCall), "there are two kinds"
+            found = self._running.by_token.get(do.token)
+            step, ended = self._begin_or_join(way, call, do, found)
+            try:
+                await ended
+            except asyncio.CancelledError:
+                step.task.add_done_callback(partial(run.ended_late, call))
+                raise
+            finally:
+                self._running.leave(step, ended)
+            if not step.task.done():
+                await asyncio.wait({step.task})  # another task factory has put code of its own around it
+            if (
+                step is found
+                and step.task.cancelled()
+                and call.idempotent
+                and not (self._ledger.closed or context.closed)
+            ):
+                return  # it was made of steps, and has ended with the run that began it
+            known = step.task.result()
+        way.claimed, way.token = known, known.entry.token
+        if way.facts is None and (known.entry.intent != call.intent or not known.entry.ended):
+            way.facts = self._new_facts(way)  # the ledger knows of a past after all
+
+    def _begin_or_join(
+        self, way: _Way, call: StepCall, do: Do, found: RunningStep | None
+    ) -> tuple[RunningStep, asyncio.Future[None]]:
+        running, agent = self._running, way.host.id
+        if found is not None and not (found.unwanted or (found.late and call.idempotent)):
+            # The agent may have been renamed since the step began.
+            found.agent, found.elsewhere, found.late = agent, False, False
+            return found, running.join(found, way.context, way.calls)
+        step = RunningStep(agent, do.token, call)
+        call.inside = do.token if way.facts is None else self._inside(way, do.token)
+        ended = running.join(step, way.context, way.calls)
+        if found is not None and found.unwanted:
+            running.stop(found)  # the handler has given it up, and tries again by itself
+        if found is None or found.unwanted:
+            running.start(step, partial(self._caller.perform, way.context, do, way.facts))
+        else:
+            running.let_go(found)
+            running.start(step, lambda _: running.either(found, self._caller.make_again(way.context, do, step)))
+        return step, ended
+
+    def _inside(self, way: _Way, token: str) -> str:
+        """See `StepCall.inside`. It is the same in each round, so that a retry finds the inner steps that were done."""
+        host, context, call = way.host, way.context, way.call
+        if token == call.place and round_of(host.journals.get(context.turn_id, _NO_JOURNAL), call.position):
+            return self.token_at(host, context, call.position, 0)
+        return token
+
+    async def _put(self, entry: Entry, result: bytes) -> Entry:
+        ledger = self._ledger
+        found = await ledger.ask(lambda: ledger.backend.claim(entry, ledger.fence()))
+        if isinstance(found, Claimed):
+            found = await ledger.ask(
+                lambda: ledger.backend.end(entry.token, ledger.fence(), entry.claim_id, State.DONE, result=result)
+            )
+        return found.entry
+
+    def _move(self, way: _Way, to: Move) -> None:
+        call = way.call
+        way.run.cancel_if_over()
+        if to.behind is not None:
+            self._keep(way, to.behind)
+            journal = way.host.journals[way.context.turn_id]
+            next_round(journal, journal[call.position])
+        else:
+            way.calls.tokens.pop(way.token, None)
+            call.name, call.key = to.name, to.key
+            way.calls.asked.add(call.position)
+            way.run.moved(way.begun)
+        self._enter(way)
+
+    async def _ask_about(self, way: _Way, token: str, end: FinishedStep) -> object:
+        """Ask a person about a step that has diverged. With the answer ``replay``, its recorded end is taken."""
+        context, calls, run, call = way.context, way.calls, way.run, way.call
+        step = name_of(call)
+        question = ask_call(
+            context.self_id,
+            calls,
+            {
+                "question": f"step {step} was done, and now wants something else; answer replay to have the recorded end taken",
+                "step": step,
+                "token": token,
+                "recorded": end.shown,
+                "wanted": call.shown,
+            },
+            answer=Any,
+            timeout=None,
+            intent=(token, call.intent),
+            diverged="replay",
+            # This question has a name, so that the agent's own questions keep their places.
+            name=in_step(f"diverged {token} {call.intent.hex()}", context.within),
+        )
+        run.note(question)
+        run.order.insists = True  # what came after this step waits for the person, too
+        begun = Begun(question.position, question)
+        begun.released = True  # a cancellation acts on the step
+        calls.running -= 1
+        try:
+            return await self.lead(context, calls, run, begun, question)
+        finally:
+            calls.running += 1
+
+    # --- the end ------------------------------------------------------------------------------------------------------
+
+    def _again(self, way: _Way, call: StepCall, end: FinishedStep) -> Any:  # noqa: ANN401 - a coroutine, or None
+        """What to run if the function of a step that has its end must be called again, for a new result or for its calls."""
+        undone = end.reason and misses_calls(way.context, end, taken_over=way.token != call.place)
+        if not (undone or (call.again and end.intent != call.intent)):
+            return None
+        call.inside = self._inside(way, way.token)
+        return (self._caller.run_again if call.again else self._caller.call_again)(way.context, call, way.token)
+
+    def _outcome(self, way: _Way, end: FinishedStep) -> Any:  # noqa: ANN401 - the call's own type
+        host, calls, call, facts = way.host, way.calls, way.call, way.facts
+        if not isinstance(call, StepCall):
+            host.questions.pop(way.token, None)
+        else:
+            if way.claimed is None:
+                self._caller.counts["steps_replayed"] += 1
+            calls.result_bytes += len(end.result)
+            if calls.result_bytes > TURN_RESULTS_BYTES_MAX:
+                raise LimitExceeded(
+                    f"agent {host.id}: with step {call.name} the results of this turn have more than "
+                    f"{TURN_RESULTS_BYTES_MAX} bytes; spread the work over several turns"
+                )
+        if facts is not None and end is facts.alike and not way.context.closed:
+            host.journals[way.context.turn_id].pop(end.position, None)  # it has another position from now on
+        self._keep(way, end)
+        result = outcome_of(end, call.result, host.id)
+        return call.codec.decode(result) if isinstance(call, StepCall) and call.codec is not None else result
+
+    @staticmethod
+    def _keep(way: _Way, end: FinishedStep) -> None:
+        """Add a finished call to the journal of its turn, which cuts save."""
+        host, context, call = way.host, way.context, way.call
+        if host.history is None:
+            end = msgspec.structs.replace(end, began=0, ended=0)
+        if (end.message_id, end.name, end.ordinal, end.key) != (context.turn_id, call.name, call.ordinal, call.key):
+            # Another turn has made it.
+            end = msgspec.structs.replace(
+                end, message_id=context.turn_id, name=call.name, ordinal=call.ordinal, key=call.key
+            )
+        if not context.closed and call.turn_id == context.turn_id:
+            host.journals.setdefault(context.turn_id, {})[end.position] = end
+
+    def _given_up(self, way: _Way) -> None:
+        """The wait for a call was cancelled. After a rollback the turn comes to it again, so nothing changes then."""
+        call, top = way.call, cast("Run", top_of(way.context).run)
+        cancelled = top.cancelled and not top.undone
+        step = self._running.by_token.get(way.token)
+        if not isinstance(call, StepCall):
+            if cancelled:
+                self._questions.withdraw_wordings(way.host, way.token, way.calls.tokens)
+        elif cancelled and step is not None and (step.call.repeatable or step.call.has_steps):
+            self._running.stop(step)
+        elif cancelled:
+            self._running.abandon(way.token, repeatable=call.repeatable)
+        elif step is not None and step.call.repeatable and not way.context.closed and not way.run.trail.failures:
+            # In a later attempt it is not stopped, or a handler that fails only after further steps would never get it.
+            step.unwanted = not step.waiters
+            way.run.order.when_going_on(partial(self._stop_if_unwanted, step, way.context))
+
+    def _stop_if_unwanted(self, step: RunningStep, context: Context) -> None:
+        if step.unwanted and not (context.closed and run_of(context).undone):
+            self._running.stop(step)
+        step.unwanted = False

@@ -1,0 +1,286 @@
+"""Each row of the table that says what a step is. There is no event loop here."""
+
+import msgspec
+import pytest
+
+from participant.agents.failures.failed_steps import next_round
+from participant.agents.steps import table
+from participant.agents.steps.rules import (
+    EVERYTHING,
+    REFUSE,
+    StepDiverged,
+    StepUndecided,
+    TurnSteps,
+    ask_call,
+    finished_of,
+    step_call,
+)
+from participant.agents.steps.table import (
+    LEFT_OVER,
+    Ask,
+    Copy,
+    Do,
+    Facts,
+    Move,
+    Need,
+    Park,
+    Raised,
+    Recorded,
+    Resolve,
+    Source,
+    Spelling,
+    before_commit,
+    decide,
+)
+from participant.agents.trail import Traits, encode
+from participant.effects.entries import Entry, State
+from participant.effects.ledger import Known
+
+
+async def charge(cents): ...
+
+
+async def refund(cents): ...
+
+
+async def find(token): ...
+
+
+async def with_token(cents, token): ...
+
+
+class Charges:
+    async def create(self, cents): ...
+
+
+class Refunds:
+    async def create(self, cents): ...
+
+
+def token_at(position, number):
+    return f"{position[1]}/{position[3].hex()}/{number}"
+
+
+def step(function=charge, cents=5, **options):
+    given = {
+        "name": None,
+        "retry": None,
+        "resolve": None,
+        "idempotent": False,
+        "intent": EVERYTHING,
+        "diverged": REFUSE,
+    }
+    call = step_call("till/a", TurnSteps(), function, (cents,), {}, **given | options)
+    call.place = token_at(call.position, 0)
+    return call
+
+
+def entry(call, state=State.DONE, **more):
+    traits = encode(Traits(call.holds, call.owner, "", call.repeatable, 0, 0, 0))
+    made = Entry(
+        token=call.place, kind=call.kind, agent="till/a", message_id=b"m", name=call.name, ordinal=call.ordinal,
+        intent=call.intent, shown=call.shown, payload=b"", participant="p1", incarnation=1, session=1, claim_id=b"c",
+        claimed_at=5, state=state, result=b"receipt", key=call.key, traits=traits,
+    )  # fmt: skip
+    return msgspec.structs.replace(made, **more)
+
+
+def journal(*entries):
+    return {finished_of(each).position: finished_of(each) for each in entries}
+
+
+def verdict(call, *ledger, **known):
+    """Ask the table, and read for it from a ledger with these entries. Other needs are returned."""
+    facts = Facts(agent="till/a", token_at=token_at, **{"token": call.place, **known})
+    while isinstance(found := decide(call, facts), Need) and isinstance(found.what, str):
+        assert found.what not in facts.entries, "it asks once"
+        facts.entries[found.what] = next((each for each in ledger if each.token == found.what), None)
+    return found
+
+
+def parked(found, kind):
+    assert isinstance(found, Park)
+    assert type(found.why) is kind
+    return found.why
+
+
+def test_the_page_at_the_top_has_all_rows_in_their_order():
+    named = [line[:21].strip() for line in table.__doc__.splitlines() if line.endswith(("`", "in doubt"))]
+    assert named == ["no past", *(row.__name__.strip("_").replace("_", " ") for row in table.ROWS)]
+
+
+def test_no_past():
+    call = step()
+    assert decide(call, None) == Do(call.place)
+    assert decide(call, Known(entry(call))) == Recorded(finished_of(entry(call)))
+
+
+def test_claimed_before_is_resolved():
+    call = step()
+    claim = entry(call, State.CLAIMED)
+    assert verdict(call, claimed=Known(claim)) == Resolve(claim, "was begun, and no end of it is known")
+    assert verdict(call, claimed=Known(claim, "was lost")) == Resolve(claim, "was lost")
+
+
+@pytest.mark.parametrize(
+    ("options", "failed_before", "kind"),
+    [
+        ({}, False, Park),
+        ({}, True, Park),
+        ({"diverged": "replay"}, False, Park),
+        ({"diverged": "replay", "resolve": find}, False, Resolve),
+        ({"diverged": "replay", "resolve": find, "idempotent": True}, False, Park),
+        ({"repeatable": True}, False, Resolve),
+        ({"idempotent": True}, False, Park),
+        ({"idempotent": True}, True, Move),
+        ({"idempotent": True, "function": with_token}, True, Park),
+        ({"idempotent": True, "key": "o1"}, True, Park),
+    ],
+)
+def test_claimed_before_with_other_arguments_is_not_tried_under_that_token(options, failed_before, kind):
+    claim = entry(step(cents=7, **options), State.CLAIMED)
+    assert type(verdict(step(**options), claimed=Known(claim), failed_before=failed_before)) is kind
+
+
+def test_claimed_before_with_arguments_that_a_person_has_accepted_is_resolved():
+    claim = entry(step(cents=7), State.CLAIMED, accepted=step().intent)
+    assert isinstance(verdict(step(), claimed=Known(claim)), Resolve)
+
+
+def test_claimed_before_for_a_person_is_not_left_to_a_resolver():
+    call = step(resolve=find)
+    why = parked(verdict(call, claimed=Known(entry(call, State.CLAIMED, reason="may have been done"))), StepUndecided)
+    assert "may have been done" in str(why)
+
+
+def test_claimed_before_by_another_function_with_that_name_and_key():
+    method = step(Refunds().create, key="o1")
+    assert verdict(method, claimed=Known(entry(step(Charges().create, key="o1")))) == Move("Refunds.create", method.key)
+    theirs = entry(step(refund, key="o1"), name="charge")
+    assert "another function" in str(parked(verdict(step(key="o1"), claimed=Known(theirs)), StepDiverged))
+
+
+def test_ended():
+    call = step()
+    assert verdict(call, claimed=Known(entry(call)), cancelled=True) == Recorded(finished_of(entry(call)))
+
+
+def test_ended_in_a_failure_that_another_message_has_begun_anew():
+    call = step(key="o1")
+    failed = entry(call, State.FAILED)
+    assert verdict(call, claimed=Known(failed)) == Recorded(finished_of(failed))
+    later = entry(call, token=token_at(call.position, 1))
+    assert verdict(call, later, claimed=Known(failed)) == Move(call.name, call.key, finished_of(failed))
+
+
+def test_an_end_with_other_arguments_counts_only_if_somebody_has_said_so():
+    old = entry(step(cents=7))
+    end = finished_of(old)
+    assert parked(verdict(step(), old, claimed=Known(old)), StepDiverged).token == old.token
+    assert verdict(step(diverged="replay"), claimed=Known(old)) == Recorded(end)
+    assert verdict(step(), entry(step(cents=7), accepted=step().intent), claimed=Known(old)) == Recorded(end)
+    assert verdict(step(diverged="ask"), old, claimed=Known(old)) == Ask(old.token, end)
+    parked(verdict(step(diverged="ask"), old, claimed=Known(old), person_refused=True), StepDiverged)
+    assert verdict(step(), old, claimed=Known(old), cancelled=True) == Need(Source.CANCELLATION)
+
+
+def test_spelled_otherwise():
+    call, old = step(key="now"), step(key="then", cents=7)
+    spelling = Spelling(old.name, old.key, old.intent)
+    assert verdict(call, spelling=spelling) == Do(call.place)
+    assert verdict(call, entry(old, State.RELEASED), spelling=spelling) == Do(call.place)
+    assert verdict(call, entry(old, State.CLAIMED), spelling=spelling) == Move(old.name, old.key)
+    assert verdict(call, spelling=spelling, journal=journal(entry(old))) == Move(old.name, old.key)
+    moved = step(key="then")
+    assert verdict(moved, spelling=spelling, journal=journal(entry(old))) == Recorded(finished_of(entry(old)))
+
+
+def test_spelled_otherwise_in_a_later_round():
+    call, old = step(key="now"), step(key="then")
+    ends = journal(entry(old, State.FAILED))
+    next_round(ends, ends[old.position])
+    assert verdict(call, spelling=Spelling(old.name, old.key, old.intent), journal=ends) == Move(old.name, old.key)
+
+
+def test_fails_the_beginning():
+    failed = entry(step(cents=7), State.FAILED)
+    assert verdict(step(), failed, beginning=True) == Move("charge", b"", finished_of(failed))
+    assert verdict(step(), failed) == Do(step().place)
+    assert verdict(step(), entry(step(cents=7), State.CLAIMED), beginning=True) == Do(step().place)
+
+
+def test_in_the_journal():
+    call = step()
+    ends = journal(entry(call))
+    assert decide(call, Facts(agent="till/a", journal=ends, cancelled=True)) == Recorded(ends[call.position])
+    assert verdict(call, journal=ends, shares_position=True) == Do(call.place)
+
+
+def test_cancelled():
+    call = step()
+    assert verdict(call, cancelled=True) == Need(Source.CANCELLATION)
+    assert verdict(call, cancelled=True, has_ended=True) == Do(call.place)
+
+
+def test_no_token_yet():
+    assert verdict(step(), token="") == Need(Source.TOKEN)
+    assert verdict(step(), token="of an undone turn") == Do("of an undone turn")
+
+
+def test_has_raised_although_a_person_has_settled_it_since():
+    assert verdict(step(), entry(step()), error=b"down") == Raised(b"down")
+
+
+def test_keyed_otherwise():
+    call, alike = step(key="o1"), finished_of(entry(step()))
+    assert verdict(call, alike=alike) == Recorded(alike)
+    assert verdict(call, entry(call), alike=alike) == Do(call.place)
+
+
+def test_left_over():
+    call, old = step(), entry(step(refund))
+    assert verdict(call, passes_steps=True) == Need(Source.LEFT_OVER)
+    why = parked(verdict(call, passes_steps=True, left_over=[old]), StepDiverged)
+    assert why.token == old.token
+    parked(verdict(call, passes_steps=True, left_over=[entry(step(refund), State.CLAIMED)]), StepUndecided)
+    same, another = (entry(step(refund), accepted=said) for said in (why.intent, LEFT_OVER))
+    assert verdict(call, passes_steps=True, left_over=[same]) == Copy(call.place, b"receipt")
+    assert verdict(call, passes_steps=True, left_over=[another]) == Do(call.place)
+
+
+def test_left_over_holds_up_only_a_new_step_that_must_not_be_repeated():
+    question = ask_call("till/a", TurnSteps(), "Sure?", answer=bool, timeout=None, intent=EVERYTHING, diverged="refuse")
+    question.place = "q"
+    for call, ledger in ((step(repeatable=True), ()), (step(), (entry(step(), State.CLAIMED),)), (question, ())):
+        assert verdict(call, *ledger, passes_steps=True, left_over=[entry(step(refund))]) == Do(call.place)
+
+
+def test_left_over_holds_up_a_commit():
+    commit = step(name="ctx.commit")
+    assert "ctx.commit()" in str(before_commit("till/a", commit, [entry(step())]))
+    assert before_commit("till/a", commit, [entry(step(), accepted=LEFT_OVER)]) is None
+
+
+def test_name_is_taken():
+    call = step(Refunds().create, key="o1")
+    longer = entry(call, token=token_at(("step", "Refunds.create", 0, call.key), 0))
+    assert verdict(call) == Do(call.place)
+    assert verdict(call, longer) == Move("Refunds.create", call.key)
+    assert verdict(call, longer, entry(call)) == Do(call.place)
+
+
+def test_cannot_be_known():
+    call = step()
+    assert verdict(call, unclear="may have been done") == Do(call.place, "may have been done", for_a_person=True)
+    assert "p9" in verdict(call, unheard=["p9/0123"]).doubt
+    assert verdict(call, entry(call, State.RELEASED), unheard=["p9/0123"]) == Do(call.place)
+    assert verdict(step(idempotent=True), unheard=["p9/0123"]) == Do(call.place)
+
+
+def test_new():
+    assert verdict(step()) == Do(step().place)
+
+
+def test_an_entry_that_nobody_has_read_is_not_taken_as_absent():
+    call = step()
+    assert decide(call, Facts(agent="till/a", token=call.place, unheard=["p9/0123"])) == Need(call.place)
