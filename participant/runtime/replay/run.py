@@ -356,6 +356,8 @@ class Run:
         return self._has_later_turns
 
     def _may_commit(self) -> bool:
+        if any(sight.of == MARK and sight.begun <= self.order.begun for sight in self.trail.batch()):
+            return False  # it was cancelled here. The steps to which it has not come are those of its tidying
         # If it is behind, the handler has started from its top, and is on its way to where it was.
         return self.is_behind() or self._went_on()
 
