@@ -862,9 +862,9 @@ class AgentHost:
         if context.run is not None:
             if done and self.history is not None:
                 self.history.closing(self, context.run)
+            context.run.undone = context.run.undone or not done
             context.run.close()
             if not done:
-                context.run.undone = True
                 context.run.write()
         if calls is not None and self.steps is not None:
             self.steps.turn_over(context, calls, done=done)

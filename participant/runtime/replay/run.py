@@ -890,9 +890,9 @@ class Run:
             cut_off()
         if not self.commits:
             self.order.close()
-            for _, begun in list(self.at_work()):
-                if begun.task is not None and not begun.task.cancelling() and not begun.task.get_loop().is_closed():
-                    begun.task.cancel()
+            if (unfinished := self.undone or self.cancelled) or self.order.calls:
+                in_calls = [begun.task for _, begun in self.at_work() if begun.task is not None]
+                self.order.strands.end(in_calls, cut_off=unfinished)
 
 
 def run_of(context: Context) -> Run:

@@ -8,7 +8,8 @@ Rules:
       not cancelled at once, since a handler may await one to learn what it has to undo.
     * A turn that is parked ends, whatever its handler waits for. So does one that waits for a queue whose worker has died
       of a call's error (`participant.runtime.replay.supervision`).
-    * A run that ends without a commit cancels the tasks that are in calls. Others may be a library's, and go on.
+    * The end of a run cancels the tasks that are in calls, and those that wait for them in ``queue.join()``. Others may be a
+      library's, and go on.
 """
 
 from __future__ import annotations
@@ -108,6 +109,13 @@ class Strands:
         for task in list(self.thread_calls) if self.untold() else ():
             task.cancel()
 
+    def end(self, in_calls: Iterable[asyncio.Task[Any]], *, cut_off: bool) -> None:
+        """The run is over. `cut_off`: it has failed, or was parked, cancelled or abandoned."""
+        joining = [task for task in self.lanes.values() if cut_off and any(map(_joins_a_queue, _frames(task)))]
+        for task in (*in_calls, *joining):
+            if not task.cancelling() and not task.get_loop().is_closed():
+                task.cancel()
+
     def work_outside(self, tasks: Iterable[asyncio.Task[Any]]) -> bool:
         """Whether one of these waits for a socket, or for a thread that does not itself wait in a call."""
         blocked = {id(each.awaited) for each in self._threads if not all(task.done() for task in each.calls)}
@@ -131,6 +139,10 @@ def waits_outside(task: asyncio.Task[Any]) -> bool:
 def waits_for_a_queue(task: asyncio.Task[Any]) -> bool:
     """Whether a task is in ``get``, ``put`` or ``join``."""
     return any(map(_is_of_a_queue, _frames(task)))
+
+
+def _joins_a_queue(frame: FrameType) -> bool:
+    return frame.f_code is asyncio.Queue.join.__code__
 
 
 def _is_of_a_queue(frame: FrameType) -> bool:
