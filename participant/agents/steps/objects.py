@@ -109,7 +109,8 @@ class _Reader:
         self.exact, found = False, [name]
         with suppress(*_UNREADABLE):
             return f"{name} {_Reader(None).read(value)}"
-        if not _has_only_attributes(type(value)):
+        cls: Any = type(value)
+        if not _has_only_attributes(cls):
             if isinstance(value, list | set | dict):
                 raise _UnreadableError  # it is data, and too large
             return name

@@ -157,7 +157,7 @@ class Ways:
         self._life = life
         dice = [stream(life.cluster.options.seed, f"{name}:{life.name}:{life.number}") for name in ("outside", "doubt")]
         # Chance is the network's, and no attribute of a client. Steps would compare it, and never know two clients as equal.
-        self._dice = lambda number: dice[number]
+        self._dice: Callable[[int], Prng] = dice.__getitem__
 
     @property
     def _random(self) -> Prng:
