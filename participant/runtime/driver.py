@@ -66,6 +66,7 @@ from participant.runtime.disk.original import Original
 from participant.runtime.epochs.scrubber import Scrubber
 from participant.runtime.epochs.writer import EpochWriter
 from participant.runtime.history import Recorder
+from participant.runtime.hosting.admission import Admission
 from participant.runtime.hosting.arrival import Arrival
 from participant.runtime.hosting.departure import Departure
 from participant.runtime.hosting.folder_check import FolderCheck
@@ -238,6 +239,7 @@ class Driver:
             self.lease,
             self.targets,
             self.steps,
+            self.admission,
             self.restorer,
             self.arrival,
             self.sleepers,
@@ -464,8 +466,10 @@ class Driver:
             events=self.events,
             say_who_waits=lambda: self.heartbeats.say_who_waits(),
         )
+        self.admission = Admission(core, program, resources, allow_cloudpickle=config.allow_cloudpickle)
         self.restorer = Restorer(
             core,
+            admission=self.admission,
             program=program,
             config=config,
             sleepers=sleepers,
@@ -533,7 +537,7 @@ class Driver:
             events=self.events,
         )
         self.streams = scheduler.calls.streams = Streams(core, self.peers, boot_id)
-        self.host_api = HostApi(core, resources, self.lease, gate, self.replies, self.streams)
+        self.host_api = HostApi(core, resources, self.lease, gate, self.replies, self.streams, self.admission.unready)
         self.caller = OutsideCaller(
             core, gate=gate, replies=self.replies, streams=self.streams, control=control, host_api=self.host_api
         )

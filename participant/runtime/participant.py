@@ -346,6 +346,7 @@ class Participant:
             events=self._events,
             observer=self._observer,
         )
+        driver.admission.alone = folder is not None and folder.alone
         self._program.hooks.incarnation = lambda: driver.machine.incarnation
         driver.host_api.measure = lambda: measures(
             driver.statistics(), driver.roster.hosts, driver.scheduler, driver.steps

@@ -84,6 +84,7 @@ class Program:
         classes = [*on_demand, *(each for each in self.factories.values() if isinstance(each, type))]
         self.classes: tuple[type[Agent], ...] = tuple(dict.fromkeys((*map(type, agents), *classes)))
         """Of its agents, as far as they are known before one is made."""
+        self.declared_classes: dict[str, type[Agent]] = {agent.id: type(agent) for agent in agents}
         self.messages = tuple(messages)
         self.registry = MessageRegistry.of_agents((*agents, *classes), self.messages)
         self.cut_clock = CutClock()

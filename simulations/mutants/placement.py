@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from participant.agents import fitness
 from simulations.mutants.outside import undone_at_own_place
 
 if TYPE_CHECKING:
@@ -151,3 +152,8 @@ def input_misnamed(patcher: Patcher) -> None:
     from protocol.restore.ancestry import Ancestry
 
     patcher.method(Ancestry, "called", lambda _: lambda _self, agent, _incarnation: agent)
+
+
+def migrations_untried(patcher: Patcher) -> None:
+    """A migration that raises for all agents of a kind counts as the trouble of each single one."""
+    patcher.method(fitness, "unfit_kinds", lambda _: lambda tried: {})

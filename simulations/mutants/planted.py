@@ -1530,6 +1530,11 @@ MUTANTS: Final[dict[str, Mutant]] = {
         patch=one_turn.errors_kept,
         workload="mixed-unchanged",
     ),
+    "migrations-untried": Mutant(
+        what="a host gets shards although its migration raises for all their agents",
+        patch=at_elsewhere.migrations_untried,
+        workload="mixed",
+    ),
     "read-taken-as-input": Mutant(
         what="a host that is being restored takes a read as input",
         patch=at_calls.read_taken_as_input,

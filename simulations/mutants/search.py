@@ -260,6 +260,7 @@ MEANT_FOR: Final = {
     "parked-handler-waits": "P10",
     "tidying-unknown": "P11",
     "errors-kept": "P10",
+    "migrations-untried": "P5",
     "read-taken-as-input": "P10",
     "circle-unseen": "I44",
     "reply-early": "I45",

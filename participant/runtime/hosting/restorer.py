@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from participant.runtime.core import Core
     from participant.runtime.epochs.loader import Loaded
     from participant.runtime.epochs.writer import EpochWriter
+    from participant.runtime.hosting.admission import Admission
     from participant.runtime.hosting.folder_check import FolderCheck
     from participant.runtime.hosting.sleepers import Sleepers
     from participant.runtime.outside.input_log import InputLog
@@ -60,6 +61,7 @@ class Restorer(Part):
         self,
         core: Core,
         *,
+        admission: Admission,
         program: Program,
         config: ParticipantConfig,
         sleepers: Sleepers,
@@ -76,6 +78,7 @@ class Restorer(Part):
 
         Args:
             core: See `Core`.
+            admission: Refuses agents for which the migrations here raise.
             program: Makes the agents that come from other participants.
             config: The participant's settings.
             sleepers: Takes the agents that were loaded asleep.
@@ -89,6 +92,7 @@ class Restorer(Part):
             keys: The cluster's keys.
         """
         self._core = core
+        self._admission = admission
         self._program = program
         self._sleepers = sleepers
         self._epoch_writer = epoch_writer
@@ -240,6 +244,7 @@ class Restorer(Part):
     async def load_suspended(self, order: Resume) -> Loaded:
         """Load suspended agents, while the others run. Raises as `EpochLoader.load`."""
         loaded = await self.loader.load_suspended(order)
+        await self._admission.demand(order.part.epoch, loaded)
         self._output_delivery.check(loaded.hosts)
         return loaded
 
@@ -278,6 +283,7 @@ class Restorer(Part):
         began = self._core.clock.now()
         try:
             loaded = await self._load(order)
+            await self._admission.demand(order.epoch, loaded)
             self._output_delivery.check(loaded.hosts)
             if self._input_log is not None:
                 await self._input_log.check(epoch=order.epoch, position=loaded.input_position, ancestry=order.ancestry)

@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Final
 from participant.runtime.transports.shared_port import PROBE
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable
 
 _SECONDS_MAX: Final = 5.0
 _HEAD_BYTES_MAX: Final = 8_192
 
 
-async def answer_probe(connected: socket.socket, unready: Callable[[], list[str]]) -> bool:
+async def answer_probe(connected: socket.socket, unready: Callable[[], Awaitable[list[str]]]) -> bool:
     """Answer and close the connection if its request is a probe. Otherwise leave it unread, and return False.
 
     Args:
@@ -42,7 +42,7 @@ async def answer_probe(connected: socket.socket, unready: Callable[[], list[str]
                 if not piece or len(head) > _HEAD_BYTES_MAX:
                     return True
             alive = asked[2] == b"livez"
-            reasons = [] if alive else unready()
+            reasons = [] if alive else await unready()
             body = json.dumps({"alive": True} if alive else {"ready": not reasons, "reasons": reasons})
             answer = (
                 f"HTTP/1.1 {'503 Service Unavailable' if reasons else '200 OK'}\r\nContent-Type: application/json\r\n"

@@ -31,7 +31,7 @@ from protocol.measures import Measures
 
 if TYPE_CHECKING:
     import socket
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Mapping, Sequence
 
     from participant.machine.events import EnterTopology
     from participant.runtime.build import Resources
@@ -62,7 +62,14 @@ class HostApi(Part):
     """A `protocol.control.hosts.Hosting`."""
 
     def __init__(
-        self, core: Core, resources: Resources, lease: LeaseKeeper, gate: InputGate, replies: Replies, streams: Streams
+        self,
+        core: Core,
+        resources: Resources,
+        lease: LeaseKeeper,
+        gate: InputGate,
+        replies: Replies,
+        streams: Streams,
+        unfit: Callable[[], Awaitable[list[str]]],
     ) -> None:
         self.id: str = core.id
         self.cluster: str = core.cluster
@@ -76,6 +83,7 @@ class HostApi(Part):
         self._gate = gate
         self._replies = replies
         self._streams = streams
+        self._unfit = unfit
         self._server: HostServer | None = None
         self._loading = asyncio.Lock()
         self._authority = ""
@@ -98,14 +106,14 @@ class HostApi(Part):
                 self._server = routes.AtHost(self, urlsplit(address).hostname, *own)
         await self._server.serve(connected, tls=tls)
 
-    def _unready(self) -> list[str]:
+    async def _unready(self) -> list[str]:
         """The coordinators are not asked: agents work on through an election."""
         core = self._core
         if self._gate.closed or core.machine.leaving or core.machine.suspending or core.lifetime.ended.is_set():
             return ["it is leaving"]
         if not core.lifetime.member.is_set():
             return ["it is no member of the cluster yet"]
-        return [] if self._running else ["its agents wait for a rollback to end"]
+        return await self._unfit() if self._running else ["its agents wait for a rollback to end"]
 
     @property
     def members(self) -> Sequence[Member]:

@@ -15,7 +15,6 @@ pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 FILES = sorted(Path(__file__).parent.glob("*.json"))
 FAILS_WITH = {
     "canary-that-vanishes": "comes back anew",
-    "code-that-loads-no-agent": "code that cannot load an agent is given it",
     "log-given-up-for-a-new-version": "comes back anew",
     "logged-turns-on-migrated-state": "state is not what its version means",
 }

@@ -1,0 +1,1 @@
+"""Tries a program's code on what is stored, and throws the result away."""
