@@ -19,6 +19,7 @@ from protocol.limits import (
     RECORDING_BYTES_MAX,
 )
 from protocol.ports import ObjectStore
+from protocol.postgres_url import names_postgres
 from protocol.settings import (
     address_text,
     bare,
@@ -156,7 +157,7 @@ class ParticipantConfig:
             raise ConfigError("settled_ledgers", f"{self.settled_ledgers!a} is no tuple of names")
         if self.durability not in ("epoch", "turn"):
             raise ConfigError("durability", f"{self.durability!a} is none of epoch, turn")
-        if self.log and not str(self.log).startswith(("postgresql://", "postgres://")):
+        if self.log and not names_postgres(str(self.log)):
             raise ConfigError("log", "is no postgresql://user:password@host:port/database")  # it may be a password
         if self.durability == "turn" and self.local is None and not self.log:
             raise ConfigError(
@@ -208,7 +209,7 @@ def _read(name: str, value: object, default: object) -> object:
     if name in {"listen", "advertise"}:
         return address_text(*read_address(name, value))
     text = bare(str(value))
-    if name == "store" or (name in {"transport", "effects", "log"} and "://" in text):
+    if name == "store" or (name in {"transport", "effects"} and "://" in text):
         return read_location(name, value)
     return text.lower() if name in {"transport", "durability"} else text
 

@@ -17,6 +17,7 @@ from participant.runtime.operators.folder_reader import read_effects, whole_effe
 from participant.runtime.steps.redis_ledger import RedisEffects
 from protocol.errors import ConfigError, StoreError
 from protocol.ids import ClusterIdentity
+from protocol.postgres_url import names_postgres
 
 T = TypeVar("T")
 
@@ -43,7 +44,7 @@ def at_server(url: str, cluster: str, identity: str) -> Lookup:
         StoreError: The database cannot be read.
         Unreachable: Redis does not answer.
     """
-    if url.startswith(("postgresql://", "postgres://")):
+    if names_postgres(url):
         return _in_postgres(url, cluster, identity)
     if url.startswith(("redis://", "rediss://")):
         return _in_redis(url, cluster, identity)

@@ -252,9 +252,11 @@ _SEARCHES: Final[dict[str, tuple[str, _Condition]]] = {
         for lasts in range(3)
     },
     "claimed_at <= %(until)s": ("claimed_at", lambda row, values: row.claimed_at <= values["until"]),
-    "claimed_at <= %(until)s AND convert_to(agent, 'UTF8') = %(agent)s": (
+    "claimed_at <= %(until)s AND convert_to(agent, 'UTF8') IN (%(agent)s, %(ascii)s)": (
         "claimed_at",
-        lambda row, values: row.claimed_at <= values["until"] and row.agent.encode() == values["agent"],
+        lambda row, values: (
+            row.claimed_at <= values["until"] and row.agent.encode() in {values["agent"], values["ascii"]}
+        ),
     ),
 }
 """Condition -> the column that orders its rows before the token does, and what it means."""

@@ -23,6 +23,9 @@ if TYPE_CHECKING:
 
 # ruff: noqa: SLF001, S608 - the texts of the product's statements are the keys here
 
+PLACE: Final = "(0,1)"
+"""Of each row of ``cleancut_logs``. Here rows do not move."""
+
 
 class UnknownStatement(Exception):
     """The product has a statement that must be added here."""
@@ -101,7 +104,7 @@ def _commit(changes: list[_Change], log: LogTables, steps: StepTables, values: V
     log.head = Head(head.format, head.writer, *life, head.commits + 1, max(head.steps, values["steps"]))
     for change in changes:
         change(log, values)
-    return rows
+    return [(*row, PLACE) for row in rows]
 
 
 def _insert(part: int, log: LogTables, values: Values) -> None:
@@ -161,7 +164,7 @@ _READS: Final[dict[str, Callable[[LogTables, Values], Rows]]] = {
     "SHOW transaction_isolation": lambda *_: [("read committed",)],
     f"SELECT {database._UNSAFE}": lambda *_: [("",)],
     f"SELECT EXISTS ({database._LAGS})": lambda *_: [(False,)],
-    database._HEAD: lambda log, _: [(False, "", *(log.head[:5] if log.head else (None,) * 5))],
+    database._HEAD: lambda log, _: [(False, "", *(log.head[:5] if log.head else (None,) * 5), PLACE)],
     log_rows._EXTENTS: _extents,
     log_rows._PAGE: _page,
     log_rows._OLDEST: _oldest,
@@ -194,8 +197,8 @@ _CHANGES: Final[dict[str, _Change]] = {
 """Statements that select from ``allowed``."""
 _UNCHECKED: Final = "WITH allowed AS (SELECT %(log)s::text AS log) "
 _ANSWERS: Final = {
-    " SELECT commits FROM allowed": False,
-    f" SELECT called.* FROM allowed LEFT JOIN {postgres_ledger._CALL} AS called ON true": True,
+    " SELECT commits, place FROM allowed": False,
+    f" SELECT called.*, place FROM allowed LEFT JOIN {postgres_ledger._CALL} AS called ON true": True,
 }
 """The end of a commit -> whether it calls the function that changes steps."""
 

@@ -180,7 +180,9 @@ class Host:
 def drawn_entry(random, fence):
     number = random.randrange(16)
     made = entry(number, fence=fence, kind=Kind.QUESTION if number < 2 else Kind.STEP, claim_id=random.randbytes(4))
-    return replace(made, agent=f"buyer/{number % 2}", key=b"k" * (number % 3 == 0), claimed_at=random.randrange(9))
+    return replace(
+        made, agent=f"buyer/{'0李'[number % 2]}", key=b"k" * (number % 3 == 0), claimed_at=random.randrange(9)
+    )
 
 
 async def change_a_step(random, host, model):
@@ -231,7 +233,7 @@ async def compare_searches(host, model):
     closed = [each for each in entries if 1 <= each.closed_after <= 4]
     assert tokens_of(rows.closed(1, 4)) == tokens_of(closed)
     assert rows.count_steps(1, 4, ()) == sum(x.kind is Kind.STEP and x.state is not State.RELEASED for x in closed)
-    for agent in ("", "buyer/1"):
+    for agent in ("", "buyer/李"):
         wanted = [(x.claimed_at, x.token) for x in entries if x.claimed_at <= 7 and agent in {"", x.agent}]
         assert [(x.claimed_at, x.token) for x in rows.newest(7, agent)] == sorted(wanted, reverse=True)
 
@@ -328,6 +330,6 @@ async def test_each_statement_of_the_product_does_what_the_product_relies_on(rig
 
 
 def test_a_statement_that_the_rows_in_memory_do_not_know_is_named():
-    for unknown in ("SELECT 1", f"{database._COMMIT}, change0 AS (DELETE FROM x) SELECT commits FROM allowed"):
+    for unknown in ("SELECT 1", f"{database._COMMIT}, change0 AS (DELETE FROM x) SELECT commits, place FROM allowed"):
         with pytest.raises(tables.UnknownStatement):
             tables.Tables().execute(unknown, {})

@@ -12,6 +12,8 @@ from coordinator.cli.output import note, print_json, say
 from coordinator.cli.settings import looks_at_cluster
 from protocol.errors import ConfigError
 from protocol.ids import cluster_name
+from protocol.postgres_url import names_postgres
+from protocol.settings import bare
 from protocol.system.folder import DESCRIPTION_NAME, LOCAL_NAME, how_to_grow, local_root, read_description
 
 if TYPE_CHECKING:
@@ -44,7 +46,7 @@ def move(session: Session, *, url: str, local: Path | None, redis: str | None, c
     """
     if not (name := cluster or session.description.get("cluster") or session.env.get("CLEANCUT_CLUSTER")):
         raise click.UsageError("no cluster is named: use --dir or --cluster")
-    if not url.startswith(("postgresql://", "postgres://")):
+    if not names_postgres(url := bare(url)):
         raise ConfigError("--to", "is no postgresql://user:password@host:port/database")
     if local is None and session.folder is not None and (session.folder / LOCAL_NAME).is_dir():
         local = session.folder / LOCAL_NAME

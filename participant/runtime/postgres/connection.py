@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from typing import Any, Final
 
@@ -9,8 +10,9 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
 from participant.runtime.postgres.prepared import NOT_KEPT, Prepared
-from participant.runtime.postgres.schema import Frequent
+from participant.runtime.postgres.schema import TABLES, Frequent
 from protocol.errors import ConfigError
+from protocol.postgres_url import read_pasted
 
 _DEFAULTS: Final = {
     "application_name": "cleancut",
@@ -23,8 +25,11 @@ _DEFAULTS: Final = {
 }
 _WRONG_SETTING: Final = re.compile(
     "authentication|password|does not exist|no such (user|database)|pg_hba|permission denied|not permitted|certificate|"
-    "not support SSL|invalid .*value|invalid command-line|unrecognized|unsupported startup"
+    "not support SSL|invalid .*value|invalid command-line|unrecognized|unsupported startup|"
+    "service (file )?.* not found|service file|invalid port|could not match|could not parse|conversion between"
 )
+_VARIABLES: Final = {"host": "PGHOST", "port": "PGPORT", "dbname": "PGDATABASE"}
+_PORTS: Final = range(1, 65_536)
 
 
 class Connection:
@@ -34,13 +39,26 @@ class Connection:
     """What `open` and `execute` raise."""
 
     def __init__(self, url: str) -> None:
-        self._options = _options_of(url)
-        host, port, database = (self._options.get(each, "") for each in ("host", "port", "dbname"))
+        text, self._schema, pooled = read_pasted(url)
+        given = _options_of(text)
+        host, port, database = (
+            given.get(name, "" if "service" in given else os.environ.get(variable, ""))
+            for name, variable in _VARIABLES.items()
+        )
+        if wrong := [each for each in port.split(",") if each.isdecimal() and int(each) not in _PORTS]:
+            raise ConfigError("log", f"has the port {wrong[0]}; ports go from 1 to 65535, and PostgreSQL's is 5432")
         self.where = f"postgresql://{host}{':' if port else ''}{port}/{database}"
+        self._options = _DEFAULTS | ({"target_session_attrs": "read-write"} if "," in host else {}) | given
+        # Otherwise it is the database's. In SQL_ASCII, psycopg would give bytes for each text.
+        self._options["client_encoding"] = "UTF8"
+        if self._schema and not pooled:
+            path = re.sub(r"[\\\s]", r"\\\g<0>", _quoted(self._schema))
+            self._options["options"] = f"{given.get('options', os.environ.get('PGOPTIONS', ''))} -csearch_path={path}"
+        self._role = "ROLE"
         self._open: psycopg.Connection[tuple[Any, ...]] | None = None
         self._prepared: dict[str, Prepared] = {}
-        self._prepares = True
-        """False: a pooler has shown that it keeps no prepared statements."""
+        self._prepares = not pooled
+        """False: a pooler keeps no prepared statements."""
 
     @property
     def is_open(self) -> bool:
@@ -48,8 +66,17 @@ class Connection:
         return self._open is not None
 
     def open(self) -> None:
-        """Connect."""
+        """Connect. Raises `ConfigError` if the schema that the URL names is not the one that statements would use."""
         self._open = psycopg.connect(autocommit=True, prepare_threshold=None, **self._options)
+        self._role = _quoted(self._open.info.user)
+        if self._schema and self.execute("SELECT current_schema()", {}) != [(self._schema,)]:
+            self.close()
+            schema = _quoted(self._schema)
+            raise ConfigError(
+                "log",
+                f"{self.where} does not give this role the schema {schema}. If there is none: CREATE SCHEMA {schema} "
+                f"AUTHORIZATION {self._role}. Behind a pooler: ALTER ROLE {self._role} SET search_path = {schema}",
+            )
 
     def execute(self, statement: str, values: dict[str, Any]) -> list[tuple[Any, ...]]:
         """Run a statement as a transaction of its own, and return its rows."""
@@ -74,6 +101,9 @@ class Connection:
     def explain(self, error: Exception) -> tuple[str, bool, bool]:
         """An error's text without the password, whether the error may pass, and whether a start should wait for that."""
         text, password = str(error), self._options.get("password")
+        if isinstance(error, psycopg.errors.InsufficientPrivilege | psycopg.errors.InvalidSchemaName):
+            grant = f"have their owner run GRANT SELECT, INSERT, UPDATE, DELETE ON {', '.join(TABLES)} TO {self._role}"
+            text = f"{error.diag.message_primary}: {error.diag.message_hint or grant}"
         may_pass = isinstance(error, psycopg.OperationalError | psycopg.errors.ReadOnlySqlTransaction)
         may_pass &= not isinstance(error, psycopg.errors.ProgramLimitExceeded)
         # An error of a connection has no code. One in another language is waited for, and logged.
@@ -81,17 +111,27 @@ class Connection:
         return " ".join((text.replace(password, "***") if password else text).split()), may_pass, is_away
 
 
-def _options_of(url: str) -> dict[str, Any]:
+def _options_of(text: str) -> dict[str, Any]:
+    """The errors of libpq would quote the text, and so its password."""
+    is_url = text.startswith("postgresql://")
     try:
-        options: dict[str, Any] = conninfo_to_dict(url)
-    except (psycopg.Error, UnicodeError):
-        options = {}  # the error would quote the URL
+        options: dict[str, Any] | None = conninfo_to_dict(text)
+    except (psycopg.Error, UnicodeError) as error:
+        options, unknown = None, re.search(r'invalid URI query parameter: "(\w+)"', str(error))
+        if unknown is not None and "@" not in text.partition("?")[2] and "password=" not in text:
+            raise ConfigError("log", f"has the option {unknown[1]}, which libpq does not know: leave it out") from None
     # With a plain @ or / in the password, a piece of it is taken for the host, the port or the database.
-    host, port, database = (options.get(each, "") for each in ("host", "port", "dbname"))
-    if not options or "@" in host + database or port.strip("0123456789,"):
+    host, port, database = ((options or {}).get(each, "") for each in _VARIABLES)
+    if options is None or (is_url and "@" in host + database) or port.strip("0123456789,"):
         raise ConfigError(
             "log",
             "is no postgresql://user:password@host:port/database with options that libpq knows; "
-            "in a password, write @ as %40, / as %2F and % as %25",
+            "in a password, write @ as %40, / as %2F and % as %25"
+            if is_url
+            else "is no list such as host=db dbname=team with keywords that libpq knows; write a value with blanks as 'a b'",
         )
-    return _DEFAULTS | ({"target_session_attrs": "read-write"} if "," in host else {}) | options
+    return options
+
+
+def _quoted(name: str) -> str:
+    return '"{}"'.format(name.replace('"', '""'))

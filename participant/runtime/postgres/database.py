@@ -38,19 +38,24 @@ SILENT_SECONDS: Final = 5.0
 _LAGS: Final = """
 SELECT FROM pg_stat_replication WHERE pid NOT IN (SELECT active_pid FROM pg_replication_slots WHERE active AND slot_type = 'logical')
 AND (current_setting('synchronous_standby_names') = '' OR current_setting('synchronous_commit') = 'local') LIMIT 1"""
-_UNSAFE: Final = """CASE WHEN current_setting('fsync') = 'off' THEN 'fsync'
+_UNSAFE: Final = """CASE
+  WHEN current_setting('fsync') = 'off' AND coalesce(current_setting('neon.timeline_id', true), '') = '' THEN 'fsync'
   WHEN current_setting('synchronous_commit') = 'off' THEN 'synchronous_commit' ELSE '' END"""
+"""At Neon a commit waits for Neon's own storage, and the server's disk is only a cache."""
 _COMMIT: Final = f"""
 WITH allowed AS (
   UPDATE cleancut_logs
   SET commits = commits + 1, incarnation = %(incarnation)s, session = %(session)s, steps = greatest(steps, %(steps)s)
-  WHERE log = %(log)s AND writer = %(writer)s AND commits = %(commits)s AND {_UNSAFE} = '' RETURNING log, commits
+  WHERE ctid = %(place)s::text::tid AND log || '' = %(log)s AND writer = %(writer)s AND commits = %(commits)s AND {_UNSAFE} = ''
+  RETURNING log, commits, ctid::text AS place
 )"""
+"""While a snapshot is open, such as that of pg_dump, the server keeps each version of the row, and the index leads through all of
+them. So the row is found by its place, and ``|| ''`` keeps the index out of the plan. If it has moved, `_HEAD` tells where to."""
 _TAKE_OVER: Final = """
 UPDATE cleancut_logs SET commits = commits + 1, writer = %(writer)s, incarnation = %(incarnation)s, session = %(session)s
 WHERE log = %(log)s AND writer = %(before)s AND (incarnation, session) <= (%(incarnation)s, %(session)s)"""
 _HEAD: Final = f"""
-SELECT pg_is_in_recovery(), {_UNSAFE}, format, writer, incarnation, session, commits
+SELECT pg_is_in_recovery(), {_UNSAFE}, format, writer, incarnation, session, commits, cleancut_logs.ctid::text
 FROM (SELECT) AS one LEFT JOIN cleancut_logs ON log = %(log)s"""
 _OUR_LEDGER: Final = "cluster = split_part(%(log)s, '/', 1)"
 _GAP: Final = f"""
@@ -124,6 +129,8 @@ class Database:
         self._writer = secrets.token_hex(16)
         self._life: Life | None = None
         self._commits = 0
+        self._place = ""
+        """Of the log's row, when it was last seen."""
         self._failure: StoreError | FencedError | None = None
         self._closed, self._reads_only = False, reads_only
         if reads_only:
@@ -190,7 +197,7 @@ class Database:
         return self._connection.explain(error)
 
     def _head(self) -> _Head:
-        _, unsafe, version, writer, incarnation, session, commits = self.run(_HEAD)[0]
+        _, unsafe, version, writer, incarnation, session, commits, self._place = self.run(_HEAD)[0]
         if unsafe:
             raise StoreError("put", self.where, _loses_commits(unsafe))
         if version is None or commits < self._commits + (self._life is not None and writer != self._writer):
@@ -297,14 +304,14 @@ class Database:
         assert self._life is not None, "taken over before"
         statement = first = _statement(changes, call)
         values |= {"writer": self._writer, **self._life._asdict()}
-        while not (rows := self.run(statement, commits=self._commits, **values)):
+        while not (rows := self.run(statement, commits=self._commits, place=self._place, **values)):
             if self._own_head().commits > self._commits:
                 # An attempt without an answer has counted. A server that was restarted shows it before its standbys have
                 # it, so one more commit waits for them.
                 self._commits += 1
-                statement = f"{_COMMIT} SELECT commits FROM allowed"
-        self._commits += 1
-        return rows if statement is first else None
+                statement = f"{_COMMIT} SELECT commits, place FROM allowed"
+        self._commits, self._place = self._commits + 1, rows[0][-1]
+        return [row[:-1] for row in rows] if statement is first else None
 
     def close(self) -> None:
         """Close the connection. The log stays ours until somebody else takes it over."""
@@ -317,7 +324,9 @@ class Database:
 @cache
 def _statement(changes: tuple[str, ...], call: str) -> str:
     steps = "".join(f", change{number} AS ({change})" for number, change in enumerate(changes))
-    answer = f"called.* FROM allowed LEFT JOIN {call} AS called ON true" if call else "commits FROM allowed"
+    answer = (
+        f"called.*, place FROM allowed LEFT JOIN {call} AS called ON true" if call else "commits, place FROM allowed"
+    )
     statement = f"{_COMMIT}{steps} SELECT {answer}"
     # A plan for deleting that was made for an empty table would read all of it later.
     return statement if "DELETE" in steps else Frequent(statement)
@@ -331,7 +340,8 @@ def connection_to(url: str) -> Connection:
 
 
 def _loses_commits(setting: str) -> str:
-    return f"the server runs with {setting}=off, so a crash would lose what was acknowledged: set {setting}=on"
+    where = "in its settings" if setting == "fsync" else "there, or for this role with ALTER ROLE ... SET"
+    return f"the server runs with {setting}=off, so a crash would lose what was acknowledged: set {setting}=on {where}"
 
 
 def _fenced(where: str, life: Life, newer: Life) -> FencedError:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 FORMAT: Final = 1
+TABLES: Final = tuple(f"cleancut_{name}" for name in ("logs", "records", "files", "ledgers", "steps"))
 
 
 class Frequent(str):
@@ -16,6 +17,14 @@ class Frequent(str):
 SCHEMA: Final = """
 DO $schema$ BEGIN
 IF to_regclass('cleancut_steps') IS NOT NULL THEN RETURN; END IF;
+IF current_schema() IS NULL THEN
+  RAISE invalid_schema_name USING MESSAGE = format('its search_path, %s, has no schema that exists and that it may use',
+    current_setting('search_path')), HINT = format('run CREATE SCHEMA ... AUTHORIZATION %I, or GRANT USAGE, CREATE ON SCHEMA ... TO %I',
+    current_user, current_user);
+ELSIF NOT has_schema_privilege(current_schema(), 'CREATE') THEN
+  RAISE insufficient_privilege USING MESSAGE = 'it may not make its tables',
+    HINT = format('run GRANT CREATE ON SCHEMA %I TO %I, or give it a schema of its own', current_schema(), current_user);
+END IF;
 PERFORM pg_advisory_xact_lock(hashtext('cleancut_logs'));
 CREATE TABLE IF NOT EXISTS cleancut_logs (
   log text PRIMARY KEY, format integer NOT NULL, writer text NOT NULL DEFAULT '',

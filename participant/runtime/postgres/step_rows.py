@@ -93,10 +93,15 @@ def columns_of(entry: Entry) -> dict[str, Any]:
     """The columns that follow from an entry."""
     data = msgspec.msgpack.encode(entry)
     return {
-        "token": entry.token, "kind": entry.kind.value, "state": entry.state.value, "agent": entry.agent,
+        "token": entry.token, "kind": entry.kind.value, "state": entry.state.value, "agent": _in_ascii(entry.agent),
         "lasts": int(Lasts.KEYED if entry.key else Lasts.PLAIN), "moved": bool(entry.places),
         "claimed_at": entry.claimed_at, "checksum": zlib.crc32(data), "data": data,
     }  # fmt: skip
+
+
+def _in_ascii(agent: str) -> str:
+    """A name that a database of any encoding can hold. Only searches use it."""
+    return agent.encode("ascii", "backslashreplace").decode()
 
 
 class StepRows:
@@ -156,8 +161,13 @@ class StepRows:
 
     def newest(self, until: int, agent: str) -> Iterator[Entry]:
         """Entries that were claimed by that time, the newest first. With an agent, only its own."""
-        where = "claimed_at <= %(until)s" + (" AND convert_to(agent, 'UTF8') = %(agent)s" if agent else "")
-        return self._search(where, "claimed_at", down=True, until=until, agent=agent.encode(errors="replace"))
+        where = "claimed_at <= %(until)s" + (
+            " AND convert_to(agent, 'UTF8') IN (%(agent)s, %(ascii)s)" if agent else ""
+        )
+        # Format 1 has the names as they are.
+        names = {"agent": agent.encode(errors="replace"), "ascii": _in_ascii(agent).encode()}
+        found = self._search(where, "claimed_at", down=True, until=until, **names)
+        return (entry for entry in found if agent in {"", entry.agent})
 
     def count_steps(self, first: int, last: int, without: Collection[str]) -> int:
         """How many of `closed` are steps that may have happened."""

@@ -278,7 +278,9 @@ def test_a_folder_with_a_log_of_its_own_is_refused(log_url, tmp_path):
     "wrong",
     [
         "mysql://u:{0}@127.0.0.1/db",
-        "host=127.0.0.1 password={0}",
+        "host=127.0.0.1 port={1} user=nobody password={0}",
+        "host=127.0.0.1 port={1} password=a {0}",
+        "postgresql://u:a/b?{0}=c@127.0.0.1:{1}/db",
         "postgresql://u:a@{0}@127.0.0.1:{1}/db",
         "postgresql://u:{0}/x@127.0.0.1:{1}/db",
         "postgresql://u:{0}%zz@127.0.0.1:{1}/db",

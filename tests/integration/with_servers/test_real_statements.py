@@ -5,7 +5,7 @@ from contextlib import closing
 import psycopg
 import pytest
 
-from participant.runtime.postgres import folder, log_rows
+from participant.runtime.postgres import database, folder, log_rows
 from participant.runtime.postgres.connection import Connection
 from simulations.storage.step_tables import Failed, Step
 from simulations.storage.tables import Head, Record
@@ -30,7 +30,8 @@ class Real:
         if statement is log_rows._EXTENTS:  # it leaves the order of parts with the same end open
             assert [row[2] for row in found] == [row[2] for row in real]
         ordered = sorted if statement in {folder._NAMES, log_rows._EXTENTS} else list
-        assert ordered(found) == ordered(real), statement
+        end = -1 if statement is database._HEAD or statement.startswith(database._COMMIT) else None  # the row's place
+        assert ordered(row[:end] for row in found) == ordered(row[:end] for row in real), statement
         return real
 
     def compare(self, rows):
