@@ -46,8 +46,11 @@ TOKEN_PREFIX: Final = "cc1"  # noqa: S105 - names the format of a token, is none
 SIGNATURE_PREFIX: Final = "b3k:"
 """Names the algorithm (keyed BLAKE3-256), so that it can change."""
 SECRET_FILE_BYTES_MAX: Final = 4096
-_SEPARATE_MARK: Final = b'"cleancut_keys"'
-"""Stands near the beginning of each file of `protocol.separate_keys`."""
+_SEPARATE_BYTES_MAX: Final = 256 << 20
+_SEPARATE_MARK: Final = re.compile(
+    rb'cleancut_keys\W+(?:participant|coordinators)|"(?:cleancut_keys|authority|former)"\s*:'
+)
+"""Tells a file of `protocol.separate_keys`, also a damaged one. A store for secrets may have sorted its fields."""
 SAME_FILE: Final = "all need the same secret file, byte for byte"
 
 _FRAME_ROOT: Final = "cleancut v1 frame root"
@@ -198,7 +201,7 @@ class ClusterKeys:
 
 def is_separate(secret: bytes) -> bool:
     """Whether this is the content of a file of `protocol.separate_keys`."""
-    return _SEPARATE_MARK in secret[:64]
+    return _SEPARATE_MARK.search(secret.replace(b"\0", b"")) is not None  # UTF-16 has these zeros
 
 
 def is_named(participant: str, name: str) -> bool:
@@ -290,12 +293,15 @@ def read_secret(path: str | os.PathLike[str]) -> bytes:
             raise ConfigError("secret_file", f"{shown} is not a regular file; name the file that holds the secret")
         demand_private("secret_file", path, status.st_mode)
         text = os.read(descriptor, SECRET_FILE_BYTES_MAX + 1)
-        if is_separate(text):
-            return text + os.read(descriptor, status.st_size)  # it has a digest for each epoch of the former secret
+        # A file of separate keys has a digest for each epoch of the former secret, perhaps before its other fields.
+        if len(text) > SECRET_FILE_BYTES_MAX:
+            text += os.read(descriptor, min(status.st_size, _SEPARATE_BYTES_MAX))
     except OSError as error:
         raise ConfigError("secret_file", f"{shown} cannot be read: {_why(error)}") from None
     finally:
         os.close(descriptor)
+    if is_separate(text):
+        return text
     if len(text) > SECRET_FILE_BYTES_MAX:
         raise ConfigError(
             "secret_file", f"{shown} is larger than {SECRET_FILE_BYTES_MAX} bytes; is it the right file? {_HOW_TO_MAKE}"

@@ -19,6 +19,7 @@ from blake3 import blake3
 from protocol.authority import is_signed, sign
 from protocol.errors import ConfigError
 from protocol.keys import ClusterKeys, is_named
+from protocol.settings import decode_text
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -167,14 +168,14 @@ def secret_file(secret: bytes, former: Iterable[bytes]) -> bytes:
 
 
 def keys_in(content: bytes) -> SeparateKeys:
-    """The keys in either file.
+    """The keys in either file, however its JSON is written.
 
     Raises:
         ConfigError: It is damaged. Never shows its content.
     """
     try:
-        file = msgspec.json.decode(content.removeprefix(b"\xef\xbb\xbf"), type=_SecretFile | _KeyFile)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        file = msgspec.json.decode(decode_text("secret_file", content), type=_SecretFile | _KeyFile)
+    except (msgspec.MsgspecError, ConfigError, UnicodeError, RecursionError):
         file = None
     keys: SeparateKeys
     if isinstance(file, _SecretFile):
@@ -182,7 +183,10 @@ def keys_in(content: bytes) -> SeparateKeys:
     elif file is not None and len(file.authority) == 32 and file.token.isascii() and file.token.isprintable():
         keys = ParticipantKey(file.name, file.token, file.authority)
     else:
-        raise ConfigError("secret_file", "the file is damaged, or was written by a later version; copy it again")
+        raise ConfigError(
+            "secret_file",
+            "the file is damaged, or was written by a later version; it must be one JSON object: copy it again",
+        )
     starts = range(0, len(file.former), _DIGEST_BYTES)
     keys._former = frozenset(file.former[start : start + _DIGEST_BYTES] for start in starts)  # noqa: SLF001 - as above
     return keys

@@ -1,6 +1,7 @@
 """protocol.keys: derivation, tokens, signatures, the secret file."""
 
 import base64
+import json
 import os
 import pickle
 import subprocess
@@ -13,6 +14,7 @@ import pytest
 from protocol.errors import ConfigError
 from protocol.ids import ChannelId
 from protocol.keys import ROLES, ClusterKeys, decode_secret, read_secret
+from protocol.separate_keys import former_digest, keys_in, secret_file
 
 ROOT = Path(__file__).parents[3]
 SECRET = bytes(range(32))
@@ -206,3 +208,32 @@ def test_a_file_of_somebody_else_is_refused_with_what_to_do():
             [sys.executable, "-c", script, str(path)], cwd=ROOT, capture_output=True, text=True, timeout=50, check=False
         )
     assert "cannot be read: permission denied; make it readable for this user" in done.stdout, done.stderr
+
+
+def _read_back(tmp_path, content):
+    (file := tmp_path / "participant.key").write_bytes(content)
+    file.chmod(0o600)
+    return ClusterKeys.from_secret(read_secret(file))
+
+
+@pytest.mark.parametrize("epochs", [1, 200])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_file_of_separate_keys_is_the_same_however_its_json_is_saved(tmp_path, epochs, encoding):
+    secret = secret_file(SECRET, [former_digest(b"%d" % number) for number in range(epochs)])
+    for content in (secret, keys_in(secret).key_file("worker-*", "a token")):
+        fields = json.loads(content)
+        for order in (sorted(fields), sorted(fields, key="cleancut_keys".__eq__)):
+            text = (
+                json.dumps({name: fields[name] for name in order}, indent=8).replace("/", "\\/").replace("\n", "\r\n")
+            )
+            found, right = _read_back(tmp_path, text.encode(encoding)), keys_in(content)
+            assert (found.public_key(), found.strongest_token()) == (right.public_key(), right.strongest_token())
+            assert found.vouches_for(b"0")
+
+
+def test_a_key_file_that_is_no_json_object_any_more_is_not_taken_for_a_secret(tmp_path):
+    fields = json.loads(keys_in(secret_file(SECRET, ())).key_file("worker-*", "a token"))
+    text = json.dumps(fields, sort_keys=True)
+    for changed in (text[:60], json.dumps(text), json.dumps({"value": text}), repr(fields), text.replace('"', "")):
+        with pytest.raises(ConfigError, match="is damaged"):
+            _read_back(tmp_path, changed.encode())
