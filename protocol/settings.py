@@ -9,6 +9,7 @@ from __future__ import annotations
 import codecs
 import os
 import re
+from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -125,17 +126,41 @@ def read_duration_ms(name: str, value: object, *, unit: str | None = None) -> in
     if unit and isinstance(value, int | float) and str(value).removesuffix(".0").isdecimal() and value < 1e15:
         return int(value) * _MILLISECONDS[unit]  # Defaults are such numbers. A start then needs no fractions.
 
-    text = f"{value.total_seconds()}s" if isinstance(value, timedelta) else bare(str(value)).lower()
+    typed = f"{value.total_seconds()}s" if isinstance(value, timedelta) else bare(str(value))
+    text = typed.lower()
     if re.fullmatch(_NUMBER, text) and (unit or _exact(text) == 0):
         text = f"{read_whole(name, value)}ms" if unit == "ms" else text + (unit or "ms")
     part = rf"({_NUMBER})\s*([a-z]+)\s*"
     parts = re.findall(part, text) if len(text) < 100 and not re.sub(part, "", text) else []
     if not parts or any(word not in _MILLISECONDS for _, word in parts):
-        raise _refusal(name, value, "is not a duration: give 500ms, 10s, 1m30s, 2h or 7d")
+        longer = "; months and years differ in length, so give days" if re.search(r"[0-9]\s*(mo|y)", text) else ""
+        raise _refusal(name, value, f"is not a duration: give 500ms, 10s, 1m30s, 2h or 7d{longer}")
     total = sum((_exact(number) or 0) * _MILLISECONDS[word] for number, word in parts)
     if 0 < total < 1:
         raise _refusal(name, value, "is shorter than 1ms")
+    if isinstance(value, str) and (doubt := _other_meaning(typed)):
+        # What is kept for too short a time is deleted.
+        if "keep" in name:
+            raise _refusal(name, value, f"would be read as {doubt}")
+        warn_of_reading(f"{name}: {typed!r} is read as {doubt}")
     return round(total)
+
+
+def _other_meaning(duration: str) -> str:
+    """How a duration is read that people also write for another one; "": it is clear."""
+    if re.search(r"[0-9.]\s*M(?![A-Za-z])", duration) and not re.search(r"[0-9.]\s*[HS]", duration):
+        return "minutes, and not as months: write m for minutes, or days such as 30d"
+    if re.search(r"(?<![0-9])[1-9][0-9]{0,2}\.000\s*(ms|s|milli)", duration, re.IGNORECASE):
+        return "a fraction, and not as thousands: write it without the point"
+    return ""
+
+
+@lru_cache(256)
+def warn_of_reading(text: str) -> None:
+    """Say once in a process that something may not be read as it was meant. Programs that run already rely on that reading."""
+    import logging
+
+    logging.getLogger("cleancut.settings").warning("%s", text)
 
 
 def read_size(name: str, value: object) -> int:

@@ -135,9 +135,19 @@ class SettingKind(click.ParamType[T]):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> T:  # noqa: ANN401
         """The value."""
         try:
-            return self._read(self.name, value)
+            return self._read(param.opts[0] if param else self.name, value)
         except ConfigError as error:
             return self.fail(error.problem, param, ctx)
+
+
+def _read_since(name: str, text: str) -> int:
+    from protocol.offline.times import read_time
+
+    now = datetime.now(UTC)
+    try:
+        return max(0, round(now.timestamp() * 1000) - read_duration_ms(name, text))
+    except ConfigError:
+        return max(0, int(read_time(name, text, now).timestamp()) * 1000)
 
 
 EPOCH: Final = EpochKind()
@@ -148,5 +158,7 @@ DURATION: Final = SettingKind(
     "duration", lambda name, value: value if isinstance(value, int) else read_duration_ms(name, value)
 )
 """In milliseconds. A number without a unit is refused."""
+SINCE: Final = SettingKind("time", _read_since)
+"""A time, or a duration that ends now. In milliseconds since 1970."""
 SIZE: Final = SettingKind("size", read_size)
 RENAME: Final = RenameKind()

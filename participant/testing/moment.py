@@ -214,7 +214,8 @@ def _chosen(store: ObjectStore, epoch: int | None, at: str | datetime | None) ->
     if at is not None:
         if epoch is not None:
             raise ConfigError("at", "give an epoch or a time, and not both")
-        return epoch_at(beginnings(store), read_time("at", str(at), datetime.now(UTC)))[0]
+        text = at.isoformat(timespec="microseconds") if isinstance(at, datetime) else str(at)
+        return epoch_at(beginnings(store), read_time("at", text, datetime.now(UTC)))[0]
     known = committed_epochs(store)
     if not known or (epoch is not None and epoch not in known):
         held = f"{len(known)}, from {known[0]} to {known[-1]}" if known else "none"

@@ -4,46 +4,103 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
-from datetime import datetime, time, timedelta
+from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from typing import TYPE_CHECKING, Final
+from zoneinfo import ZoneInfo
 
 from protocol.epochs.stored import read_outline
 from protocol.errors import ConfigError, ObjectMissing
 from protocol.offline.verify import committed_epochs
-from protocol.settings import read_duration_ms
+from protocol.settings import bare, read_duration_ms
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from protocol.ports import ObjectStore
 
-_OF_DAY: Final = re.compile(r"(?:(TODAY|YESTERDAY) +)?(\d\d?)(:\d\d.*)")
+_TIME: Final = re.compile(
+    r"""(?: (?P<day> today | yesterday | \d{4}-\d\d?-\d\d? ) (?: ,?\s+ | T | _ | $ ) )?
+    (?: (?P<hour>\d\d?)
+        (?: (?P<mark>[:.]|(?<=\d\d)) (?P<minute>\d\d) (?: (?P=mark) (?P<second>\d\d) (?: [.,] (?P<fraction>\d+) )? )? )?
+        (?: \s* (?P<half>[ap]) \.?m\b\.? )?
+    )?
+    \s* (?P<zone> [-+a-z\[] \S* )?""",
+    re.IGNORECASE | re.VERBOSE | re.ASCII,
+)
+_OFFSET: Final = re.compile(r"(?:UTC|GMT)?(?:([+-])(0?\d|1[0-4])(?::?([0-5]\d))?)?(?:\[.+\])?|Z", re.IGNORECASE)
 
 
 def read_time(name: str, text: str, now: datetime) -> datetime:
     """A time with its zone, which is this machine's unless the text has one. A time of day alone is the last one that has passed.
 
+    One with whole seconds is the end of that second. Commands print times so, and such a time must name its own epoch.
+
     Raises:
-        ConfigError: It is no time.
+        ConfigError: It is no time, or has two meanings.
     """
-    words = re.sub(r" *(UTC|Z)$", "+00:00", text.strip().upper())
-    with suppress(ValueError, OverflowError, OSError, ConfigError):
-        if words == "NOW" or words.endswith(" AGO"):
-            ago = 0 if words == "NOW" else read_duration_ms(name, words.removesuffix(" AGO"))
-            return (now - timedelta(milliseconds=ago)).astimezone()
-        if found := _OF_DAY.fullmatch(words):
-            clock = time.fromisoformat(found[2].zfill(2) + found[3])
-            today = now.astimezone(clock.tzinfo).date()
-            first, second = (_zoned(datetime.combine(today - timedelta(days), clock)) for days in (0, 1))
-            return first if found[1] == "TODAY" or (not found[1] and first <= now) else second
-        if re.match(r"\d{4}-", words):
-            return _zoned(datetime.fromisoformat(words))
+    words = " ".join(bare(text).split())
+    try:
+        if words.lower() == "now":
+            return now.astimezone()
+        if words.lower().endswith(" ago"):
+            with suppress(ConfigError):
+                return (now - timedelta(milliseconds=read_duration_ms(name, words[:-4]))).astimezone()
+        elif re.fullmatch(r"[0-9]{13}", words):  # milliseconds, as in the documents of the API
+            return (datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=int(words), microseconds=999)).astimezone()
+        elif (found := _TIME.fullmatch(words)) and (found["day"] or found["mark"] == ":" or found["half"]):
+            return _moment(found, now)
+    except _UnclearError as error:
+        raise ConfigError(name, f"{text[:60]!a} {error}") from None
+    except (ValueError, OverflowError, OSError):
+        pass
     examples = '"14:01", "yesterday 23:30", "2h ago", "2026-03-01 14:01" or "2026-03-01T14:01:30Z"'
     raise ConfigError(name, f"{text[:60]!a} is no time: give one such as {examples}")
 
 
-def _zoned(when: datetime) -> datetime:
-    return when if when.tzinfo else when.astimezone()
+class _UnclearError(ValueError):
+    """The text has the form of a time, and names no single moment."""
+
+
+def _moment(found: re.Match[str], now: datetime) -> datetime:
+    hour, word, day = int(found["hour"] or 0), found["zone"] or "", (found["day"] or "").lower()
+    if found["half"]:
+        hour = (hour % 12 if 1 <= hour <= 12 else 24) + 12 * (found["half"].lower() == "p")
+    micro = int((found["fraction"] or ("999999" if found["second"] else "")).ljust(6, "0")[:6])
+    clock, zone = time(hour, int(found["minute"] or 0), int(found["second"] or 0), micro), _zone(word)
+    here = now.astimezone(zone)
+    if day[:1].isdigit():
+        on = date(*map(int, day.split("-")))
+    else:
+        to_come = not day and clock.replace(microsecond=0) > here.time()
+        on = here.date() - timedelta(day == "yesterday" or to_come)
+    shown = datetime.combine(on, clock)
+    # Where the clocks change, a reading belongs to two moments or to none.
+    both = {datetime.combine(on, clock.replace(fold=fold), zone).astimezone(UTC) for fold in (0, 1)}
+    moments = [each for each in (each.astimezone(zone) for each in sorted(both)) if each.replace(tzinfo=None) == shown]
+    if not moments:
+        raise _UnclearError("is a time that the clocks have skipped: give one before or after it, or one in UTC")
+    named = [each for each in moments if zone or word.upper() in {"", str(each.tzname()).upper()}]
+    if not named:
+        raise _UnclearError(
+            f"has a zone that is not this machine's at that time, which is {moments[0].tzname()}: "
+            "give UTC, an offset such as +01:00, or a name such as Europe/Berlin"
+        )
+    if len(named) > 1:
+        raise _UnclearError(f"came twice, as the clocks were set back: end it with {named[0]:%z} or {named[1]:%z}")
+    return named[0].astimezone(timezone(named[0].utcoffset() or timedelta(), str(named[0].tzname())))
+
+
+def _zone(word: str) -> tzinfo | None:
+    """None: this machine's. An abbreviation counts only as a name of that, since several zones share one such as IST."""
+    if "/" in word and word.strip("[]")[0].isalpha():
+        with suppress(KeyError):
+            return ZoneInfo(word.strip("[]"))
+    elif word and (found := _OFFSET.fullmatch(word)):
+        offset = timedelta(hours=int(found[2] or 0), minutes=int(found[3] or 0))
+        return timezone(-offset if found[1] == "-" else offset)
+    if word and not word.isalpha():
+        raise ValueError(word)
+    return None
 
 
 def in_words(when: datetime) -> str:
@@ -65,9 +122,10 @@ def epoch_at(epochs: Iterable[tuple[int, int]], when: datetime) -> tuple[int, da
         ConfigError: There is none.
     """
     oldest = "none is kept"
+    zone = None if when.tzname() == when.astimezone().tzname() else when.tzinfo  # summer time may begin in between
     # Not a binary search: a new leader's clock may be behind, so times need not grow with numbers.
     for epoch, started_at in epochs:
-        began = datetime.fromtimestamp(started_at / 1e9, when.tzinfo)
+        began = datetime.fromtimestamp(started_at / 1e9, UTC).astimezone(zone)
         if began <= when:
             return epoch, began
         oldest = f"the oldest that is kept is epoch {epoch}, of {in_words(began)}"

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from coordinator.cli.kinds import DURATION
+from coordinator.cli.kinds import SINCE
 from coordinator.cli.output import field, items, listed, moment, note, plural, print_json, print_table, say
 from coordinator.cli.settings import looks_at_cluster
 
@@ -22,7 +21,9 @@ if TYPE_CHECKING:
     help="Only orders, refusals of those who have a token, or refusals of strangers.",
 )
 @click.option("--who", metavar="NAME", help="Only those of the token with this name, or of this role.")
-@click.option("--since", type=DURATION, help="Only those of the last 2h, 7d, ...")
+@click.option(
+    "--since", type=SINCE, help='Only those of the last 2h or 7d, or since a time such as "2026-03-01 14:01".'
+)
 @click.option("--before", type=click.IntRange(min=0), metavar="MS", help="Only older ones: where the last page ended.")
 @click.option("--limit", type=click.IntRange(1, 1000), default=50, show_default=True, help="So many of each kind.")
 @looks_at_cluster
@@ -35,8 +36,7 @@ def audit(
     What one token has done this week:
       cleancut audit --who deploy --since 7d
     """  # noqa: D301 - click wants the character itself
-    start = None if since is None else max(0, time.time_ns() // 1_000_000 - since)
-    query: dict[str, object] = {"kind": kind, "who": who, "since": start, "before": before, "limit": limit}
+    query: dict[str, object] = {"kind": kind, "who": who, "since": since, "before": before, "limit": limit}
     document = session.client.get("audit", query=query)
     if session.as_json:
         print_json(document)

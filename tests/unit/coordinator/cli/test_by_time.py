@@ -7,9 +7,10 @@ import click
 import pytest
 
 from coordinator.cli.kinds import EpochKind
+from coordinator.cli.output import moment
 from coordinator.cli.root import root
 from protocol.errors import ConfigError
-from protocol.offline.times import in_words, read_time
+from protocol.offline.times import epoch_at, in_words, read_time
 from tests.unit.coordinator.cli.test_commands import ABORTED, COMMITTED
 
 NOW = datetime(2026, 3, 29, 10, tzinfo=UTC)
@@ -38,13 +39,83 @@ def _in_berlin():
         ("2026-03-01", "2026-03-01 00:00:00 CET"),
         ("2026-03-01 14:01:02Z", "2026-03-01 14:01:02 UTC"),
         ("2026-03-01T14:01-05:00", "2026-03-01 14:01:00 UTC-05:00"),
+        ("2026-03-01 14.30", "2026-03-01 14:30:00 CET"),
+        ("2026-03-01 14", "2026-03-01 14:00:00 CET"),
+        ("2026-03-01T143005+0530", "2026-03-01 14:30:05 UTC+05:30"),
+        ("2026-3-1, 2:30\u202fPM", "2026-03-01 14:30:00 CET"),
+        ("12am", "2026-03-29 00:00:00 CET"),
+        ("2026-03-01 UTC", "2026-03-01 00:00:00 UTC"),
+        ("2026-03-01 +02:00", "2026-03-01 00:00:00 UTC+02:00"),
+        ("2026-03-01 14:01 GMT+2", "2026-03-01 14:01:00 UTC+02:00"),
+        ("2026-03-01T14:01:00+01:00[Europe/Berlin]", "2026-03-01 14:01:00 UTC+01:00"),
+        ("2025-10-26 02:30 CEST", "2025-10-26 02:30:00 CEST"),
+        ("2025-10-26 02:30 cet", "2025-10-26 02:30:00 CET"),
+        ("1772373600000", "2026-03-01 15:00:00 CET"),
     ],
 )
 def test_a_time_is_read_with_its_zone(text, meant):
     assert in_words(read_time("--at", text, NOW)) == meant
+    assert in_words(read_time("--at", meant, NOW)) == meant
 
 
-@pytest.mark.parametrize("text", ["", "noon", "14", "25:00", "2h", "2 ago", "2026-13-01", "99999999d ago"])
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("2026-03-29 02:30", "skipped"),
+        ("2025-10-26 02:30", r"came twice.*\+0200 or \+0100"),
+        ("2025-10-26 02:30 Europe/Berlin", "came twice"),
+        ("2026-07-01 14:00 CET", "which is CEST"),
+        ("2026-03-01 14:00 IST", "which is CET"),
+    ],
+)
+def test_a_time_that_is_not_one_moment_is_refused_with_the_cause(text, cause):
+    with pytest.raises(ConfigError, match=cause):
+        read_time("--at", text, NOW)
+
+
+def test_the_time_that_is_printed_for_an_epoch_names_that_epoch():
+    winter = int(datetime(2026, 3, 1, 13, tzinfo=UTC).timestamp()) * 10**9
+    epochs = [(3, winter + 10**9), (2, winter + 400_500_000), (1, winter - 10**9)]
+    told = in_words(epoch_at(epochs[1:], read_time("--at", "now", NOW))[1])
+    for printed in (told, moment(epochs[1][1] // 10**6), str(epochs[1][1] // 10**6)):
+        assert epoch_at(epochs, read_time("--at", printed, NOW))[0] == 2
+    assert epoch_at(epochs, read_time("--at", "2026-03-01 14:00", NOW))[0] == 1
+
+
+def test_the_audit_begins_at_a_time_that_it_has_printed(ask, api):
+    api.on("GET", "/v1/audit", {"entries": []})
+    assert ask("audit", "--since", moment(1772373600400)).code == 0
+    assert api.asked[-1].query["since"] == "1772373600000"
+
+
+def test_a_month_is_not_taken_for_a_minute_in_silence(ask, api, caplog):
+    refused = ask("policy", "set", "--keep-history", "1M")
+    assert (refused.code, api.asked) == (2, [])
+    assert "not as months" in refused.err
+    assert in_words(read_time("--at", "3M ago", NOW)) == "2026-03-29 11:57:00 CEST"
+    assert "'3M' is read as minutes" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "",
+        "noon",
+        "14",
+        "25:00",
+        "2h",
+        "2 ago",
+        "2026-13-01",
+        "99999999d ago",
+        "14:30.5",
+        "2026-03-01-05:00",
+        "13pm",
+        "14:00-15:00",
+        "01/03/2026",
+        "2026-03-01 14.5",
+        "2026-03-01 9:00 No/Where",
+    ],
+)
 def test_other_text_is_refused_with_examples(text):
     with pytest.raises(ConfigError, match=r'is no time: give one such as "14:01"'):
         read_time("--at", text, NOW)
