@@ -256,7 +256,9 @@ def same_objects(one: bytes, other: bytes) -> bool | None:
     """Compare the digests of two steps' objects (`participant.agents.steps.objects`). None: nobody can tell."""
     if one == other != UNKNOWN_ARGUMENTS:
         return True
-    return False if one[:1] == other[:1] == EXACT_OBJECTS else None
+    # The digest of their code may follow, which a deploy can change.
+    differ = one[: 1 + INTENT_BYTES] != other[: 1 + INTENT_BYTES]
+    return False if differ and one[:1] == other[:1] == EXACT_OBJECTS else None
 
 
 def shown_arguments(values: object) -> str:

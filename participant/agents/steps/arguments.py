@@ -158,12 +158,13 @@ def compared(
     """
     defaults: tuple[Any, ...] = ()
     if type(function) is FunctionType:
+        if not (declared or "<" in function.__qualname__ or function.__closure__ or function.__dict__):
+            return _NOTHING_BOUND
         if "<locals>" in function.__qualname__:
             defaults = (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).items())
-        if not (declared or defaults or function.__closure__ or function.__dict__):
-            return _NOTHING_BOUND
     given = [*arguments, *keywords.items()]
-    bound = list(_bound(function))
+    code: list[object] = []
+    bound = list(_bound(function, code))
     values = [value for value, is_object in bound if not (is_object and given)]
     pieces = [*map(_piece, values)]
     # Without ``intent=``, the intent has all that was given.
@@ -176,12 +177,12 @@ def compared(
     left_out = [value for value, is_object in bound if is_object and given]
     left_out += [value for value, (known, _) in zip(values, pieces, strict=True) if not known]
     of_defaults = intent_digest(_encode([_piece(each)[1] for each in defaults])) if defaults else b""
-    return Compared(digest, of_defaults, digest_of((*left_out, *defaults), fixtures))
+    return Compared(digest, of_defaults, digest_of((*left_out, *defaults), fixtures, code))
 
 
 def values_bound_to(function: Callable[..., Any]) -> list[object]:
     """The object of a method, and what a closure or a `functools.partial` holds."""
-    return [value for value, _ in _bound(function)]
+    return [value for value, _ in _bound(function, [])]
 
 
 def spelled_with_repr(encoded: bytes, message_id: bytes) -> bytes:
@@ -207,8 +208,11 @@ def _piece(value: object) -> tuple[bool, bytes]:
         return False, type_name(value).encode()
 
 
-def _bound(function: Any) -> Iterator[tuple[Any, bool]]:  # noqa: ANN401 - any callable
-    """Values that are bound to a function, each with whether it is the object of a method."""
+def _bound(function: Any, code: list[object]) -> Iterator[tuple[Any, bool]]:  # noqa: ANN401 - any callable
+    """Values that are bound to a function, each with whether it is the object of a method.
+
+    `code` gets the functions and classes of which the step's name does not say which they are.
+    """
     found, seen = [function], set[int]()
     while found:
         each = found.pop()
@@ -218,15 +222,21 @@ def _bound(function: Any) -> Iterator[tuple[Any, bool]]:  # noqa: ANN401 - any c
         while isinstance(each, functools.partial):
             yield from ((value, False) for value in (*each.args, *sorted(each.keywords.items())))
             each = each.func
+        if type(each) is FunctionType and "<" in each.__qualname__:
+            code.append(each)
         owner = getattr(each, "__self__", None if inspect.isroutine(each) else each)
         if not _is_code(owner):
             yield owner, True
-        for cell in getattr(each, "__closure__", None) or ():
+        cells = getattr(each, "__closure__", None) or ()
+        for name, cell in zip(each.__code__.co_freevars if cells else (), cells, strict=True):
             with contextlib.suppress(ValueError):  # not filled yet
-                if _is_code(cell.cell_contents):
-                    found.append(cell.cell_contents)  # a decorator's
-                else:
-                    yield cell.cell_contents, False
+                if not _is_code(held := cell.cell_contents):
+                    yield held, False
+                    continue
+                found.append(held)
+                # A decorated function has given the step its name, and `super()` needs the cell with the class.
+                if held is not None and held is not getattr(each, "__wrapped__", None) and name != "__class__":
+                    code.append(held)
 
 
 def _is_code(value: object) -> bool:

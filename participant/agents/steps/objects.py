@@ -4,16 +4,23 @@ Rules:
     * An object is read through its attributes. None of its own code runs, which could reach a database.
     * Objects of one class with equal attributes are equal. The agent and its context are equal to themselves.
     * Records of plain values that differ, such as two customers, are other objects.
+    * A function or a class is known by its name if that leads to it. A lambda or a local function is known by its code and
+      its defaults. A deploy may change these, so they never show that objects are others.
     * A *fixture* is what the agent or its module had under a name before the agent's first message, such as ``self.bank``. It
-      belongs to the agent, so those of its attributes that cannot be read, such as its socket, count as equal.
+      belongs to the agent, so its sockets and locks count as equal. So does a part that it had then and that cannot be
+      read, such as its pool, unless a text in that has changed. Of a part that it has got since, all counts that can be read.
     * All else is *not known*. A client that counts its calls is not another client because it differs.
 
 A class can say what counts of its objects, with a method ``__cleancut_parts__`` that returns those values. Pure.
 """
 
+# ruff: noqa: ANN401 - any objects of the program
+
 from __future__ import annotations
 
 import sys
+import weakref
+from collections import deque
 from contextlib import suppress
 from dataclasses import is_dataclass
 from datetime import date, datetime, time, timedelta
@@ -21,10 +28,9 @@ from decimal import Decimal
 from enum import Enum
 from functools import cache, lru_cache
 from struct import calcsize
-from types import FunctionType, MemberDescriptorType, ModuleType
-from typing import TYPE_CHECKING, Any, Final
+from types import CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from uuid import UUID  # noqa: TID251 - only its class
-from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -32,11 +38,15 @@ from participant.effects.entries import EXACT_OBJECTS, UNKNOWN_ARGUMENTS, intent
 from participant.state.encoding.models import is_pydantic
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
 _VALUES_MAX: Final = 256
 """Each step reads its objects, so one that holds a whole conversation counts as not known."""
 _SCALARS: Final = frozenset({str, bytes, int, bool, float, type(None), Decimal, UUID, date, datetime, time, timedelta})
+_CONTAINERS: Final = (dict, list, tuple, deque, set, frozenset)
+_OF_DATA: Final = ("__len__", "__add__", "__get__", "__self__", "__setstate__")
+"""A class in C with one of these holds values, or is a function that does. One without is a socket, a lock or the like."""
+_OF_CONNECTIONS: Final = ("close", "aclose", "shutdown")
 _MAY_CHANGE: Final = b"~"
 
 
@@ -48,6 +58,22 @@ _UNREADABLE: Final = (_UnreadableError, RuntimeError, ValueError)
 """Also: a thread changes it meanwhile, or a number has no text."""
 
 
+class _Part(NamedTuple):
+    """An object that a fixture had before the first message."""
+
+    get: Callable[[], object]
+    place: str
+    texts: dict[str, object]
+    """Its attributes that were texts."""
+
+
+class _Fixture(NamedTuple):
+    name: str
+    get: Callable[[], object]
+    parts: dict[int, _Part]
+    """By their ids."""
+
+
 class Fixtures:
     """The fixtures of one agent, as they are now."""
 
@@ -56,110 +82,235 @@ class Fixtures:
     def __init__(self, agent: object) -> None:
         attributes = getattr(agent, "__dict__", {}).items()
         self._own = [
-            (name, each) for name, each in attributes if not name.startswith("_cc_") and _may_be_a_client(each)
+            _Fixture(f"self.{name}", _reference(each), _parts_of(each))
+            for name, each in attributes
+            if not name.startswith("_cc_") and _may_be_a_client(each)
         ]
         self._module = _globals_of(type(agent).__module__)
 
-    def name_of(self, value: object) -> str:
-        """The name of a fixture; "": it is none."""
-        own = (f"self.{name}" for name, each in self._own if each is value)
-        return next(own, "") or next((name for name, each in self._module.items() if each is value), "")
+    def find(self, value: object) -> _Fixture | None:
+        """None: it is no fixture."""
+        found = (each for among in (self._own, self._module) for each in among if each.get() is value)
+        return None if value is None else next(found, None)
 
 
 @cache
-def _globals_of(module: str) -> WeakValueDictionary[str, object]:
-    found = WeakValueDictionary[str, object]()
-    for name, each in list(getattr(sys.modules.get(module), "__dict__", {}).items()):
-        if _may_be_a_client(each):
-            with suppress(
-                TypeError
-            ):  # it takes no weak reference, and a strong one would keep what a notebook has dropped
-                found[name] = each
-    return found
+def _globals_of(module: str) -> list[_Fixture]:
+    # A strong reference would keep what a notebook has dropped.
+    return [
+        _Fixture(name, weakref.ref(each), _parts_of(each))
+        for name, each in list(getattr(sys.modules.get(module), "__dict__", {}).items())
+        if _may_be_a_client(each) and type(each).__weakrefoffset__
+    ]
 
 
 def _may_be_a_client(value: object) -> bool:
     return type(value) not in _SCALARS and not issubclass(type(value), type | ModuleType | FunctionType)
 
 
-def digest_of(objects: Iterable[object], fixtures: Fixtures | None = None) -> bytes:
-    """The bytes for `participant.effects.entries.same_objects`; empty: there is nothing to compare."""
+def _reference(value: object) -> Callable[[], object]:
+    return weakref.ref(value) if type(value).__weakrefoffset__ else lambda: value
+
+
+def _parts_of(fixture: object) -> dict[int, _Part]:
+    """Its attributes, and the items of those that are small containers."""
+    found: dict[str, object] = {}
+    with suppress(*_UNREADABLE):
+        for name, each in _attributes(fixture).items():
+            found[name] = each
+            with suppress(*_UNREADABLE):
+                found.update((f"{name}.{at}", item) for at, item in enumerate(_items(each) or ()))
+    return {
+        id(each): _Part(_reference(each), place, _texts(each))
+        for place, each in found.items()
+        if type(each) not in _SCALARS
+    }
+
+
+def _texts(value: Any) -> dict[str, object]:
+    with suppress(*_UNREADABLE):
+        return {name: each for name, each in _attributes(value).items() if type(each) in {str, UUID}}
+    return {}
+
+
+def digest_of(objects: Iterable[object], fixtures: Fixtures | None = None, code: Iterable[object] = ()) -> bytes:
+    """The bytes for `participant.effects.entries.same_objects`; empty: there is nothing to compare.
+
+    `code` has the functions, classes and modules of a step. What their closures hold must be among the objects.
+    """
     reader = _Reader(fixtures)
     try:
         found = [text for each in objects if (text := reader.read_whole(each))]
+        for each in code:
+            reader.code.append(reader.read_code(each))
     except _UNREADABLE:
         return UNKNOWN_ARGUMENTS
-    if not found:
+    if not found and not reader.code:
         return b""
-    return (EXACT_OBJECTS if reader.exact else _MAY_CHANGE) + intent_digest(" ".join(found).encode(errors="replace"))
+    of_code = _digest(reader.code) if reader.code else b""
+    return (EXACT_OBJECTS if reader.exact else _MAY_CHANGE) + _digest(found) + of_code
+
+
+def _digest(texts: list[str]) -> bytes:
+    return intent_digest(" ".join(texts).encode(errors="replace"))
 
 
 class _Reader:
-    def __init__(self, fixtures: Fixtures | None, room: int = _VALUES_MAX) -> None:
+    def __init__(self, fixtures: Fixtures | None) -> None:
         self.exact = True
+        self.code: list[str] = []
+        """What tells functions apart beside their names."""
         self._fixtures = fixtures
-        self._room = room
+        self._room = _VALUES_MAX
 
-    def read_whole(self, value: Any) -> str:  # noqa: ANN401 - any object of the program
+    def read_whole(self, value: Any) -> str:
         """As `read`, for a part of a step itself, which may be a fixture."""
         if (parts := getattr(type(value), "__cleancut_parts__", None)) is not None:
             return " ".join(filter(None, map(self.read_whole, parts(value))))
-        if self._fixtures is None or not (name := self._fixtures.name_of(value)):
+        if self._fixtures is None or (fixture := self._fixtures.find(value)) is None:
             return self.read(value)
-        self.exact, found = False, [name]
-        with suppress(*_UNREADABLE):
-            return f"{name} {_Reader(None).read(value)}"
+        self.exact = False
         cls: Any = type(value)
-        if not _has_only_attributes(cls):
-            if isinstance(value, list | set | dict):
-                raise _UnreadableError  # it is data, and too large
-            return name
-        for attribute in sorted(self._attributes(value).items()):
-            with suppress(*_UNREADABLE):
-                found.append(_Reader(None, _VALUES_MAX // 8).read(attribute))
-        return " ".join(found)
+        if _is_data(cls):
+            return f"{fixture.name} {self.read(value)}"
+        return f"{fixture.name} {_FixtureReader(fixture).read(value)}"
 
-    def read(self, value: Any) -> str:  # noqa: ANN401 - any object of the program
-        """A text that only equal values share; "": nothing of it counts."""
+    def read(self, value: Any) -> str:
+        """A text that only equal values share, together with `code`; "": nothing of it counts."""
         cls = type(value)
         if (parts := getattr(cls, "__cleancut_parts__", None)) is not None:
             return " ".join(filter(None, self._each(parts(value))))
         if issubclass(cls, Enum):
-            return f"{cls.__qualname__}.{value.name}"
+            # Flags and `_missing_` make members that have no name, or share one.
+            named = cls._member_map_.get(value._name_) is value
+            return f"{cls.__qualname__}.{value._name_ if named else self.read(value._value_)}"
         if cls in _SCALARS:
             return repr(value)
         if issubclass(cls, type) or cls is ModuleType or (cls is FunctionType and not value.__closure__):
-            return f"{getattr(value, '__module__', '')}:{getattr(value, '__qualname__', value.__name__)}"
+            if (text := self.read_code(value)) != (name := _name_of(value)):
+                self.code.append(text)
+            return name
         if issubclass(cls, tuple):
             return f"{cls.__qualname__}({','.join(self._each(value))})"
         if issubclass(cls, msgspec.Struct):
             return f"{cls.__qualname__}({','.join(self._each(msgspec.structs.astuple(value)))})"
-        if cls in {list, set, frozenset, dict}:
+        if cls in {list, deque, set, frozenset, dict}:
             self.exact = False
             items = self._each(value.items() if cls is dict else value)
-            return f"[{','.join(items if cls is list else sorted(items))}]"
-        return f"{cls.__qualname__}({','.join(sorted(self._each(self._attributes(value).items())))})"
+            return f"[{','.join(items if cls in {list, deque} else sorted(items))}]"
+        self.exact = self.exact and (is_dataclass(cls) or is_pydantic(cls))
+        return f"{cls.__qualname__}({','.join(sorted(self._each(_attributes(value).items())))})"
 
-    def _attributes(self, value: object) -> dict[str, object]:
-        cls: Any = type(value)
-        if not _has_only_attributes(cls):
-            raise _UnreadableError
-        if is_pydantic(cls):
-            return vars(value) | (value.__pydantic_extra__ or {}) | (value.__pydantic_private__ or {})  # type: ignore[attr-defined]
-        self.exact = self.exact and is_dataclass(cls)
-        state: Any = object.__getstate__(value)
-        plain, slots = state if isinstance(state, tuple) else (state, None)
-        return {**(plain or {}), **(slots or {})}
+    def read_code(self, value: Any) -> str:
+        """The text of a function, without its closure, or of a class or a module."""
+        value = value.__func__ if type(value) is MethodType else value
+        if not issubclass(type(value), type | FunctionType) or _is_under_its_name(value):
+            return _name_of(value)
+        if type(value) is not FunctionType:
+            raise _UnreadableError  # each call of a function may make a class of this name
+        own = {name: each for name, each in vars(value).items() if name != "__wrapped__"}
+        values = [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values(), *filter(None, [own])]
+        inner = _Reader(self._fixtures)
+        texts = [*map(inner.read_whole, values), *inner.code]
+        return f"{value.__module__}:{_of_code(value.__code__)}({','.join(texts)})"
 
-    def _each(self, values: Any) -> list[str]:  # noqa: ANN401 - anything with a length
+    def _each(self, values: Any) -> list[str]:
         self._room -= len(values)
         if self._room < 0:
             raise _UnreadableError
         return [self.read(each) for each in values]
 
 
+class _FixtureReader:
+    """Reads what can be read of a fixture, and leaves out its connections."""
+
+    def __init__(self, fixture: _Fixture) -> None:
+        self._fixture = fixture
+        self._seen: dict[int, object] = {}
+
+    def read(self, value: Any, *, in_connection: bool = False) -> str:
+        """As `_Reader.read`. `in_connection`: it is an attribute of something that can be closed."""
+        with suppress(*_UNREADABLE):
+            reader = _Reader(None)
+            return " ".join([reader.read(value), *reader.code])
+        if in_connection or id(value) in self._seen:
+            return ""
+        self._seen[id(value)] = value
+        if len(self._seen) > _VALUES_MAX:
+            raise _UnreadableError
+        cls: Any = type(value)
+        if not (_has_only_attributes(cls) or _is_data(cls)):
+            return ""
+        if (part := self._fixture.parts.get(id(value))) is None or part.get() is not value:
+            return self._inside(value)
+        if issubclass(cls, _CONTAINERS):
+            with suppress(*_UNREADABLE):
+                return self._inside(value)
+            return f"{part.place}[{cls.__len__(value)}]"
+        return f"{part.place}{sorted(_texts(value).items() - part.texts.items())}"
+
+    def _inside(self, value: Any) -> str:
+        cls = type(value)
+        if cls is MethodType:
+            return f"{_name_of(value)}({self.read(value.__self__)})"
+        if (items := _items(value)) is not None:
+            texts = [*filter(None, map(self.read, items))]
+            return f"[{','.join(sorted(texts) if issubclass(cls, set | frozenset) else texts)}]"
+        closes = value is not self._fixture.get() and any(hasattr(cls, name) for name in _OF_CONNECTIONS)
+        found = {name: self.read(each, in_connection=closes) for name, each in _attributes(value).items()}
+        return f"{cls.__qualname__}{sorted((name, text) for name, text in found.items() if text)}"
+
+
+def _name_of(value: Any) -> str:
+    return f"{getattr(value, '__module__', '')}:{getattr(value, '__qualname__', getattr(value, '__name__', ''))}"
+
+
+def _is_under_its_name(value: Any) -> bool:
+    found: object = sys.modules.get(value.__module__)
+    for name in value.__qualname__.split("."):
+        found = getattr(found, "__dict__", {}).get(name)
+    return value is (found.__func__ if isinstance(found, staticmethod | classmethod) else found)
+
+
 @lru_cache(1024)
-def _has_only_attributes(cls: Any) -> bool:  # noqa: ANN401 - any class
+def _of_code(code: CodeType) -> str:
+    """What it does, wherever it stands in its file."""
+    constants = [
+        _of_code(each) if type(each) is CodeType else repr(sorted(map(repr, each)) if type(each) is frozenset else each)
+        for each in code.co_consts
+    ]
+    return _digest([code.co_code.hex(), *code.co_names, *constants]).hex()
+
+
+def _attributes(value: Any) -> dict[str, object]:
+    cls: Any = type(value)
+    if not _has_only_attributes(cls):
+        raise _UnreadableError
+    state: Any = object.__getstate__(value)
+    plain, slots = state if isinstance(state, tuple) else (state, None)
+    if is_pydantic(cls):
+        return {**(plain or {}), **(slots.get("__pydantic_extra__") or {}), **(slots.get("__pydantic_private__") or {})}
+    return {**(plain or {}), **(slots or {})}
+
+
+def _items(value: Any) -> list[object] | None:
+    """What is in a container, the keys of a dict among it. None: it is no container."""
+    base: Any = next((each for each in _CONTAINERS if issubclass(type(value), each)), None)
+    if base is None:
+        return None
+    if base.__len__(value) > _VALUES_MAX:
+        raise _UnreadableError
+    return [each for pair in dict.items(value) for each in pair] if base is dict else list(base.__iter__(value))
+
+
+@lru_cache(1024)
+def _is_data(cls: Any) -> bool:
+    """Whether its objects have values that their attributes do not show, as a deque or an array has."""
+    return not _has_only_attributes(cls) and any(hasattr(cls, name) for name in _OF_DATA)
+
+
+@lru_cache(1024)
+def _has_only_attributes(cls: Any) -> bool:
     """False for a class with parts in C, such as a lock, and for a bare ``object()``, which only its identity tells apart."""
     slots = sum(
         type(each) is MemberDescriptorType

@@ -1,7 +1,15 @@
 """Whether the steps of two turns have the same objects: yes, no, or nobody can tell."""
 
+import array
+import collections
+import enum
 import functools
+import io
+import queue
+import socket
+import sqlite3
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
 import msgspec
@@ -9,7 +17,7 @@ import pydantic
 import pytest
 
 from participant.agents.steps.arguments import compared, encoded_key, spelled_with_repr
-from participant.agents.steps.objects import Fixtures
+from participant.agents.steps.objects import Fixtures, digest_of
 from participant.effects.entries import same_objects
 
 
@@ -125,6 +133,213 @@ def test_a_client_that_the_agent_or_its_module_has_had_from_the_start_is_known_b
     assert same_objects(recorded, digest(after.bank, now)) is None
     after.bank = Account(threading.Lock())
     assert same_objects(recorded, digest(after.bank, now)) is None
+
+
+def refund(account, cents): ...
+
+
+def for_(name):
+    return lambda cents, name=name: debit(name, cents)
+
+
+def by_keyword(name):
+    def pay(cents, *, name=name): ...
+
+    return pay
+
+
+def with_attribute(name):
+    def pay(cents): ...
+
+    pay.customer = name
+    return pay
+
+
+AT_THE_TOP = {name: lambda cents, name=name: debit(name, cents) for name in ("ann", "bob")}
+FUNCTIONS = {
+    "default": for_,
+    "default of a keyword": by_keyword,
+    "attribute": with_attribute,
+    "default outside of a function": AT_THE_TOP.get,
+    "constant": lambda name: (
+        (lambda cents: debit("ann", cents)) if name == "ann" else lambda cents: debit("bob", cents)
+    ),
+    "what it calls": lambda name: (lambda cents: debit(1, cents)) if name == "ann" else lambda cents: refund(1, cents),
+    "operator": lambda name: (lambda cents: cents + 1) if name == "ann" else lambda cents: cents - 1,
+}
+HOLDERS = {
+    "itself": objects,
+    "behind a partial": lambda pay: objects(functools.partial(pay)),
+    "argument of a partial": lambda pay: objects(functools.partial(debit, pay)),
+    "attribute": lambda pay: objects(Card(pay).debit),
+    "closure": lambda pay: objects(lambda cents: pay(cents + 1)),
+    "default": lambda pay: objects(lambda cents, pay=pay: pay(cents)),
+}
+
+
+@pytest.mark.parametrize("holder", HOLDERS.values(), ids=HOLDERS)
+@pytest.mark.parametrize("function", FUNCTIONS.values(), ids=FUNCTIONS)
+def test_functions_of_one_name_are_told_apart_however_the_step_gets_them(function, holder):
+    assert same_objects(holder(function("ann")), holder(function("ann"))) is True
+    assert same_objects(holder(function("ann")), holder(function("bob"))) is not True
+
+
+def test_other_code_may_be_a_deploy_so_only_other_values_show_another_step():
+    old, new = FUNCTIONS["operator"]("ann"), FUNCTIONS["operator"]("bob")
+    assert same_objects(objects(Card(("ann", old)).debit), objects(Card(("ann", new)).debit)) is None
+    assert same_objects(objects(Card(("ann", old)).debit), objects(Card(("bob", new)).debit)) is False
+    assert same_objects(HOLDERS["closure"](debit), HOLDERS["closure"](refund)) is None
+
+
+def test_a_lambda_is_the_same_on_another_line_and_a_decorator_adds_nothing():
+    one = objects(lambda cents: debit("ann", cents))
+    assert same_objects(one, objects(lambda cents: debit("ann", cents))) is True
+
+    def decorated(function):
+        return functools.wraps(function)(lambda cents: function("ann", cents))
+
+    assert objects(decorated(debit)) == b""
+
+
+def test_a_class_that_a_function_has_made_is_not_known_by_its_name():
+    def made(name):
+        return type("Customer", (), {"name": name})
+
+    assert same_objects(objects(Card(made("ann")).debit), objects(Card(made("bob")).debit)) is None
+    assert same_objects(objects(Card(Account).debit), objects(Card(Account).debit)) is True
+
+
+class Rights(enum.IntFlag):
+    READ = 1
+
+
+class Brand(enum.Enum):
+    VISA = "visa"
+
+    @classmethod
+    def _missing_(cls, value):
+        member = object.__new__(cls)
+        member._name_, member._value_ = "OTHER", value
+        return member
+
+
+@pytest.mark.parametrize(("cls", "one", "other"), [(Rights, 8, 16), (Rights, 0, 8), (Brand, "amex", "diners")])
+def test_members_of_an_enum_without_a_name_of_their_own_count_by_their_values(cls, one, other):
+    assert same_objects(objects(Card(cls(one)).debit), objects(Card(cls(one)).debit)) is True
+    assert same_objects(objects(Card(cls(one)).debit), objects(Card(cls(other)).debit)) is False
+
+
+class Customer:
+    def __init__(self, name):
+        self.name, self.lock = name, threading.Lock()
+
+
+class Closable(Customer):
+    def close(self): ...
+
+
+class PackedCustomer(msgspec.Struct):
+    name: str
+    lock: object
+
+
+def of_a_fixture(fixture, change=lambda fixture: None):
+    """The digest in a process that has had this fixture from its start, and has then changed it."""
+    shop = Shop()
+    shop.till = fixture
+    fixtures = Fixtures(shop)
+    change(fixture)
+    return digest_of([fixture], fixtures)
+
+
+def till():
+    made = Account(Customer("nobody"))
+    made.known = {name: Customer(name) for name in ("ann", "bob")}
+    made.waiting, made.basket = collections.deque(), collections.defaultdict(int)
+    return made
+
+
+CHANGES = {
+    "swapped": lambda till, name: setattr(till, "owner", Customer(name)),
+    "with a number": lambda till, name: setattr(till, "owner", Customer(ord(name[0]))),
+    "deeper": lambda till, name: setattr(till, "owner", Card([Customer(name)])),
+    "can be closed": lambda till, name: setattr(till, "owner", Closable(name)),
+    "struct": lambda till, name: setattr(till, "owner", PackedCustomer(name, threading.Lock())),
+    "for another of its parts": lambda till, name: setattr(till, "owner", till.known[name]),
+    "method": lambda till, name: setattr(till, "owner", Account(Customer(name)).debit),
+    "lambda": lambda till, name: setattr(till, "owner", for_(name)),
+    "many values": lambda till, name: setattr(till, "owner", [name] * 100),
+    "in its place": lambda till, name: setattr(till.owner, "name", name),
+    "in a deque": lambda till, name: till.waiting.append(Customer(name)),
+    "in a defaultdict": lambda till, name: till.basket.update({name: 1}),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
+def test_what_a_fixture_has_got_since_its_start_counts_as_far_as_it_can_be_read(change):
+    ann, again, bob = (of_a_fixture(till(), functools.partial(change, name=name)) for name in ("ann", "ann", "bob"))
+    assert same_objects(ann, again) is True
+    assert same_objects(ann, bob) is None
+
+
+DATA = {
+    "deque": collections.deque,
+    "bytearray": bytearray,
+    "array": functools.partial(array.array, "b"),
+    "file in memory": io.BytesIO,
+    "ordered dict": collections.OrderedDict.fromkeys,
+    "partial": functools.partial(functools.partial, debit),
+    "closure": lambda name: lambda: name,
+    "long list": lambda name: [name] * 1000,
+}
+
+
+@pytest.mark.parametrize("data", DATA.values(), ids=DATA)
+def test_data_of_a_class_in_c_is_not_equal_for_being_a_fixture_or_in_one(data):
+    assert same_objects(of_a_fixture(data(b"ann")), of_a_fixture(data(b"bob"))) is None
+    ann, bob = (
+        of_a_fixture(till(), lambda till, name=name: setattr(till, "owner", data(name))) for name in (b"ann", b"bob")
+    )
+    assert same_objects(ann, bob) is None
+
+
+class Pool:
+    def __init__(self):
+        self.lock, self.idle, self.served, self.name = threading.Lock(), [], 0, f"pool at {id(self)}"
+
+
+class Session:
+    def __init__(self):
+        self.url, self.pool = "https://bank.example", Pool()
+
+    def close(self): ...
+
+
+class Client(Payer):
+    def __init__(self):
+        self.pool, self.queue, self.sockets, self.workers = Pool(), queue.Queue(), [], ThreadPoolExecutor(1)
+        self.prices = dict.fromkeys(range(1000))
+        self.socket = self.session = None
+
+
+def test_a_client_is_equal_whatever_its_sockets_and_pools_have_done():
+    def use(client, times, opened):
+        client.socket, client.session = opened, Session()
+        for _ in range(times):
+            client.pool.served += 1
+            client.session.pool.served += 1
+            client.pool.idle.append(Customer(times))
+            client.queue.put(opened)
+            client.sockets.append(opened)
+
+    with socket.socket() as one, socket.socket() as other:
+        before = of_a_fixture(Client(), lambda client: use(client, 1, one))
+        assert same_objects(before, of_a_fixture(Client(), lambda client: use(client, 3, other))) is True
+        assert same_objects(of_a_fixture(one), of_a_fixture(other)) is True
+    one, other = sqlite3.connect(":memory:"), sqlite3.connect(":memory:")
+    assert same_objects(of_a_fixture(one), of_a_fixture(other)) is True
+    one.close()
+    other.close()
 
 
 def test_no_code_of_an_object_runs():
