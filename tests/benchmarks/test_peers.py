@@ -68,6 +68,20 @@ def test_writing_changes_one_table_and_the_readme_names_who_is_ahead():
     assert (table.README.read_text(), table.PERFORMANCE.read_text()) == before
 
 
+def test_the_readme_names_the_machine_of_each_of_its_rows_and_no_other():
+    def write(name, processor, ours=3):
+        row = row_of(name, name, "", [(ours, 2)], against="It 1", peer=True)
+        table.write(name, table.table([row], MACHINE | {"processor": processor}))
+        return table.written_in(table.README, table.HEADLINES).partition("\n\n")[2].splitlines()
+
+    for name in PEERS_OF:
+        footer = write(name, "x", ours=1)
+    on_x, on_y, on_z = (table.measured_on(MACHINE | {"processor": each}) for each in "xyz")
+    assert footer == write("load", "z", ours=1) == [on_x]
+    assert write("call-folder", "y") == [f"- Rows 1 and 3: {on_x}", f"- Row 2: {on_y}"]
+    assert write("load", "z") == [f"- Rows 1 and 3: {on_x}", f"- Row 2: {on_y}", f"- Row 4: {on_z}"]
+
+
 def test_a_row_that_is_no_call_is_in_the_readme_only_if_a_peer_is_ahead():
     rows = [
         row_of("load", case, "", [(ours, 2)], against="It 1", peer=True) for case, ours in (("won", 1), ("lost", 3))

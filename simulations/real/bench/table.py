@@ -67,19 +67,32 @@ def table(rows: Sequence[Row], machine: Mapping[str, Any]) -> str:
 
 
 def headlines() -> str:
-    """The README's table, from those of the performance page: the calls, and each other row in which a peer is ahead."""
+    """The README's table, from those of the performance page: the calls, and each other row in which a peer is ahead.
+
+    Each of those tables may have been measured on another machine, so the footer says which rows are from which.
+    """
     tables = {name: (written_in(PERFORMANCE, name) or "").splitlines() for name in PEERS_OF}
     cases: dict[tuple[str, str], list[str]] = {}
+    machines: dict[str, set[int]] = {}
     for name, lines in tables.items():
         for line in lines[2:-2]:
             case, ours, theirs = (cell.strip() for cell in line.split("|")[1:4])
             if name in _CALLS or theirs.startswith("**"):
                 cases.setdefault((case, ours), []).append(theirs)
+                machines.setdefault(lines[-1], set()).add(list(cases).index((case, ours)) + 1)
     lines = ["| | Cleancut | in the same run | ahead |", "| --- " * 4 + "|"]
     for (case, ours), peers in cases.items():
         ahead = ", ".join(peer[2:].split()[0] for peer in peers if peer.startswith("**")) or "Cleancut"
         lines.append(f"| {case} | {ours} | {'<br>'.join(peer.strip('*') for peer in peers)} | {ahead} |")
-    return "\n".join([*lines, "", *tables[_CALLS[0]][-1:]])
+    if len(machines) == 1:
+        return "\n".join([*lines, "", *machines])
+    return "\n".join([*lines, "", *(f"- {_rows(sorted(rows))}: {machine}" for machine, rows in machines.items())])
+
+
+def _rows(numbers: list[int]) -> str:
+    """``Row 4``, or ``Rows 1, 2 and 9``."""
+    *others, last = map(str, numbers)
+    return f"Rows {', '.join(others)} and {last}" if others else f"Row {last}"
 
 
 def _block(name: str) -> re.Pattern[str]:
