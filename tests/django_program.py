@@ -1,8 +1,10 @@
 """Agents that use Django, whose database ends its connections: ``python -m tests.django_program PORT``."""
 
 import asyncio
+import logging
 import sys
 from dataclasses import dataclass
+from logging.handlers import BufferingHandler
 
 import django
 import psycopg
@@ -12,6 +14,7 @@ from django.db import connection
 
 from cleancut import Agent, DeadLetter, handler
 from cleancut.testing import Cluster
+from participant.agents.django_connections import renew_for_async
 
 PORT, OURS = int(sys.argv[1]), "FROM pg_stat_activity WHERE application_name = 'django_program'"
 HELD = []
@@ -64,6 +67,17 @@ class Report(Agent, kind="report"):
         return await query_async()
 
 
+async def a_connection_that_cannot_be_closed(cluster, owner):
+    """Django refuses to close a connection that it takes for another thread's."""
+    records = BufferingHandler(100)
+    logging.getLogger("cleancut.participant.hooks").addHandler(records)
+    owner.execute(f"SELECT pg_terminate_backend(pid, 10000) {OURS}")
+    HELD[-1].db._thread_ident = 0
+    renew_for_async()
+    await sync_to_async(int)()  # that thread works in order
+    assert ["'default' cannot be closed" in each.getMessage() for each in records.buffer] == [True]
+
+
 async def main():
     database = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres", "USER": "postgres", "PORT": PORT}
     database |= {"HOST": "127.0.0.1", "OPTIONS": {"application_name": "django_program"}}
@@ -80,6 +94,7 @@ async def main():
                         owner.execute(f"SELECT pg_terminate_backend(pid, 10000) {OURS}")
             first, second = [await cluster.call("report/a", Step(awaits=True)) for _ in range(2)]
             assert first == second, "a shared connection that works is kept"
+            await a_connection_that_cannot_be_closed(cluster, owner)
 
 
 asyncio.run(main())

@@ -9,8 +9,11 @@ from __future__ import annotations
 import logging
 import sys
 from concurrent.futures import Future
-from contextlib import suppress
-from typing import Any
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
 log = logging.getLogger("cleancut.participant.hooks")
 
@@ -21,10 +24,8 @@ _check: Future[None] | None = None
 def renew(*, thread_ends: bool = False) -> None:
     """Close the connections of this thread that are broken or older than ``CONN_MAX_AGE``, as Django does for a request."""
     for connection in _connections():
-        try:
+        with _logging_errors(connection):
             (connection.close if thread_ends else connection.close_if_unusable_or_obsolete)()
-        except Exception as error:  # noqa: BLE001 - it must not change the outcome of a step
-            log.warning("Django's connection %r cannot be closed: %s", connection.alias, error)
 
 
 def renew_for_async() -> None:
@@ -41,8 +42,17 @@ def renew_for_async() -> None:
 def _close_broken() -> None:
     # Age is no reason here. All async code shares these connections, and some of it may be reading from a cursor.
     for connection in _connections():
-        if connection.connection is not None and not connection.in_atomic_block and not connection.is_usable():
-            connection.close()
+        with _logging_errors(connection):
+            if connection.connection is not None and not connection.in_atomic_block and not connection.is_usable():
+                connection.close()
+
+
+@contextmanager
+def _logging_errors(connection: Any) -> Iterator[None]:  # noqa: ANN401 - Django's own
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 - it must not change the outcome of a step, or leave other connections broken
+        log.warning("Django's connection %r cannot be closed: %s", connection.alias, error)
 
 
 def _connections() -> list[Any]:
