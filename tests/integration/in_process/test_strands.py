@@ -44,7 +44,7 @@ class World:
 
 @pytest.fixture(autouse=True)
 def _fresh_world(monkeypatch):
-    World.done, World.thinks, World.answers = [], threading.Event(), threading.Event()
+    World.done, World.ended, World.thinks, World.answers = [], [], threading.Event(), threading.Event()
     monkeypatch.setattr("participant.runtime.replay.supervision.STRANDS_PATIENCE_SECONDS", 0.05)
     yield
     World.answers.set()
@@ -81,26 +81,35 @@ def think() -> str:
     return "tea"
 
 
-async def release() -> None:
-    """It lasts until the other strands have had their answer, and the chance to act on it."""
-    World.answers.set()
-    await until(lambda: World.came)
-    await asyncio.sleep(0.05)
-    World.done.append("release")
+def release(ctx, strands=1):
+    """A step that lasts until so many other strands have had their answer, and each has ended or is held in its call."""
+
+    async def release() -> None:
+        World.answers.set()
+        await until(lambda: len(World.ended) + len(ctx.run.order.held) >= strands)
+        World.done.append("release")
+
+    return ctx.step(release)
+
+
+@contextlib.contextmanager
+def noting_the_end():
+    try:
+        yield
+    finally:
+        World.ended.append(None)
 
 
 def tool_loop(ctx):
-    try:
+    with noting_the_end():
         think()
-    finally:
-        World.came = True
-    ctx.blocking.step(do, "charge")
+        ctx.blocking.step(do, "charge")
 
 
 async def task_loop(ctx):
-    await asyncio.to_thread(think)
-    World.came = True
-    await ctx.step(do, "charge")
+    with noting_the_end():
+        await asyncio.to_thread(think)
+        await ctx.step(do, "charge")
 
 
 async def sub_agent() -> None:
@@ -109,9 +118,9 @@ async def sub_agent() -> None:
 
 
 async def calling_loop(ctx):
-    await asyncio.to_thread(think)
-    World.came = True
-    await ctx.call("cashier/a", Go())
+    with noting_the_end():
+        await asyncio.to_thread(think)
+        await ctx.call("cashier/a", Go())
 
 
 def beside(work):
@@ -150,12 +159,12 @@ async def test_no_strand_begins_anything_after_the_stop(strand, commits, tmp_pat
         try:
             await strand(ctx)
         except asyncio.CancelledError:
-            await ctx.step(release)
+            await release(ctx)
             if commits:
                 await ctx.commit()
             return f"stopped at attempt {ctx.attempt}"
 
-    World.body, World.came = body, False
+    World.body = body
     async with Cluster([Clerk("a"), Cashier("a")], local=str(tmp_path), durability="turn") as cluster:
         assert await (await cancel_while_it_thinks(cluster, Go())) == "stopped at attempt 1"
         await cluster.idle()
@@ -241,17 +250,18 @@ async def test_a_time_limit_ends_a_thread_and_what_it_streams(tmp_path):
         tool_loop(ctx)
 
     async def slow() -> None:
-        await asyncio.to_thread(think)
-        current().stream("too late")
+        with noting_the_end():
+            await asyncio.to_thread(think)
+            current().stream("too late")
 
     async def body(_agent, ctx):
         for work in (asyncio.to_thread(loop, ctx), ctx.step(slow)):
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(work, 0.05)
-        await ctx.step(release)
+        await release(ctx, strands=2)
         ctx.stream("in time")
 
-    World.body, World.came = body, False
+    World.body = body
     async with Cluster(Clerk("a"), local=str(tmp_path), durability="turn") as cluster:
         assert [each async for each in cluster.participant_of("clerk/a").stream("clerk/a", Go())] == ["in time"]
     assert World.done == ["release"]

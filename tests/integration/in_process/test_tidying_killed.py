@@ -51,7 +51,8 @@ class Hotel(Agent, kind="hotel"):
                 await asyncio.to_thread(ctx.blocking.step, bank, "refund")
                 self.refunds += 1
                 await ctx.commit()
-                await asyncio.sleep(0.2 if deadly == "commit" else 0)  # the log is synced meanwhile
+                if deadly == "commit":
+                    await host._driver.turn_log.covered()
                 die_at("commit")
             raise
 
@@ -64,6 +65,7 @@ async def people(host):
         await asyncio.sleep(0.02)
 
 async def main():
+    global host
     async with Participant(hotel := Hotel("h"), folder=folder / "data") as host:
         helping = asyncio.create_task(people(host))
         try:
