@@ -72,7 +72,10 @@ def _is_another(recorded: str, owner: str) -> bool:
 
 @functools.lru_cache(maxsize=1024)
 def is_gone(owner: str, name: str) -> bool | None:
-    """Whether the program has no such function any more. None: it does not show, as if its module is not imported."""
+    """Whether the function of a recorded step is missing from the program as it is now.
+
+    None: nobody can tell. Its module may not be imported yet, and a lambda that is not found may only have been edited.
+    """
     kind, _, path = owner.partition(" ")
     if kind == _CLASS:
         classes = classes_named(path, object)

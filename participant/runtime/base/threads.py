@@ -154,9 +154,8 @@ class PromptThread(SerialThread):
         """Run `work`, and call `then` on the loop with its outcome."""
         loop = asyncio.get_running_loop()
         if self._bell is None or self._bell.loop is not loop:
-            future = loop.run_in_executor(
-                self, work
-            )  # a simulated loop uses no real thread; a real one gets its bell here
+            # A simulated loop uses no real thread. A real one gets its bell here.
+            future = loop.run_in_executor(self, work)
         else:
             self._work.put((future := loop.create_future(), work, (), self._bell.ring))
         if self._bell is not None and self._bell.loop is loop:

@@ -207,10 +207,8 @@ class Dispatcher:
             if entry is None and end is not None and end.state == State.DONE.value:
                 # It was done at another participant. A decision about it needs an entry here.
                 fields = {name: getattr(end, name) for name in ("name", "ordinal", "key", "intent", "shown")}
-                like, traits = (
-                    self._ledger.new_entry(host.id, context, call, token),
-                    msgspec.msgpack.encode(made.traits),
-                )
+                like = self._ledger.new_entry(host.id, context, call, token)
+                traits = msgspec.msgpack.encode(made.traits)
                 entry = await self._put(msgspec.structs.replace(like, places=(), traits=traits, **fields), end.result)
             run.cancel_if_over()
             if entry is not None and entry.state in {State.DONE, State.CLAIMED}:
