@@ -48,7 +48,7 @@ SIGNATURE_PREFIX: Final = "b3k:"
 SECRET_FILE_BYTES_MAX: Final = 4096
 _SEPARATE_BYTES_MAX: Final = 256 << 20
 _SEPARATE_MARK: Final = re.compile(
-    rb'cleancut_keys\W+(?:participant|coordinators)|"(?:cleancut_keys|authority|former)"\s*:'
+    rb'cleancut_keys\W+(?:participant|coordinators)|"cleancut_keys"\s*:|\A\W*authority\W+[\w+/]{43}='
 )
 """Tells a file of `protocol.separate_keys`, also a damaged one. A store for secrets may have sorted its fields."""
 SAME_FILE: Final = "all need the same secret file, byte for byte"

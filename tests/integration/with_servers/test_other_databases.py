@@ -28,7 +28,7 @@ def role(log_url, schema):
     return f"role_{schema}"
 
 
-@pytest.mark.parametrize("encoding", ["SQL_ASCII", "LATIN1", pytest.param("EUC_JP", marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("encoding", ["SQL_ASCII", "LATIN1", "EUC_JP"])
 async def test_a_database_of_any_encoding_takes_any_name(postgres, log_url, in_database, encoding):
     sql(log_url, f"CREATE DATABASE {encoding} ENCODING '{encoding}' TEMPLATE template0")
     folder = in_database(at=f"postgresql://postgres@127.0.0.1:{postgres.port}/{encoding.lower()}")

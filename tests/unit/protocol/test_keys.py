@@ -237,3 +237,8 @@ def test_a_key_file_that_is_no_json_object_any_more_is_not_taken_for_a_secret(tm
     for changed in (text[:60], json.dumps(text), json.dumps({"value": text}), repr(fields), text.replace('"', "")):
         with pytest.raises(ConfigError, match="is damaged"):
             _read_back(tmp_path, changed.encode())
+
+
+def test_a_secret_that_is_other_json_stays_a_secret(tmp_path):
+    content = json.dumps({"authority": "https://login.example.com/tenant", "former": SECRET.hex()}).encode()
+    assert _read_back(tmp_path, content).token("operator") == ClusterKeys.from_secret(content).token("operator")
