@@ -139,9 +139,6 @@ def read_duration_ms(name: str, value: object, *, unit: str | None = None) -> in
     if 0 < total < 1:
         raise _refusal(name, value, "is shorter than 1ms")
     if isinstance(value, str) and (doubt := _other_meaning(typed)):
-        # What is kept for too short a time is deleted.
-        if "keep" in name:
-            raise _refusal(name, value, f"would be read as {doubt}")
         warn_of_reading(f"{name}: {typed!r} is read as {doubt}")
     return round(total)
 

@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo
 from protocol.epochs.stored import read_outline
 from protocol.errors import ConfigError, ObjectMissing
 from protocol.offline.verify import committed_epochs
-from protocol.settings import bare, read_duration_ms
+from protocol.settings import bare, read_duration_ms, warn_of_reading
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from protocol.ports import ObjectStore
 
 _TIME: Final = re.compile(
-    r"""(?: (?P<day> today | yesterday | \d{4}-\d\d?-\d\d? ) (?: ,?\s+ | T | _ | $ ) )?
+    r"""(?: (?P<day> today | yesterday | \d{4}-\d\d?-\d\d? ) (?: ,?\s+ | T | _ | (?=Z?$) ) )?
     (?: (?P<hour>\d\d?)
         (?: (?P<mark>[:.]|(?<=\d\d)) (?P<minute>\d\d) (?: (?P=mark) (?P<second>\d\d) (?: [.,] (?P<fraction>\d+) )? )? )?
         (?: \s* (?P<half>[ap]) \.?m\b\.? )?
@@ -27,6 +27,10 @@ _TIME: Final = re.compile(
     \s* (?P<zone> [-+a-z\[] \S* )?""",
     re.IGNORECASE | re.VERBOSE | re.ASCII,
 )
+_MONTHS: Final = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
+_PAGE_DAY: Final = re.compile(rf"^(\d\d?) ({'|'.join(_MONTHS)})[a-z]* (\d{{4}})", re.IGNORECASE | re.ASCII)
+"""As the web page shows it: ``1 Sept 2026``."""
+_OF_DAY: Final = re.compile(r"(?:(TODAY|YESTERDAY) +)?(\d\d?)(:\d\d.*)")
 _OFFSET: Final = re.compile(r"(?:UTC|GMT)?(?:([+-])(0?\d|1[0-4])(?::?([0-5]\d))?)?(?:\[.+\])?|Z", re.IGNORECASE)
 
 
@@ -36,10 +40,12 @@ def read_time(name: str, text: str, now: datetime) -> datetime:
     One with whole seconds is the end of that second. Commands print times so, and such a time must name its own epoch.
 
     Raises:
-        ConfigError: It is no time, or has two meanings.
+        ConfigError: It is no time.
     """
     words = " ".join(bare(text).split())
-    try:
+    words = _PAGE_DAY.sub(lambda day: f"{day[3]}-{_MONTHS.index(day[2].lower()) + 1}-{day[1]}", words)
+    what = f"{text[:60]!a}"
+    with suppress(ValueError, OverflowError, OSError):
         if words.lower() == "now":
             return now.astimezone()
         if words.lower().endswith(" ago"):
@@ -48,46 +54,57 @@ def read_time(name: str, text: str, now: datetime) -> datetime:
         elif re.fullmatch(r"[0-9]{13}", words):  # milliseconds, as in the documents of the API
             return (datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=int(words), microseconds=999)).astimezone()
         elif (found := _TIME.fullmatch(words)) and (found["day"] or found["mark"] == ":" or found["half"]):
-            return _moment(found, now)
-    except _UnclearError as error:
-        raise ConfigError(name, f"{text[:60]!a} {error}") from None
-    except (ValueError, OverflowError, OSError):
-        pass
+            return _moment(name, what, found, now)
     examples = '"14:01", "yesterday 23:30", "2h ago", "2026-03-01 14:01" or "2026-03-01T14:01:30Z"'
-    raise ConfigError(name, f"{text[:60]!a} is no time: give one such as {examples}")
+    try:
+        when = _as_python_reads(text, now)
+    except (ValueError, OverflowError, OSError):
+        raise ConfigError(name, f"{what} is no time: give one such as {examples}") from None
+    warn_of_reading(f"{name}: {what} is read as {in_words(when)}; a clear form is one such as {examples}")
+    return when
 
 
-class _UnclearError(ValueError):
-    """The text has the form of a time, and names no single moment."""
+def _as_python_reads(text: str, now: datetime) -> datetime:
+    """Scripts rely on the odd forms that `fromisoformat` takes, such as any character between date and time."""
+    words = re.sub(r" *(UTC|Z)$", "+00:00", text.strip().upper())
+    if found := _OF_DAY.fullmatch(words):
+        clock = time.fromisoformat(found[2].zfill(2) + found[3])
+        when = datetime.combine(_day(found[1] or "", clock, now.astimezone(clock.tzinfo)), clock)
+    else:
+        when = datetime.fromisoformat(words if re.match(r"\d{4}-", words) else "")
+    return when if when.tzinfo else when.astimezone()
 
 
-def _moment(found: re.Match[str], now: datetime) -> datetime:
-    hour, word, day = int(found["hour"] or 0), found["zone"] or "", (found["day"] or "").lower()
+def _day(word: str, clock: time, now: datetime) -> date:
+    if word[:1].isdigit():
+        return date(*map(int, word.split("-")))
+    to_come = not word and clock.replace(microsecond=0, tzinfo=None) > now.time()
+    return now.date() - timedelta(word.lower() == "yesterday" or to_come)
+
+
+def _moment(name: str, what: str, found: re.Match[str], now: datetime) -> datetime:
+    hour, word = int(found["hour"] or 0), found["zone"] or ""
     if found["half"]:
         hour = (hour % 12 if 1 <= hour <= 12 else 24) + 12 * (found["half"].lower() == "p")
     micro = int((found["fraction"] or ("999999" if found["second"] else "")).ljust(6, "0")[:6])
     clock, zone = time(hour, int(found["minute"] or 0), int(found["second"] or 0), micro), _zone(word)
-    here = now.astimezone(zone)
-    if day[:1].isdigit():
-        on = date(*map(int, day.split("-")))
-    else:
-        to_come = not day and clock.replace(microsecond=0) > here.time()
-        on = here.date() - timedelta(day == "yesterday" or to_come)
-    shown = datetime.combine(on, clock)
+    shown = datetime.combine(_day(found["day"] or "", clock, now.astimezone(zone)), clock)
     # Where the clocks change, a reading belongs to two moments or to none.
-    both = {datetime.combine(on, clock.replace(fold=fold), zone).astimezone(UTC) for fold in (0, 1)}
-    moments = [each for each in (each.astimezone(zone) for each in sorted(both)) if each.replace(tzinfo=None) == shown]
-    if not moments:
-        raise _UnclearError("is a time that the clocks have skipped: give one before or after it, or one in UTC")
+    both = dict.fromkeys(shown.replace(fold=fold, tzinfo=zone).astimezone(UTC) for fold in (0, 1))
+    moments = [each.astimezone(zone) for each in both]
     named = [each for each in moments if zone or word.upper() in {"", str(each.tzname()).upper()}]
     if not named:
-        raise _UnclearError(
-            f"has a zone that is not this machine's at that time, which is {moments[0].tzname()}: "
-            "give UTC, an offset such as +01:00, or a name such as Europe/Berlin"
+        raise ConfigError(
+            name,
+            f"{what} has a zone that is not this machine's at that time, which is {moments[0].tzname()}: "
+            "give UTC, an offset such as +01:00, or a name such as Europe/Berlin",
         )
-    if len(named) > 1:
-        raise _UnclearError(f"came twice, as the clocks were set back: end it with {named[0]:%z} or {named[1]:%z}")
-    return named[0].astimezone(timezone(named[0].utcoffset() or timedelta(), str(named[0].tzname())))
+    when = named[0].astimezone(timezone(named[0].utcoffset() or timedelta(), str(named[0].tzname())))
+    if when.replace(tzinfo=None) != shown:
+        warn_of_reading(f"{name}: {what} is read as {in_words(when)}, since the clocks have skipped that time")
+    elif len(named) > 1:
+        warn_of_reading(f"{name}: {what} came twice, and is read as the first; for the second, add {named[1]:%z}")
+    return when
 
 
 def _zone(word: str) -> tzinfo | None:

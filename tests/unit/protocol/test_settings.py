@@ -52,7 +52,7 @@ def test_what_is_not_clear_is_refused_with_its_cause(read, cause, typed):
             read("x", each)
 
 
-def test_a_duration_with_another_meaning_is_told_and_refused_where_it_would_delete(caplog):
+def test_a_duration_with_another_meaning_keeps_its_reading_and_is_told(caplog):
     read = settings.read_duration_ms
     assert [read("x", each) for each in ("1H30M", "2m", "2 Min", "2MS", "1.500s")] == [
         5_400_000,
@@ -64,8 +64,8 @@ def test_a_duration_with_another_meaning_is_told_and_refused_where_it_would_dele
     assert not caplog.records
     assert [read("x", each) for each in ("7M", "7 M 1d", "30.000ms")] == [420_000, 86_820_000, 30]
     assert len(caplog.records) == 3
-    with pytest.raises(ConfigError, match="not as months"):
-        settings.read_setting("policy.keep_within_ms", "7M", int)
+    assert settings.read_setting("policy.keep_within_ms", "7M", int) == 420_000
+    assert "policy.keep_within_ms: '7M' is read as minutes" in caplog.text
 
 
 def test_a_tilde_is_the_home_folder_unless_data_lies_under_that_name(tmp_path, monkeypatch):

@@ -50,25 +50,43 @@ def _in_berlin():
         ("2026-03-01T14:01:00+01:00[Europe/Berlin]", "2026-03-01 14:01:00 UTC+01:00"),
         ("2025-10-26 02:30 CEST", "2025-10-26 02:30:00 CEST"),
         ("2025-10-26 02:30 cet", "2025-10-26 02:30:00 CET"),
+        ("2026-03-01Z", "2026-03-01 00:00:00 UTC"),
+        ("1 Mar 2026, 14:01:30", "2026-03-01 14:01:30 CET"),
+        ("30 Sept 2025, 09:01:30", "2025-09-30 09:01:30 CEST"),
         ("1772373600000", "2026-03-01 15:00:00 CET"),
     ],
 )
-def test_a_time_is_read_with_its_zone(text, meant):
+def test_a_time_is_read_with_its_zone(text, meant, caplog):
     assert in_words(read_time("--at", text, NOW)) == meant
     assert in_words(read_time("--at", meant, NOW)) == meant
+    assert not caplog.records
+
+
+@pytest.mark.parametrize(
+    ("text", "read", "told"),
+    [
+        ("2026-03-29 02:30 Europe/Berlin", "2026-03-29 03:30:00 CEST", "skipped"),
+        ("2025-10-26 02:30", "2025-10-26 02:30:00 CEST", "for the second, add +0100"),
+        ("2025-10-26 02:30 Europe/Berlin", "2025-10-26 02:30:00 CEST", "came twice"),
+        ("2026-03-01-05:00", "2026-03-01 05:00:00 CET", "is read as 2026-03-01 05:00:00 CET"),
+        ("2026-03-01/14:01", "2026-03-01 14:01:00 CET", "a clear form"),
+        ("2026-W09-7", "2026-03-01 00:00:00 CET", "a clear form"),
+        ("14:00-15:00", "2026-03-28 14:00:00 UTC-15:00", "a clear form"),
+    ],
+)
+def test_an_unclear_time_keeps_its_reading_and_is_told(text, read, told, caplog):
+    assert in_words(read_time("--at", text, NOW)) == read
+    assert told in caplog.text
 
 
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
-        ("2026-03-29 02:30", "skipped"),
-        ("2025-10-26 02:30", r"came twice.*\+0200 or \+0100"),
-        ("2025-10-26 02:30 Europe/Berlin", "came twice"),
         ("2026-07-01 14:00 CET", "which is CEST"),
         ("2026-03-01 14:00 IST", "which is CET"),
     ],
 )
-def test_a_time_that_is_not_one_moment_is_refused_with_the_cause(text, cause):
+def test_an_abbreviation_of_another_zone_is_refused(text, cause):
     with pytest.raises(ConfigError, match=cause):
         read_time("--at", text, NOW)
 
@@ -88,10 +106,7 @@ def test_the_audit_begins_at_a_time_that_it_has_printed(ask, api):
     assert api.asked[-1].query["since"] == "1772373600000"
 
 
-def test_a_month_is_not_taken_for_a_minute_in_silence(ask, api, caplog):
-    refused = ask("policy", "set", "--keep-history", "1M")
-    assert (refused.code, api.asked) == (2, [])
-    assert "not as months" in refused.err
+def test_a_month_is_not_taken_for_a_minute_in_silence(caplog):
     assert in_words(read_time("--at", "3M ago", NOW)) == "2026-03-29 11:57:00 CEST"
     assert "'3M' is read as minutes" in caplog.text
 
@@ -107,12 +122,8 @@ def test_a_month_is_not_taken_for_a_minute_in_silence(ask, api, caplog):
         "2 ago",
         "2026-13-01",
         "99999999d ago",
-        "14:30.5",
-        "2026-03-01-05:00",
         "13pm",
-        "14:00-15:00",
         "01/03/2026",
-        "2026-03-01 14.5",
         "2026-03-01 9:00 No/Where",
     ],
 )
