@@ -218,7 +218,7 @@ class Driver:
         self._keep_ages = keep_ages
         self._ages: dict[str, int] | None = None
         """Notes that are to be kept next."""
-        self.remember: Callable[[], Awaitable[None]] | None = None
+        self.remember: Callable[[], Awaitable[bool]] | None = None
         """Brings the store's copy of the ledger up to date; None: nobody keeps one."""
         self.store_threads_busy = 0
         self.counts: dict[str, int] = {"events": 0, "proposals": 0, "refused": 0, "ambiguous": 0, "store_failures": 0}

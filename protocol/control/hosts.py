@@ -158,7 +158,7 @@ class Hosting(Protocol):
         ...
 
     async def revoked(self) -> Mapping[str, int] | None:
-        """See `protocol.control.messages.Revoked`. None: no leader has said it within the last seconds."""
+        """See `protocol.control.messages.Revoked`. None: neither the leader nor the store has said it within the last seconds."""
         ...
 
     def measure(self) -> Measures:

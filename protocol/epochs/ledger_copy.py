@@ -66,6 +66,29 @@ def read_copy(store: ObjectStore, keys: ClusterKeys | None) -> LedgerCopy | None
     return copy
 
 
+class _Key(msgspec.Struct):
+    void_through: int = 0
+
+
+class _State(msgspec.Struct):
+    keys: dict[str, _Key] = {}
+
+
+class _Dump(msgspec.Struct):
+    """What a host reads of a ledger. The coordinators' package has the whole."""
+
+    state: _State
+
+
+def read_revoked(store: ObjectStore, keys: ClusterKeys) -> dict[str, int]:
+    """Name -> the instant up to which its tokens are void. Raises as `read_copy`, and `ObjectMissing` without a copy."""
+    copy = read_copy(store, keys)
+    if copy is None:
+        raise ObjectMissing("get", LEDGER_KEY, "the store has no whole copy of the ledger, which says what is revoked")
+    listed = msgspec.json.decode(copy.ledger, type=_Dump).state.keys
+    return {name: each.void_through for name, each in listed.items() if each.void_through}
+
+
 def signed_bytes(copy: LedgerCopy) -> bytes:
     """What its signature covers."""
     return b"cleancut ledger\0" + msgspec.json.encode(msgspec.structs.replace(copy, signature=""))

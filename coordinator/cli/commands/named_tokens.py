@@ -175,6 +175,7 @@ def renew(session: Session, what: str, *, life: int | None, revoke_old: bool, ou
     with _delivery(session, out) as deliver:
         document = session.client.call("POST", "keys", what, "renew", body=body)
         deliver(document["token"], {"role": document["role"], "name": what})
+    _warn_unless_in_store(document)
     if document["role"] == "participant":
         note(f"a participant needs it in its folder: cleancut keys participant '{what}' --into DIR")
 
@@ -192,3 +193,12 @@ def revoke(session: Session, name: str, *, unlisted: bool) -> None:
         print_json(document)
     else:
         say(f"{name} is revoked")
+    _warn_unless_in_store(document)
+
+
+def _warn_unless_in_store(document: dict[str, Any]) -> None:
+    if not document.get("in_store", True):
+        note(
+            "the store has not taken the revocation yet. Until it has, a host that reaches the store and no leader "
+            "takes the revoked tokens: mend the store, or stop such hosts"
+        )

@@ -184,14 +184,14 @@ class KeyRequests:
             unlisted: true: also if the name is not listed.
 
         Returns:
-            `shown_key`.
+            `shown_key`, and ``in_store``: whether the store has the change, where hosts without a leader look.
         """
         body = await read_object(request, {"unlisted": bool})
         if not self._service.leads:
             return await self._service.forward.pass_on(request)
         name = _name(request)
-        await self._change(RevokeCommand(name=name, unlisted=body.get("unlisted", False)))
-        return json_answer(shown_key(name, self._service.ledger.state.keys[name]))
+        in_store = await self._change(RevokeCommand(name=name, unlisted=body.get("unlisted", False)))
+        return json_answer(shown_key(name, self._service.ledger.state.keys[name]) | {"in_store": in_store})
 
     def _next(self, name: str) -> int:
         """The instant of a new token: later than all that its name has seen, whatever the clocks have said."""
@@ -200,8 +200,9 @@ class KeyRequests:
         return max(now_ms(), earlier + 1)
 
     async def _granted(self, request: web.Request, grant: Grant, *, alone: bool) -> web.Response:
-        await self._change(GrantCommand(grant=grant, by=caller_of(request), alone=alone))
+        in_store = await self._change(GrantCommand(grant=grant, by=caller_of(request), alone=alone))
         document = shown_key(grant.name, self._service.ledger.state.keys[grant.name])
+        document |= {"in_store": in_store} if alone else {}
         return self._with_token(request, json_answer(document | {"grant": msgspec.to_builtins(grant)}, status=201))
 
     def _with_token(self, request: web.Request, answer: web.Response) -> web.Response:
@@ -212,8 +213,8 @@ class KeyRequests:
         token = token_of(self._service.keys, msgspec.convert(document["grant"], Grant))
         return json_answer(document | {"token": token}, status=201)
 
-    async def _change(self, command: GrantCommand | RevokeCommand) -> None:
-        """Put it through the log, and into the store's copy of the ledger.
+    async def _change(self, command: GrantCommand | RevokeCommand) -> bool:
+        """Put it through the log, and into the store's copy of the ledger. False: the store does not have it yet.
 
         Refusals:
             no-key: No token is listed under this name.
@@ -226,8 +227,7 @@ class KeyRequests:
         if not result["ok"]:
             code = str(result["code"])
             raise ApiError(_STATUS_OF.get(code, 409), code, str(result["sentence"]), _HINT_OF.get(code, ""))
-        if driver.remember is not None:
-            await driver.remember()
+        return driver.remember is None or await driver.remember()
 
     async def audit(self, request: web.Request) -> web.Response:
         """Orders and refusals of the last 90 days. This needs no leader.

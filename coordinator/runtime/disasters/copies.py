@@ -66,10 +66,12 @@ class LedgerCopies:
         if self._follower is None or self._follower.done():
             self._follower = self._spawn(self._follow())
 
-    async def flush(self) -> None:
-        """Write what is missing now. A store that hangs is not waited for."""
-        if self._is_due():
-            await asyncio.wait({self._spawn(self._write())}, timeout=WAIT_SECONDS_MAX)
+    async def flush(self) -> bool:
+        """Write what is missing now, and say whether the store has it. A store that hangs is not waited for."""
+        if not self._is_due():
+            return self._essence() == self._written
+        done, _ = await asyncio.wait({self._spawn(self._write())}, timeout=WAIT_SECONDS_MAX)
+        return bool(done) and not self._failed and self._driver.leader.leading
 
     async def close(self) -> None:
         """Write what is missing, and end."""

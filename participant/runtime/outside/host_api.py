@@ -77,6 +77,7 @@ class HostApi(Part):
         self.measure: Callable[[], Measures] = lambda: Measures({}, {}, {}, {})
         """See `Hosting`. The participant sets it."""
         self._core = core
+        self._store = resources.store
         self._control = resources.control
         self._wire = resources.wire
         self._lease = lease
@@ -176,7 +177,12 @@ class HostApi(Part):
 
     async def revoked(self) -> Mapping[str, int] | None:
         """See `Hosting`."""
-        return await self._lease.guard.revoked()
+        return await self._lease.guard.revoked(self._revoked_in_store)
+
+    def _revoked_in_store(self) -> Mapping[str, int]:
+        from protocol.epochs.ledger_copy import read_revoked
+
+        return read_revoked(self._store, self.keys)
 
     def refused(self, entry: Entry) -> None:
         """See `Hosting`."""

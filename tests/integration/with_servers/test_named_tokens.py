@@ -16,6 +16,7 @@ from docs.generate.openapi import routes
 from participant.runtime.control import guard_link
 from protocol.audit import FURTHER, ROWS_OF_ONE_MAX
 from protocol.control.messages import Register, encode_control
+from protocol.epochs.digests import LEDGER_KEY
 from protocol.keys import ClusterKeys
 from protocol.tokens import DAY_MS, new_grant, token_of
 from tests.client_program import Line, Refund, Say, Speak, Talker
@@ -262,20 +263,43 @@ async def test_a_revoked_token_loses_its_streams_waits_and_connections_everywher
         await until(host_refuses)
 
 
-async def test_a_host_that_no_leader_answers_soon_takes_no_named_token(tmp_path, monkeypatch):
+async def test_a_host_without_a_leader_asks_the_store_and_without_both_takes_no_named_token(tmp_path, monkeypatch):
     monkeypatch.setattr(guard_link, "TRUSTED_NS", 10**9)
     async with shop(tmp_path, durability="turn") as world:
-        made = world.made
+        made, copy = world.made, tmp_path / "store" / CLUSTER / LEDGER_KEY
         await world.join("p1", hosts=[Talker], durability="turn")
-        web = await issue(made, "web", "client")
-        url = await host_url(made, web)
+        web, thief = await issue(made, "web", "client"), await issue(made, "thief", "client")
+        url, older = await host_url(made, web), copy.read_bytes()
+        # The host gets no request from here on, so it asks no leader before that has gone.
+        assert (await made.call("POST", "/v1/keys/thief/revoke", {}))[1]["in_store"]
         await made.c1.end(signal.SIGKILL)
 
-        async def refuses():
-            return await send(made, web, f"{url}/v1/hosts") == (421, "not-here")
+        async def answers(token, wanted):
+            status, found = await send(made, token, f"{url}/v1/hosts")
+            return (status, found if status >= 400 else "") == wanted
 
-        await until(refuses)
-        assert (await send(made, made.keys.token("operator"), f"{url}/v1/hosts"))[0] == 200
+        await until(lambda: answers(thief, WRONG_TOKEN))
+        status, found = await send(made, web, f"{url}{ANN}/messages?wait=60s", say("hi", "t1") | {"call": True})
+        assert (status, found["reply"]) == (200, {"number": 1, "text": "hi"})
+
+        copy.write_bytes(older.replace(b"thief", b"other"))
+        await until(lambda: answers(web, (421, "not-here")), "a copy that was changed does not count")
+        assert await answers(made.keys.token("operator"), (200, ""))
+        copy.write_bytes(older)
+        await until(lambda: answers(web, (200, "")))
+        assert await answers(thief, WRONG_TOKEN)
+
+
+@pytest.mark.thorough
+async def test_a_revocation_that_the_store_has_not_taken_says_so(tmp_path):
+    async with shop(tmp_path) as world:
+        copy = tmp_path / "store" / CLUSTER / LEDGER_KEY
+        await world.made.leader()
+        await issue(world.made, "web", "client")
+        copy.unlink()
+        (copy / "in the way").mkdir(parents=True)
+        status, document, _ = await world.made.call("POST", "/v1/keys/web/revoke", {})
+        assert (status, document["state"], document["in_store"]) == (200, "revoked", False)
 
 
 async def test_nobody_fills_the_audit_pushes_entries_out_or_keeps_an_order_out_of_it(tmp_path):
