@@ -1,4 +1,4 @@
-# Three coordinators and two workers. kustomization.yaml says how to begin.
+# Three coordinators, two workers and a nightly backup. kustomization.yaml says how to begin.
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -24,6 +24,7 @@ spec:
   serviceName: coordinators
   replicas: 3  # another number needs `cleancut coordinators add` or `remove`, too
   podManagementPolicy: Parallel  # none is ready without a quorum
+  minReadySeconds: 10  # it catches up before the next one ends
   selector:
     matchLabels: {app: coordinator}
   template:
@@ -42,7 +43,7 @@ spec:
             matchLabels: {app: coordinator}
       containers:
         - name: coordinator
-          image: team
+          image: coordinator
           command: [cleancut, coordinator, --config, /keys/$(POD).toml]
           env:
             - name: POD
@@ -68,6 +69,7 @@ spec:
             timeoutSeconds: 3
           resources:
             requests: {cpu: 250m, memory: 256Mi}
+            limits: {memory: 1Gi}
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           volumeMounts:
             - {name: keys, mountPath: /keys, readOnly: true}
@@ -125,6 +127,7 @@ spec:
   serviceName: workers
   replicas: 2
   podManagementPolicy: Parallel  # a rollback waits for all of them
+  minReadySeconds: 30  # new code that dies at its first messages stops the rollout at one worker
   selector:
     matchLabels: {app: worker}
   template:
@@ -135,6 +138,12 @@ spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext: {runAsNonRoot: true, fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch, seccompProfile: {type: RuntimeDefault}}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app: worker}
       containers:
         - name: worker
           image: team
@@ -159,7 +168,8 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 3
           resources:
-            requests: {cpu: 250m, memory: 256Mi}
+            requests: {cpu: 250m, memory: 512Mi}
+            limits: {memory: 2Gi}  # for the agents that are awake, and up to 256 MiB of messages that wait
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           volumeMounts:
             - {name: keys, mountPath: /keys, readOnly: true}
@@ -180,3 +190,79 @@ spec:
   maxUnavailable: 1
   selector:
     matchLabels: {app: worker}
+---
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: backup
+spec:
+  schedule: "17 3 * * *"
+  timeZone: Etc/UTC
+  concurrencyPolicy: Forbid
+  jobTemplate:
+    spec:
+      backoffLimit: 2
+      activeDeadlineSeconds: 21600  # one that hangs must not hold up the next
+      template:
+        spec:
+          restartPolicy: Never
+          automountServiceAccountToken: false
+          enableServiceLinks: false
+          securityContext:
+            {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch, seccompProfile: {type: RuntimeDefault}}
+          initContainers:  # the epochs come first, so that the dump is not older than they are
+            - name: epochs
+              image: coordinator
+              command:
+                - sh
+                - -ec
+                - |
+                  umask 077
+                  mkdir -p /tmp/cluster/tls
+                  cp /keys/*.json /keys/*.secret /keys/*.toml /tmp/cluster
+                  cp /keys/*.pem /keys/*.key /tmp/cluster/tls
+                  cleancut backup /backup/cluster --dir /tmp/cluster
+              envFrom:
+                - secretRef: {name: bucket}
+              resources:
+                requests: {cpu: 100m, memory: 256Mi}
+                limits: {memory: 1Gi}
+              securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+              volumeMounts:
+                - {name: keys, mountPath: /keys, readOnly: true}
+                - {name: backup, mountPath: /backup}
+          containers:
+            - name: database
+              image: postgres:17  # no older than your server
+              command:
+                - sh
+                - -ec
+                - |
+                  umask 077
+                  pg_dump --format custom --file /backup/database.new "$TEAM_DATABASE"
+                  mv /backup/database.new /backup/database.dump
+              envFrom:
+                - secretRef: {name: database}
+              resources:
+                requests: {cpu: 100m, memory: 128Mi}
+                limits: {memory: 1Gi}
+              securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+              volumeMounts:
+                - {name: backup, mountPath: /backup}
+          volumes:
+            - name: keys
+              secret:
+                secretName: coordinator-keys
+                defaultMode: 0440
+            - name: backup
+              persistentVolumeClaim: {claimName: backup}
+---
+# It holds the cluster's secret. Copy it out of the cluster, too: it would be lost with the namespace.
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: backup
+spec:
+  accessModes: [ReadWriteOnce]
+  resources:
+    requests: {storage: 10Gi}

@@ -7,13 +7,14 @@
 #      cleancut keys participant 'worker-*' --into ./worker-keys --dir ./cluster
 # 2. Write AWS_ACCESS_KEY_ID=..., AWS_SECRET_ACCESS_KEY=... and AWS_REGION=... into bucket.env,
 #    and TEAM_DATABASE=postgresql://... into database.env.
-# 3. Name your image below. Then: kubectl apply -k .
+# 3. Name your image below, twice. Then: kubectl apply -k .
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: team
 resources: [kubernetes.yaml]
 images:
-  - {name: team, newName: registry.example/team, newTag: "1"}
+  - {name: team, newName: registry.example/team, newTag: "1"}  # the workers: a deploy changes this tag
+  - {name: coordinator, newName: registry.example/team, newTag: "1"}  # this one changes only with Cleancut's version
 secretGenerator:
   - name: bucket
     envs: [bucket.env]

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -10,6 +11,7 @@ import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
+import yaml
 
 from coordinator.cli.root import run
 from tests.doc_pages import ROOT
@@ -91,6 +93,21 @@ def test_a_wheel_writes_the_same_project(project, tmp_path):
     said(sys.executable, "-m", "coordinator.cli", "new", "../other", cwd=tmp_path / "site")
     one, other = ({each.name: each.read_text() for each in made.iterdir()} for made in (project, tmp_path / "other"))
     assert one == other
+
+
+def test_compose_gives_nobody_the_key_of_the_authority_or_the_password_of_the_superuser(project, tmp_path):
+    services = yaml.safe_load((project / "compose.yaml").read_text())["services"]
+    *shell, script = services.pop("keys")["command"]
+    for volume in ("authority", "keys", "worker-keys", "store"):
+        (tmp_path / volume).mkdir()
+    script = re.sub(r"(?<=[ :])/", f"{tmp_path}/", script)
+    said(*shell, f'cleancut() {{ "{sys.executable}" -m cleancut "$@"; }}\n{script}', cwd=ROOT)
+    mounted = {each.split(":")[0] for service in services.values() for each in service["volumes"]}
+    files = {file.name for volume in mounted for file in (tmp_path / volume).rglob("*")}
+    assert {"c1.key", "participant.key"} <= files
+    assert "ca.key" not in files
+    assert "POSTGRES_USER" not in services["postgres"]["environment"]
+    assert "POSTGRES_PASSWORD" not in str(services["worker-0"])
 
 
 def test_the_library_goes_on_after_a_kill_in_a_model_call(tmp_path):

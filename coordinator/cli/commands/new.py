@@ -26,6 +26,7 @@ FILES: Final = (
     "kubernetes.yaml",
     "kustomization.yaml",
     "pytest.ini",
+    "requirements.txt",
     "services.py",
     "settings.py",
     "test_simulation.py",
