@@ -103,7 +103,7 @@ source-seeds: $(STAMP) ## the seeds that CI runs for this source, about a minute
 	@first=$$($(PY) -c 'from simulations.build import build_digest; print(int(build_digest()[:10], 16) * 1000)'); \
 	echo "$(SOURCE_SEEDS) seeds of this source and $(MIXED_SEEDS) of the mixed world, from $$first on"; \
 	$(SWEEP) --seeds $$first..$$(( first + $(SOURCE_SEEDS) - 1 )) --jobs 2; \
-	$(VENV)/bin/cleancut simulate sweep --workload mixed-unchanged --seeds $$first..$$(( first + $(MIXED_SEEDS) - 1 )) --jobs 2
+	$(VENV)/bin/cleancut simulate sweep --workload mixed --seeds $$first..$$(( first + $(MIXED_SEEDS) - 1 )) --jobs 2
 
 # The time in seconds tells which, so that no two runs share any.
 NEW_SEEDS_SECONDS ?= 60

@@ -405,6 +405,9 @@ LOG_BATCH_BYTES_MAX: Final = 1024 * MIB
 """One batch of a log: turns of one group commit. What one turn writes is bounded by memory, not by this."""
 LOG_RECORD_BYTES_MAX: Final = LOG_BATCH_BYTES_MAX - 16 * MIB
 """One record, or all records with which a log begins anew: they are one batch."""
+LOGGED_STATE_BYTES_MAX: Final = 16 * MIB
+"""State from ``__init__`` or a migration that an agent's first turn logs. Encoding more would hold the event loop for too long.
+Until an epoch has a larger one, only code with the same state version can replay that agent's turns."""
 LOG_BATCH_TARGET_BYTES: Final = 4 * MIB
 """A batch that waits for the disk takes no more than this, so that the write after it can begin sooner."""
 LOG_UNSYNCED_SECONDS: Final = 0.02

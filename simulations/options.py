@@ -59,9 +59,9 @@ FEATURES: Final = (
     "background",
 )
 """What the handlers and users of the workload `mixed` may do."""
-CHANGES: Final = ("version", "function", "step", "kind", "broken")
+CHANGES: Final = ("version", "function", "step", "kind", "broken", "taken-back")
 """What new code may bring there: a raised ``state_version``, another name for a step's function or for a step, a new kind,
-or a migration that raises."""
+a migration that raises, or a raised ``state_version`` whose deploy is taken back after a moment."""
 
 
 LIMITS: Final = (

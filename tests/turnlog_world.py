@@ -133,8 +133,8 @@ def agents() -> list[Agent]:
 class World:
     """Hosts and the writer of their log. A test starts each turn."""
 
-    def __init__(self, *, logged: bool = True) -> None:
-        made = agents()
+    def __init__(self, *, logged: bool = True, made: list[Agent] | None = None) -> None:
+        made = agents() if made is None else made
         registry = MessageRegistry.of_agents(made)
         self.clock = CutClock()
         self.hosts = {agent.id: AgentHost(agent, registry, self.clock) for agent in made}
@@ -206,6 +206,8 @@ class World:
             steps=result.steps,
             attempt=attempt,
             at=self.now,
+            version=result.version,
+            state=result.state,
         )
         return True
 

@@ -30,6 +30,8 @@ from coordinator.ledger import (
 )
 from coordinator.ledger.commands import agents_that_fit, command_bytes, sentence, word
 from coordinator.ledger.records import JOINING
+from coordinator.ledger.registration import other_program
+from protocol.channels.resumption import Resumption, UnfitLog
 from protocol.control.messages import (
     Fenced,
     Left,
@@ -65,7 +67,6 @@ if TYPE_CHECKING:
     from coordinator.leader.stand_ins import StandIns
     from coordinator.ledger import ParticipantRecord, Result
     from coordinator.ledger.commands import WaitingNote
-    from protocol.channels.resumption import Resumption
 
     Where = Callable[[str, Instant], tuple[int, tuple[WaitingNote, ...], int]]
 
@@ -161,6 +162,11 @@ class Members:
         if not result["ok"]:
             if there:
                 self._refuse(connection, *self._refusal(participant, result, now))
+            return
+        if "unfit" in result:
+            if there:
+                self._context.send_to(connection, RegisterRefused(code="unfit", sentence=str(result["unfit"])))
+                self._context.close(connection, "unfit")
             return
         session = int(result["session"])
         if there:
@@ -285,8 +291,11 @@ class Members:
         agents = tuple(sorted(message.agents))
         rest = agents[offset:]
         command = _command(message, rest, announced=offset, standby=self._stands_by(message))
-        if command.resumes is not None and message.written.lacks(self._known_written(message.participant)):
+        unfit = _unfit(context.ledger.state.participants.get(message.participant), message)
+        if (command.resumes or unfit) and message.written.lacks(self._known_written(message.participant)):
             command = msgspec.structs.replace(command, resumes=None)  # its log of turns is an older copy
+        elif unfit is not None:
+            command = msgspec.structs.replace(command, unfit=unfit)
         frame = msgspec.structs.replace(command, agents=())
         fit = agents_that_fit(rest, COMMAND_BYTES_MAX - _HEAD_BYTES - command_bytes(frame))
         if fit == len(rest):
@@ -660,6 +669,18 @@ def _command(
         stands_in=message.stands_in or msgspec.UNSET,
         rules=message.rules or msgspec.UNSET,
     )
+
+
+def _unfit(known: ParticipantRecord | None, message: Register) -> UnfitLog | None:
+    """The log of turns that a process has, if its code or its program keeps it from going on there."""
+    log, why = message.resumes, ""
+    if message.unfit is not None:
+        log, why = message.unfit.log, message.unfit.why
+    elif known is not None and log is not None:
+        why = other_program(known, message.agents, message.hosts, message.targets)
+    if log is None or not why:
+        return None
+    return UnfitLog(Resumption(session=log.session, line=log.line, incarnation=log.incarnation), sentence(why))
 
 
 def _short(resumption: Resumption | None) -> Resumption | None:

@@ -11,6 +11,8 @@ may be taken for lost. It is then a zombie of the old incarnation, and what it d
 3. Propose the rollback. Once it has begun, `coordinator.leader.restoring` carries it out.
 4. When it is done, send the topology of the new incarnation. That is the order to begin (`coordinator.leader.members`).
 
+A log of turns that is whole is never given up because the code at hand does not fit it. Then only an operator's request counts.
+
 Until all agents have a host, the others go on in the old incarnation. What they do then is given up. In return, one rollback is
 enough for a whole cluster that comes back piece by piece.
 """
@@ -251,6 +253,9 @@ class Rollbacks:
         if self._request is None and now < crash_loops.rollback_not_before(self._context):
             self.waiting = "a pause after the last rollbacks"
             return
+        if self._request is None and (needed := self._code_needed()):
+            self.waiting = needed
+            return
         suspected = context.leases.suspected()
         if suspected:
             # Within a second it is back or lost. Wait for that, so that one rollback is enough for all that fail together.
@@ -382,6 +387,20 @@ class Rollbacks:
             if not self._is_over(name, self._gone_since.setdefault(name, now), now):
                 return f"{name}, which may have its log"
         return ""
+
+    def _code_needed(self) -> str:
+        """Which log is whole and waits for code that fits; "": none, or a rollback is needed whatever code comes."""
+        ledger, found = self._ledger, ""
+        for member in ledger.participants.lost_members():
+            record = ledger.state.participants.get(member.id)
+            if record is None or not ledger.participants.may_go_on(record):
+                return ""
+            if not found and (needs := record.needs or self._stand_ins.lacking(member.id)):
+                found = (
+                    f"its agents wait for code that fits the log of {member.id}: {needs}. Start such code, or undo all turns "
+                    "since the newest epoch with `cleancut epoch restore latest`"
+                )
+        return found
 
     def _is_over(self, participant: str, since: Instant, now: Instant) -> bool:
         """Whether the wait for a lost participant is over."""

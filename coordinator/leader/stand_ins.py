@@ -4,7 +4,9 @@ A stand-in is one more process of the lost participant, inside that host. It tak
 and leaves in order. So a takeover is a restart and a handover, and has no rules of its own.
 
 Rules:
-    * No rollback gives up a lost member while a host is there that may still stand in for it.
+    * No rollback gives up a lost member while a host is there that may still stand in for it, or while only code is
+      lacking (`lacking`).
+    * A host needs no code for kinds on demand. The stand-in finds out whether its log has agents of one that it lacks.
     * A stand-in gets a session only while its host has the order for it. So no key speaks for another unasked (P13).
     * A stand-in is due also if a rollback has gone on without the participant, since its log may have acknowledged input.
 """
@@ -44,6 +46,8 @@ class _Absent(msgspec.Struct):
     failed: dict[int, Instant | None] = msgspec.field(default_factory=dict)
     """By the host's session: when it may be asked again; None: never."""
     trouble: str = ""
+    lacking: str = ""
+    """Why the code of the hosts does not do; "": it may."""
 
     def hosts(self) -> list[ParticipantRecord]:
         """Those that have not refused for good."""
@@ -70,6 +74,11 @@ class StandIns:
         absent = self._absent.get(participant)
         return absent is not None and self._wait_ns(absent) > 0 and bool(absent.hosts())
 
+    def lacking(self, participant: str) -> str:
+        """Why no host that is there has the code to stand in for this participant; "": one may have it."""
+        absent = self._absent.get(participant)
+        return "" if absent is None or absent.hosts() else absent.lacking
+
     def is_ordered(self, message: Register) -> bool:
         """Whether the host that this stand-in names has the order for it."""
         absent = self._absent.get(message.participant)
@@ -79,14 +88,14 @@ class StandIns:
         """How it stands with the first lost member whose log is in a database; "": there is none."""
         for member in self._context.ledger.participants.lost_members() if self._absent else ():
             absent = self._absent.get(member.id)
-            if absent is not None and self._wait_ns(absent):
+            if absent is not None and self._wait_ns(absent) and not self.lacking(member.id):
                 if absent.trouble:
                     return f"; {absent.trouble}"
                 if absent.asked is not None:
                     return f"; {absent.asked.id} goes on from the log of {member.id}"
                 if absent.able:
                     return f"; another host goes on from the log of {member.id} after takeover_after"
-                return f"; no host with log= takes all kinds of {member.id}, so none can go on from its log"
+                return f"; no other host has log=, so none can go on from the log of {member.id}"
         return ""
 
     def next_instant(self) -> Iterator[Instant]:
@@ -106,6 +115,8 @@ class StandIns:
             absent.asked = None
             absent.failed[lease.session] = None if message.final else Instant(now + STAND_IN_RETRY_NS)
             absent.trouble = sentence(f"{lease.participant} cannot stand in for {absent.record.id}: {message.cause}")
+            if message.unfit:
+                absent.lacking = absent.record.needs or sentence(message.cause)
 
     def brief(self, session: int) -> None:
         """Repeat the orders of a session that has just registered."""
@@ -147,20 +158,24 @@ class StandIns:
             member = members.get(record.id)
             absent.kinds = () if member is None else tuple(sorted({*record.hosts, *member.hosts}))
             agents = {*record.declared, *(() if member is None else member.agents)}
-            absent.able = [each for each in hosts if _has_code(each, agents, absent.kinds)]
+            absent.able = [each for each in hosts if _has_code(each, agents)]
+            if hosts and not absent.able:
+                absent.lacking = f"no host with log= declares or takes all of {', '.join(sorted(agents)[:3])}"
             if absent.asked is not None and not absent.asked.live:
                 absent.asked = None
             self._absent[record.id] = absent
 
     def _burden(self, absent: _Absent, host: ParticipantRecord) -> tuple[object, ...]:
-        """The least is asked: one that is connected, has not failed, stays, has the same state versions and no other order."""
+        """The least is asked: one that is connected, has not failed, stays, has the same code and no other order."""
         lease = self._context.leases.lease(host.session)
-        versions = absent.record.agent_versions
+        record = absent.record
+        kinds = {*record.shards.kinds, *(agent.partition("/")[0] for agent in record.agents)}
         return (
             lease is None or lease.connection is None,
             absent.failed.get(host.session) or 0,
             host.hands_over,  # it cannot leave while a member is lost
-            any(versions.get(kind, version) != version for kind, version in host.agent_versions.items()),
+            not {*record.shards.kinds} <= {*host.hosts},
+            any(record.agent_versions.get(kind, 1) != host.agent_versions.get(kind, 1) for kind in kinds),
             sum(each.asked is host for each in self._absent.values()),
             host.id,
         )
@@ -179,6 +194,6 @@ class StandIns:
         self._context.send(host.session, order)
 
 
-def _has_code(host: ParticipantRecord, agents: set[str], kinds: tuple[str, ...]) -> bool:
+def _has_code(host: ParticipantRecord, agents: set[str]) -> bool:
     others = agents.difference(host.declared)
-    return {*kinds} <= {*host.hosts} and {agent.partition("/")[0] for agent in others} <= {*host.kinds}
+    return {agent.partition("/")[0] for agent in others} <= {*host.kinds}

@@ -35,7 +35,7 @@ import msgspec
 
 from coordinator.policy import PolicySettings
 from coordinator.retention import Retention
-from protocol.channels.resumption import Resumption
+from protocol.channels.resumption import Resumption, UnfitLog
 from protocol.control.rules import RULE_PATTERN, VerdictState
 from protocol.errors import LimitExceeded
 from protocol.ids import AGENT_PATTERN, IDENTITY_CHARS, SAVEPOINT_PATTERN, has_free_name
@@ -176,6 +176,7 @@ class RegisterCommand(CommandBase, frozen=True, kw_only=True, tag="register"):
     """Kinds whose agents it begins on demand. They may have any name, so the command has the version `FREE_NAMES`."""
     shared_log: bool | msgspec.UnsetType = msgspec.UNSET
     stands_in: Name | msgspec.UnsetType = msgspec.UNSET
+    unfit: UnfitLog | msgspec.UnsetType = msgspec.UNSET
     rules: dict[RuleName, bool] | msgspec.UnsetType = msgspec.UNSET
     """See `protocol.control.messages.Register`."""
 

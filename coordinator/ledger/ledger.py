@@ -471,7 +471,7 @@ class Ledger:
 
     def _register(self, command: RegisterCommand) -> Result:
         result = self.rules.refuse_more(command) or self._registration.register(command)
-        if result["ok"] and not result["resumed"]:
+        if result["ok"] and "session" in result and not result["resumed"]:
             self.rollbacks.session_began(command.participant)
             if not command.stands_in:
                 self.rules.declare(command)

@@ -105,6 +105,21 @@ class Participants:
                 found.append(member)
         return tuple(found)
 
+    def may_go_on(self, record: ParticipantRecord) -> bool:
+        """Whether this is a lost member that needs no rollback if a process comes with its log of turns."""
+        state, policy = self._state, self._state.policy_in_force
+        member = next((each for each in state.topology.members if each.id == record.id), None)
+        return (
+            record.state == LOST
+            and not record.damaged
+            and policy.durability == "turn"
+            and policy.recovery != "off"
+            and state.incarnation_begun
+            and not any(agent in state.adoptions or self.host_of(agent) is not None for agent in record.agents)
+            and member is not None
+            and line_of(member) == (record.line or record.session)
+        )
+
     def of_lost_members(self, agents: tuple[str, ...], *, but: str) -> set[str]:
         """Those of these agents that a lost member had, which is not back; the member `but` does not count."""
         wanted, found = frozenset(agents), set[str]()

@@ -120,6 +120,8 @@ class ParticipantRecord(msgspec.Struct, kw_only=True):
     """`Report.base` of its last report. A later leader has no other if the participant is lost."""
     damaged: bool = False
     """Its log of turns has lost something. No session continues from it."""
+    needs: str = ""
+    """Why the code that came last for its log of turns did not fit it. Only an operator gives such a log up."""
     hands_over: bool = False
     """It leaves, or has left, and its agents are kept (`coordinator.ledger.handovers`)."""
     holds_messages: bool = False

@@ -3,7 +3,7 @@
 * A process that registers again keeps its session. Another process with the same id gets none until that session has ended.
 * A list of agents that is too long for one entry is announced in parts, before the registration.
 * A lost participant that comes back with its log of turns continues from it, and the others notice nothing. Without a log it
-  waits for a rollback, or begins anew.
+  waits for a rollback, or begins anew. With a log that its code does not fit, it gets no session, and the log is waited for.
 * Its agents stay its own meanwhile. Another participant that declares them gets a session without them.
 """
 
@@ -17,10 +17,12 @@ from coordinator.ledger.commands import RegisterStandbyCommand
 from coordinator.ledger.records import JOINING, LOST, MEMBER, AnnouncedRecord, ParticipantRecord
 from coordinator.ledger.results import Result, no, yes
 from coordinator.ledger.shards import placed_shards
-from protocol.channels.resumption import line_of
+from protocol.channels.resumption import line_of, ways_out_of_unfit
 from protocol.limits import AGENTS_PER_PARTICIPANT_MAX, ANNOUNCED_MAX, PARTICIPANTS_MAX
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from coordinator.ledger.commands import AnnounceCommand, RegisterCommand
     from coordinator.ledger.lineage import Lineage
     from coordinator.ledger.participants import Participants
@@ -64,6 +66,10 @@ class Registration:
         refusal = self._refusal(known, command)
         if refusal is not None:
             return refusal
+        if known is not None and command.unfit is not msgspec.UNSET and self._counts(known, command.unfit.log):
+            known.needs = command.unfit.why
+            kept = f"the log of {known.id} has turns that this code cannot go on from: {known.needs}"
+            return yes(unfit=f"{kept}. {ways_out_of_unfit(command.unfit.log.line)}")
         given_up = self._taken_by_others(command)
         if isinstance(given_up, dict):
             return given_up
@@ -195,30 +201,23 @@ class Registration:
     def _goes_on(self, known: ParticipantRecord | None, command: RegisterCommand) -> Resumption | None:
         """Where in its log of turns a lost participant continues; None: it cannot."""
         resumption = command.resumes
-        policy = self._state.policy_in_force
         if (
             resumption is None
             or known is None
-            or known.state != LOST
-            or known.damaged
+            or not self._counts(known, resumption)
             or not _has_its_agents(known, resumption)
-            or not {*known.shards.kinds} <= {*(command.hosts or ())}
-            or policy.durability != "turn"
-            or policy.recovery == "off"
-            or not self._state.incarnation_begun
-            or resumption.incarnation != self._state.incarnation
-            or resumption.line != (known.line or known.session)
-            or not _is_the_last_log(known, resumption)
-            or tuple(sorted(set(command.agents))) != known.declared
-            or (None if command.targets is None else tuple(sorted(set(command.targets)))) != known.targets
-            or any(
-                agent in self._state.adoptions or self._participants.host_of(agent) is not None
-                for agent in known.agents
-            )
+            or other_program(known, command.agents, command.hosts or (), command.targets)
         ):
             return None
-        member = next((each for each in self._state.topology.members if each.id == known.id), None)
-        return resumption if member is not None and line_of(member) == resumption.line else None
+        return resumption
+
+    def _counts(self, known: ParticipantRecord, log: Resumption) -> bool:
+        """Whether this is the log from which a lost member could go on."""
+        return (
+            self._participants.may_go_on(known)
+            and (log.incarnation, log.line) == (self._state.incarnation, known.line or known.session)
+            and _is_the_last_log(known, log)
+        )
 
     def _never_began(self, known: ParticipantRecord, command: RegisterCommand) -> bool:
         """Whether a lost member had only just joined, without agents, and has not begun its shared log. Nobody goes back for it.
@@ -255,6 +254,19 @@ class Registration:
     def _goes_back(self, known: ParticipantRecord) -> bool:
         """It is a lost member, and a host that had adopted an agent of it has left in order."""
         return known.ended is not None and any(member.id == known.id for member in self._participants.lost_members())
+
+
+def other_program(
+    known: ParticipantRecord, agents: Iterable[str], hosts: Iterable[str], targets: Iterable[str] | None
+) -> str:
+    """How a program differs from that of a session, so that it cannot be the same member; "": it does not."""
+    if lacking := sorted({*known.shards.kinds}.difference(hosts)):
+        return f"it had shards of the kind {lacking[0]}, which hosts= does not name now"
+    if differing := sorted({*known.declared}.symmetric_difference(agents)):
+        return f"it declared {'' if differing[0] in known.declared else 'no '}{differing[0]}, unlike this program"
+    if (None if targets is None else tuple(sorted(set(targets)))) != known.targets:
+        return "it had other targets"
+    return ""
 
 
 def _is_the_last_log(known: ParticipantRecord, resumption: Resumption) -> bool:

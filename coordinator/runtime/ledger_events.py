@@ -138,6 +138,8 @@ class LedgerEvents:
                 pass  # of every new cluster, and nothing that anybody would do something about
             case AnnounceCommand():
                 pass  # a part of a registration, which makes an event when it is complete
+            case RegisterCommand() if "unfit" in result:
+                pass  # nobody has registered; the state of recovery says what is waited for
             case RegisterCommand():
                 yield "participant-registered", {"participant": command.participant, "session": result.get("session")}
             case MarkLostCommand():

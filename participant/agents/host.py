@@ -50,9 +50,16 @@ from participant.agents.failures.policies import (
 )
 from participant.agents.failures.retries import Fired, Retries, as_timer
 from participant.agents.loading import load_fields
+from participant.agents.logged_state import committed_state
 from participant.agents.message_types import nearest
 from participant.agents.messages import RESERVED_PREFIX
-from participant.agents.migration_turn import decode_old_state, load_at_once, migration_handler, migration_message
+from participant.agents.migration_turn import (
+    OldState,
+    decode_old_state,
+    load_at_once,
+    migration_handler,
+    migration_message,
+)
 from participant.agents.restoration import RESTORED_TYPE, Restoration, restored_message
 from participant.agents.steps.objects import Fixtures
 from participant.agents.steps.rules import Parking
@@ -134,6 +141,9 @@ class TurnResult(Plain, frozen=True):
     """Bytes of the messages of cancelled timers that have left the mailbox."""
     only_sends: bool = False
     """The turn is not logged, and has at most changed state and sent messages."""
+    version: int = 0
+    state: bytes = b""
+    """See `participant.logs.turns.records.TurnRecord`."""
 
 
 class _OnlySends(TurnResult, frozen=True):
@@ -251,6 +261,9 @@ class Turn(msgspec.Struct, eq=False):
                 raise LocalProtocolError(f"agent {host.id}: the handler has gone on after ctx.now() had cancelled it")
             calls.check_over(host.id, run.given_up() if run is not None and calls.running else 0)
         used = (host.may_step and bool(state.touched)) or so_far or context.committed
+        # While a migration runs, the agent's state is still in that turn's message.
+        logs_state = state.logged and not host.state_is_logged and not (so_far and host.migrating)
+        made_on = committed_state(host.agent) if logs_state else b""
         if so_far:
             commit_and_keep(state)
         else:
@@ -275,7 +288,11 @@ class Turn(msgspec.Struct, eq=False):
         sends, requests, outputs = context.sends, context.epoch_requests, context.outputs
         if not state.logged:
             return TurnResult(sends, due, requests, outputs, timers, (), steps, 0, freed)
-        return TurnResult(sends, due, requests, outputs, timers, state.changes, steps, host.past, freed)
+        host.state_is_logged |= logs_state
+        changes, version = state.changes, host.agent.state_version
+        return TurnResult(
+            sends, due, requests, outputs, timers, changes, steps, host.past, freed, version=version, state=made_on
+        )
 
     def steps_for_log(self) -> tuple[FinishedStep, ...]:
         """See `TurnResult.steps`."""
@@ -432,6 +449,7 @@ class AgentHost:
         "retries",
         "sinks",
         "state",
+        "state_is_logged",
         "steps",
         "stop_cause",
         "stored",
@@ -442,6 +460,7 @@ class AgentHost:
         "turns",
         "undone",
         "unheard",
+        "unmigrated",
         "wait_until",
         "whole",
     )
@@ -459,6 +478,10 @@ class AgentHost:
         """It only holds outputs (`participant.agents.forgetting`)."""
         self.state = agent._cc_state  # noqa: SLF001 - the agent's state is ours
         self.state.adopt(clock)
+        self.state_is_logged = False
+        """A replay of the log of turns finds this state without this code (`participant.agents.logged_state`)."""
+        self.unmigrated: OldState | None = None
+        """Only during a replay: its saved state, if that has another version than its class."""
         self.whole = self.state.cells.get("capture") if agent.__cleancut_captures__ else None
         self.mailbox: deque[tuple[Envelope, bytes]] = deque()
         """The next message to handle comes first. That of a running turn stays the first until the turn commits."""
@@ -570,6 +593,7 @@ class AgentHost:
             session: The session in which the agent begins. Message ids depend on it. An agent may begin anew while
                 others go on. With its former ids, they would take its new messages for repeated ones.
         """
+        self.state_is_logged = False
         text = f"{START_TYPE}\0{cluster}\0{self.lineage}\0{session}"
         identity = blake3(text.encode()).digest(length=MESSAGE_ID_BYTES)
         envelope = Envelope(identity, self.id, self.id, START_TYPE, 1, b"\xc0")
@@ -758,6 +782,7 @@ class AgentHost:
         past: int = 0,
         now: int = 0,
         allowed: PickleAllowed | None = None,
+        migrate: bool = True,
     ) -> None:
         """Load the agent's part of an epoch.
 
@@ -778,6 +803,7 @@ class AgentHost:
             past: See `past`.
             now: Driver time from which timers run on.
             allowed: The right to unpickle, where a field was saved with cloudpickle.
+            migrate: False: fields of another version wait in `unmigrated`, since logged turns come first.
 
         Raises:
             RecoveryError: A field does not fit this agent's class. Nothing of that field was taken over.
@@ -785,11 +811,10 @@ class AgentHost:
         assert self.turn is None, "restored between turns"
         self.mailbox = deque((decode_envelope(data), data) for data in mailbox)
         version = self.agent.state_version if state_version is None else state_version
-        if version != NO_STATE and not self.migrating and not load_at_once(self.agent, fields, version, allowed):
-            self.mailbox.appendleft(migration_message(self.id, self.lineage, version, fields))
-        if self.migrating:
-            self._dispatch[MIGRATION_TYPE, 1] = (decode_old_state, migration_handler(allowed))
-            load_fields(self.agent, {}, None, allowed)
+        if migrate or version in {NO_STATE, self.agent.state_version} or self.migrating:
+            self.take_state(fields, version, allowed)
+        else:
+            self.unmigrated = OldState(version, dict(fields))
         self.timers, self.timer_keys = [], None
         for envelope, _ in self.mailbox:
             timing.note_fired(self, envelope)
@@ -805,6 +830,17 @@ class AgentHost:
         self.replies = KeptReplies(replies) if replies else None
         self.wait_until = 0
         self.retries = Retries()
+
+    def take_state(self, fields: Mapping[str, SavedField], version: int, allowed: PickleAllowed | None) -> None:
+        """Make saved fields the agent's state, now or by a migration as its next turn. Raises as `load`."""
+        self.unmigrated = None
+        if version != NO_STATE and not self.migrating and not load_at_once(self.agent, fields, version, allowed):
+            self.mailbox.appendleft(migration_message(self.id, self.lineage, version, fields))
+        if self.migrating:
+            self._dispatch[MIGRATION_TYPE, 1] = (decode_old_state, migration_handler(allowed))
+            load_fields(self.agent, {}, None, allowed)
+        as_saved = version == self.agent.state_version and fields.keys() == self.state.cells.keys()
+        self.state_is_logged = as_saved and not self.migrating
 
     @property
     def beginning(self) -> bool:

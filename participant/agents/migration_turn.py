@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 class OldState(msgspec.Struct, frozen=True):
-    """The body of the message."""
+    """An agent's fields with their version. It is the body of the message."""
 
     version: int
     fields: dict[str, SavedField]

@@ -323,6 +323,7 @@ class Driver:
         """Set with durability ``turn``."""
         if config.durability == "turn":
             from participant.runtime.turn_log import log as turns_log
+            from participant.runtime.turn_log.base import Outline
 
             assert resources.folder is not None, "the configuration was checked"
             assert resources.log is not None, "it is in the folder"
@@ -337,6 +338,7 @@ class Driver:
                     outputs_through=lambda number: turn_log.outputs_through(number),
                 ),
                 tasks=self.tasks,
+                outline=Outline.of(self.program, config),
                 ledger=self._ledger,
                 store=resources.store,
                 observer=self.observer,

@@ -28,7 +28,7 @@ from participant.rules.rule import Rule
 from participant.runtime.base.clock import Clock
 from participant.runtime.base.plain_log import keep_logs_plain
 from participant.runtime.base.trace import input_headers
-from participant.runtime.build import open_resources
+from participant.runtime.build import Resources, open_resources
 from participant.runtime.control.connection import Control
 from participant.runtime.control.durability import clusters_durability
 from participant.runtime.disk.folder import LocalFolder
@@ -283,6 +283,8 @@ class Participant:
         self._serves = False
         """`run` starts this participant, so nobody waits to see its agents."""
         self._driver: Driver | None = None
+        self._earlier: Driver | None = None
+        """See `participant.runtime.earlier_program`. It comes and goes before `_driver`."""
 
     async def __aenter__(self) -> Self:
         """Open the ports and the store. Connecting goes on in the background; agents run once this is a member.
@@ -316,11 +318,9 @@ class Participant:
     def _is_real(self) -> bool:
         return self._control is None and self._clock is None
 
-    async def _start(self) -> None:
-        control, wire, folder = self._control, self._wire, self._open_folder
-        if folder is not None:
-            await folder.open(self.config, self._program, self._given_up)
-            control, wire = await folder.connections(self.config, self._program) or (control, wire)
+    async def _open(self) -> Resources:
+        pair = None if self._open_folder is None else self._open_folder.connections(self.config)
+        control, wire = pair or (self._control, self._wire)
         opening = partial(
             open_resources,
             self.config,
@@ -329,14 +329,29 @@ class Participant:
             wire=wire,
             clock=self._clock,
             folder=self._folder,
-            identity=lambda: self._running().core.cluster_identity(),  # noqa: PLW0108 - made below
+            identity=lambda: (self._earlier or self._running()).core.cluster_identity(),  # noqa: PLW0108 - made later
         )
-        resources = await start_with_room(asyncio.sleep, opening, self._given_up)
+        return await start_with_room(asyncio.sleep, opening, self._given_up)
+
+    async def _start(self) -> None:
+        folder = self._open_folder
+        if folder is not None:
+            await folder.open(self.config, self._program, self._given_up)
+        resources, alone = await self._open(), folder is not None and folder.alone
         if not self._names_durability and self._is_real:
             serves = self._serves and folder is None  # a folder's description is a good guess
             told = await clusters_durability(self.config, resources, self._given_up, serves=serves)
             self.config = self.config if told == self.config.durability else replace(self.config, durability=told)
             self._program.check_durability(told)
+        if self._is_real and self._wire is None and self.config.durability == "turn":
+            from participant.runtime.earlier_program import earlier_driver, hand_over_logged_agents
+
+            before = None if folder is None else folder.declared_before
+            self._earlier = await earlier_driver(self.config, self._program, resources, before)
+            if self._earlier is not None:
+                self._earlier.admission.alone = alone
+                await hand_over_logged_agents(self._earlier)
+                self._earlier, resources = None, await self._open()
         driver = self._driver = Driver(
             self.config,
             self._program,
@@ -346,7 +361,7 @@ class Participant:
             events=self._events,
             observer=self._observer,
         )
-        driver.admission.alone = folder is not None and folder.alone
+        driver.admission.alone = alone
         self._program.hooks.incarnation = lambda: driver.machine.incarnation
         driver.host_api.measure = lambda: measures(
             driver.statistics(), driver.roster.hosts, driver.scheduler, driver.steps

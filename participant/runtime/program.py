@@ -143,9 +143,13 @@ class Program:
             RecoveryError: It cannot be made.
         """
         kind = agent.partition("/")[0]
+        unnamed = f"agent {agent} has begun on demand, and hosts= does not name the kind {kind}"
         if kind not in self.hosted:
-            raise RecoveryError(f"agent {agent} has begun on demand, and hosts= does not name the kind {kind}")
+            raise RecoveryError(unnamed)
         try:
+            # A stand-in has all shards of the lost participant, also of kinds for which its host has no code.
+            if kind not in self.factories:
+                raise RecoveryError(unnamed)
             made = make_agent(self.factories[kind], agent)
             check_agents((made,), allow_cloudpickle=self._allow_cloudpickle)
             host = AgentHost(made, self.registry, self.cut_clock)

@@ -80,6 +80,7 @@ class StandIns:
                     lost=order.lost,
                     cause=str(error)[:REASON_CHARS_MAX],
                     final=isinstance(error, ConfigError | RecoveryError),
+                    unfit=isinstance(error, RecoveryError),
                 )
             )
         else:

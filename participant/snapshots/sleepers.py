@@ -75,8 +75,8 @@ def waking(host: AgentHost, record: AgentSnapshot) -> AgentHost:
     return host
 
 
-def load_stored(host: AgentHost, saved: SavedAgent, allowed: PickleAllowed | None) -> None:
-    """Give a waking agent what its record names. It keeps what has come meanwhile.
+def load_stored(host: AgentHost, saved: SavedAgent, allowed: PickleAllowed | None, *, migrate: bool = True) -> None:
+    """Give a waking agent what its record names. It keeps what has come meanwhile. `migrate` is as in `AgentHost.load`.
 
     Raises:
         RecoveryError: That does not fit its class. It is still waking then.
@@ -98,6 +98,7 @@ def load_stored(host: AgentHost, saved: SavedAgent, allowed: PickleAllowed | Non
         past=record.past,
         now=record.timers_at or 0,
         allowed=allowed,
+        migrate=migrate,
     )
     host.stored = None
     host.touch()

@@ -261,21 +261,26 @@ class BlocksForm:
         path: str,
     ) -> Blocks:
         """See `Form`."""
-        count, changed = _decode_change(payload)
-        if count is None:
-            return edited(before or NO_BLOCKS, _decode_edits(changed), is_map=self.is_map)
-        # Older builds logged the number of blocks, and those that had changed.
-        blocks: list[bytes | None] = [*before[:count], *([None] * (count - len(before)))]
-        for index, block in _decode_blocks(changed):
-            blocks[index] = block
-        if None in blocks:
-            raise msgspec.DecodeError(f"block {blocks.index(None)} of {path} is in no record")
-        return Blocks(cast("list[bytes]", blocks))
+        return apply_edits(payload, before or NO_BLOCKS, is_map=self.is_map)
 
     def check(self, stored: Blocks) -> None:
         """See `Form`."""
         for block in stored:
             self._schema.load(block)
+
+
+def apply_edits(payload: msgspec.Raw, before: Blocks, *, is_map: bool) -> Blocks:
+    """Apply what `BlocksForm.logged` gave. Raises `msgspec.DecodeError`."""
+    count, changed = _decode_change(payload)
+    if count is None:
+        return edited(before, _decode_edits(changed), is_map=is_map)
+    # Older builds logged the number of blocks, and those that had changed.
+    blocks: list[bytes | None] = [*before[:count], *([None] * (count - len(before)))]
+    for index, block in _decode_blocks(changed):
+        blocks[index] = block
+    if None in blocks:
+        raise msgspec.DecodeError(f"block {blocks.index(None)} is in no record")
+    return Blocks(cast("list[bytes]", blocks))
 
 
 class PickleForm:

@@ -12,7 +12,7 @@ one *line*, which has the number of its first session. A participant begins a ne
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -20,6 +20,9 @@ from protocol.members import StreamEnd
 
 if TYPE_CHECKING:
     from protocol.members import Member
+
+GIVE_UP_LOG: Final = "CLEANCUT_GIVE_UP_LOG"
+"""Set to the line of an `UnfitLog`, this variable has that one log treated as damaged."""
 
 
 class Resumption(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -36,6 +39,22 @@ class Resumption(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The log's `protocol.members.Member.resumed`."""
     loaded: str = ""
     """Ticket of a later order whose agents it has loaded again. They may have been placed here before the log had them."""
+
+
+class UnfitLog(msgspec.Struct, frozen=True):
+    """A log that is whole, and that the code of a process cannot replay."""
+
+    log: Resumption
+    """Only its session, line and incarnation are known."""
+    why: str
+
+
+def ways_out_of_unfit(line: int) -> str:
+    """What an operator can do about an `UnfitLog` of this line."""
+    return (
+        "Start code that fits, or the code that wrote the log and end it in order. "
+        f"To undo all turns since the newest epoch instead, start once with {GIVE_UP_LOG}={line}"
+    )
 
 
 def line_of(member: Member) -> int:

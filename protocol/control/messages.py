@@ -18,7 +18,7 @@ from typing import Annotated, Any, Final, Literal, TypeAlias
 import msgspec
 
 from protocol.audit import ROWS_MAX, Entry
-from protocol.channels.resumption import Resumption
+from protocol.channels.resumption import Resumption, UnfitLog
 from protocol.control.alerts import Alerts
 from protocol.control.answered import AnsweredCall
 from protocol.control.lease import LeaseRule
@@ -57,7 +57,7 @@ class Register(Control, frozen=True, kw_only=True, tag="register"):
     """Where peers reach its transport: ``ws://host:port``, ``mqtt:``, ``memory:``."""
     agents: tuple[str, ...] = ()
     agent_versions: dict[str, int] = {}
-    """Kind -> state version."""
+    """Kind -> state version. A kind that it does not declare is left out if it has version 1."""
     targets: tuple[str, ...] | None = None
     """Participants it sends to; None: all."""
     session: int = 0
@@ -72,6 +72,8 @@ class Register(Control, frozen=True, kw_only=True, tag="register"):
     """Its setting. The cluster's policy must say the same."""
     resumes: Resumption | None = None
     """It wants to continue from its log of turns; None: it has no log, or cannot read it."""
+    unfit: UnfitLog | None = None
+    """It is refused if that log still counts."""
     hosts: tuple[str, ...] = ()
     """Kinds whose agents it begins on demand."""
     written: Written = NOTHING_WRITTEN
@@ -349,6 +351,8 @@ class StandInFailed(Control, frozen=True, kw_only=True, tag="stand-in-failed"):
     cause: str
     final: bool
     """It would fail again at this host."""
+    unfit: bool = False
+    """The reason is the host's code."""
 
 
 class RuleAnswered(Control, frozen=True, kw_only=True, tag="rule-answered"):

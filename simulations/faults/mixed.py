@@ -27,7 +27,9 @@ _BEGUN_NS: Final = 1500 * MS
 def draw_mixed(seed: int, *, changes: bool = True) -> Run:
     """A fleet, or two participants with their own disks. Without `changes` the code stays the same, whatever the seed says."""
     random = stream(seed, "mixed worlds")
-    change = random.pick(("", "", "", "", "version", "version", *CHANGES))
+    change = random.pick(("", "", "", "", "version", "version", *CHANGES[:-1]))
+    if change == "version" and stream(seed, "mixed deploys").chance(1, 2):
+        change = "taken-back"
     change = change if changes else ""
     # Nothing tells that a `name=` is gone from the code. So after a rollback the manual promises only a warning.
     may_roll_back = change != "step"

@@ -29,9 +29,9 @@ from simulations.mutants import layers as at_layers
 from simulations.mutants import leases as at_leases
 from simulations.mutants import long_turns as at_long_turns
 from simulations.mutants import markers as at_markers
+from simulations.mutants import new_code, one_turn
 from simulations.mutants import offline as at_offline
 from simulations.mutants import one_log as at_one_log
-from simulations.mutants import one_turn
 from simulations.mutants import outside as at_outside
 from simulations.mutants import placement as at_elsewhere
 from simulations.mutants import policies as at_policies
@@ -1529,6 +1529,19 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a failed attempt keeps the errors on which nothing rests",
         patch=one_turn.errors_kept,
         workload="mixed-unchanged",
+    ),
+    "migrated-first": Mutant(
+        what="logged turns are replayed on state that was migrated before them",
+        patch=new_code.migrated_first,
+        workload="mixed",
+    ),
+    "unfit-is-damaged": Mutant(
+        what="a log that the code does not fit is given up", patch=new_code.unfit_is_damaged, workload="mixed"
+    ),
+    "code-not-awaited": Mutant(
+        what="a rollback gives up a whole log, because no host has code that fits it",
+        patch=new_code.code_not_awaited,
+        workload="mixed",
     ),
     "migrations-untried": Mutant(
         what="a host gets shards although its migration raises for all their agents",

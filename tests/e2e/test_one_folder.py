@@ -159,11 +159,11 @@ def test_the_commands_say_the_same_whether_it_runs_or_not(start, cleancut):
 
 @pytest.mark.thorough
 def test_an_agent_that_is_missing_after_a_kill_is_named_with_the_way_out(start, cleancut):
-    program = start("shop", "agents=b,a")
+    program = start("shop", "agents=b,a", "durability=epoch")
     program.order("o1")
     epoch(cleancut)
     program.crash()
-    program = start("shop")
+    program = start("shop", "durability=epoch")
     said = next(line for line in program.stderr if "no host for buyer/b" in line)
     cleancut(said.partition(": cleancut ")[2], None)
     assert list(program.order()["buyer/a"]) == ["o1"]

@@ -1,4 +1,4 @@
-"""The mixed world passes where it meets no known fault. `known_faults` has the runs that meet one."""
+"""The mixed world: all features of a turn together, and code that changes between a crash and the restart."""
 
 from collections import Counter
 
@@ -11,7 +11,7 @@ from tests.simulation.hash_seeds import run_under_two_hash_seeds
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 
-def test_seeds_that_meet_no_known_fault_pass():
+def test_seeds_pass_and_reach_the_features():
     reached = Counter()
     for seed in (25, 41, 74, 239, 281):
         outcome = run_seed(seed, workload="mixed")

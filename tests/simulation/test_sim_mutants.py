@@ -24,7 +24,7 @@ SLOW = ("old-read-counts", "failed-step-stays", "lease-not-outwaited")
 IN_CI = {
     *{caught.by: name for name, caught in KNOWN.items() if name not in SLOW}.values(),
     *(name for name, mutant in MUTANTS.items() if getattr(mutant.patch, "__module__", "").endswith(OF_THE_EDGES)),
-    *(name for name, mutant in MUTANTS.items() if mutant.workload == "mixed-unchanged"),
+    *(name for name, mutant in MUTANTS.items() if mutant.workload in {"mixed", "mixed-unchanged"}),
 }
 """One bug for each oracle, and all bugs of the transports, the log's reader, the operator's refusals, the API and the mixed world."""
 

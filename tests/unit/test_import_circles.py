@@ -28,7 +28,7 @@ def test_only_those_who_start_a_participants_driver_import_it(graph):
     assert graph.find_modules_that_directly_import("participant.runtime.driver") == {
         "participant.runtime.participant",
         "participant.runtime.stand_in",
-        "participant.runtime.one_folder.more_agents",
+        "participant.runtime.earlier_program",
         "participant.runtime.one_folder.open_folder",
         "participant.testing.cluster",
     }

@@ -9,8 +9,8 @@ A field's change has the form that it has in an epoch (`protocol.epochs.manifest
 shape      `Change`
 =========  ===================================================================================================
 value      payload: the encoded value
-value, in  payload: ``[nil, [edit, ...]]`` (`participant.state.long.edits`). Older builds wrote
-blocks     ``[number of blocks, [[index, encoded block], ...]]``
+value, in  payload: ``[nil, [edit, ...]]`` (`participant.state.long.edits`); removed: 0 for a list, 1 for a dict.
+blocks     Older builds wrote no such mark, or ``[number of blocks, [[index, encoded block], ...]]``
 keyed      payload: ``[[key, value], ...]`` of keys that were set; removed: ``[key, ...]``
 whole      payload: what the agent's `capture` gave, encoded
 =========  ===================================================================================================
@@ -70,6 +70,10 @@ class TurnRecord(msgspec.Struct, array_like=True, tag=1, gc=False):
     """Uptime of the computer in nanoseconds, if the turn set timers. They run from here (`protocol.system.uptime`)."""
     past: int = 0
     """The agent's past after the turn (`participant.agents.trail.past_after`)."""
+    version: int = 0
+    """The state version that the turn was made on; 0: a release that logged none has written this."""
+    state: bytes = b""
+    """That state, if neither an epoch nor an earlier turn has it (`participant.agents.logged_state`)."""
 
 
 class CommitRecord(TurnRecord, tag=30):

@@ -1,4 +1,4 @@
-"""Applies the log of turns to agents, from their epoch to the last logged turn. No user code runs.
+"""Applies the log of turns to agents, from their epoch to the last logged turn. No handler runs.
 
 How a driver uses it, after the epoch was loaded into the hosts::
 
@@ -8,14 +8,14 @@ How a driver uses it, after the epoch was loaded into the hosts::
 
 It also finds what else a restart needs: the position of each incoming channel, and the items that may have to be sent
 again on each outgoing one, with their numbers. A record that does not fit is an error, and nothing is guessed: what is
-in the log was acknowledged to somebody.
+in the log was acknowledged to somebody. `BrokenLog` says that the log is at fault, and any other `RecoveryError` that the
+code is. `participant.logs.turns.states` deals with the agents' fields.
 """
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -57,12 +57,11 @@ from participant.logs.turns.records import (
     WokenRecord,
     decode_records,
 )
+from participant.logs.turns.states import ReplayedState, finish_all
 from participant.snapshots.sleepers import waking
-from participant.state.cells import KeyedState, WholeCell
-from participant.state.changes import NOTHING
 from protocol.calls import READ_TYPE
 from protocol.channels.items import KIND_MESSAGE, item_kind, message_payload
-from protocol.errors import RecoveryError, describe
+from protocol.errors import RecoveryError
 from protocol.shards import Shards
 from protocol.system.uptime import Clocks
 
@@ -118,8 +117,8 @@ class Replayed(NamedTuple):
     """The agents that are here at the end."""
 
 
-log: Final = logging.getLogger("cleancut.participant")
-_WAY_OUT: Final = "Logged turns are not migrated: start the code that wrote them once more and take an epoch"
+class BrokenLog(RecoveryError):
+    """The log contradicts itself or its epoch, so no code can replay it."""
 
 
 def state_versions(hosts: Iterable[AgentHost]) -> dict[str, int]:
@@ -131,14 +130,6 @@ def _versioned_as(host: AgentHost) -> str:
     return host.id.partition("/")[0] if host.on_demand else host.id
 
 
-def _check_version(host: AgentHost, logged: int) -> None:
-    if logged not in {NO_STATE, host.agent.state_version}:
-        raise RecoveryError(
-            f"agent {host.id}: its turns were logged with state_version {logged}, its class has "
-            f"{host.agent.state_version}. {_WAY_OUT}"
-        )
-
-
 def _turn_id(host: AgentHost, message: bytes) -> bytes:
     """See `Envelope.turn_id`. A message that has commits is in the mailbox."""
     return next((each.turn_id for each, _ in host.mailbox if each.id == message), message)
@@ -147,21 +138,16 @@ def _turn_id(host: AgentHost, message: bytes) -> bytes:
 class _Host:
     """One agent while records are applied to it."""
 
-    __slots__ = ("apply", "host", "keyed", "latest", "mailbox", "timers")
+    __slots__ = ("host", "keyed", "mailbox", "state", "timers")
 
-    def __init__(self, host: AgentHost) -> None:
+    def __init__(self, host: AgentHost, allowed: PickleAllowed | None) -> None:
         self.host = host
         self.mailbox = host.mailbox
         self.timers: list[bytes] = []
         """Ids of the timers that its logged turns set."""
         self.keyed: dict[str, list[bytes]] = {}
         """Of these, those with a key."""
-        self.apply: dict[str, Callable[[msgspec.Raw, msgspec.Raw, PickleAllowed | None], None] | None] = {}
-        self.latest: dict[str, msgspec.Raw] = {}
-        """The last change of fields for which only that counts. It is decoded once, at the end."""
-        for name, cell in host.state.cells.items():
-            whole = not isinstance(cell, KeyedState) and getattr(cell, "form", None) is None
-            self.apply[name] = None if whole or isinstance(cell, WholeCell) else cell.replay
+        self.state = ReplayedState(host, allowed)
 
 
 class Replay:
@@ -178,6 +164,7 @@ class Replay:
         boot: Identifies the boot of the computer on which the first records were written (`protocol.system.uptime`).
         load_resumed: Loads agents that came after the epoch.
         shards: The shards at the epoch's cut; None: the log has none.
+        versions: `LifeRecord.versions` of the process that wrote the first records.
     """
 
     def __init__(
@@ -193,12 +180,14 @@ class Replay:
         boot: str = "",
         load_resumed: LoadResumed | None = None,
         shards: ReplayedShards | None = None,
+        versions: Mapping[str, int] | None = None,
     ) -> None:
         self._load_resumed = load_resumed
         self._shards = shards
-        self._versions: dict[str, int] = {}
+        self._versions = dict(versions or {})
+        """For turns that name none."""
         self._lines = dict(lines or {})
-        self._hosts = {agent: _Host(host) for agent, host in hosts.items()}
+        self._hosts = {agent: _Host(host, allowed) for agent, host in hosts.items()}
         self._allowed = allowed
         self._turns = 0
         self._received = dict(received or {})
@@ -239,12 +228,13 @@ class Replay:
             after: Records up to this number are skipped, since the epoch has them.
 
         Raises:
-            RecoveryError: A record cannot be decoded, or does not fit what came before it.
+            BrokenLog: A record cannot be decoded, or does not fit what came before it.
+            RecoveryError: It does not fit the code.
         """
         try:
             records: Iterable[Any] = decode_records(body)
         except (msgspec.MsgspecError, UnicodeDecodeError, ValueError) as error:
-            raise RecoveryError(f"the log's records from {first} on are none of ours: {error}") from None
+            raise BrokenLog(f"the log's records from {first} on are none of ours: {error}") from None
         if first <= after:
             records = list(records)[after + 1 - first :]
         for record in records:
@@ -263,27 +253,13 @@ class Replay:
             clocks: The clocks now. They tell how much time has passed since a timer was set.
 
         Raises:
-            RecoveryError: A value does not fit its declared type.
+            RecoveryError: The code does not fit.
         """
+        finish_all(agent.state for agent in self._hosts.values())
         for agent in self._hosts.values():
-            if agent.host.turns and agent.host.migrating:
-                raise RecoveryError(
-                    f"agent {agent.host.id}: its migration has changed since its turns were logged. {_WAY_OUT}"
-                )
             if self._delivered and agent.host.outputs:
                 held = agent.host.outputs.items()
                 agent.host.outputs = {number: each for number, each in held if each.id not in self._delivered}
-            cells = agent.host.state.cells
-            field = ""
-            try:
-                for field, payload in agent.latest.items():
-                    cells[field].replay(payload, NOTHING, self._allowed)
-                whole = agent.host.whole
-                if whole is not None and agent.latest:
-                    whole.give_to_agent()
-            except Exception as error:
-                raise self._misfit(agent, field, error) from error
-            self._warn_of_lost(agent)
         for target, set_at, delay, data in self._timers.values():
             # Overdue timers fire at once, in the order in which they were due.
             due = now + delay - clocks.since(set_at)
@@ -324,6 +300,7 @@ class Replay:
         mailbox = agent.mailbox
         source = record.source
         host = agent.host
+        agent.state.turn(record, 0 if record.version else self._versions.get(_versioned_as(host), 0))
         turn = _turn_id(host, record.message) if record.steps or host.journals or host.questions else record.message
         if type(record) is CommitRecord:
             self._committed_so_far(agent, record)
@@ -336,17 +313,6 @@ class Replay:
         # Agents run independently, so a later message of a channel may have been handled first.
         if source and record.number > self._received.get(source, 0):
             self._received[source] = record.number
-        apply = agent.apply
-        field = ""
-        try:
-            for field, payload, removed in record.changes:
-                function = apply[field]
-                if function is None:
-                    agent.latest[field] = payload
-                else:
-                    function(payload, removed, self._allowed)
-        except Exception as error:
-            raise self._misfit(agent, field, error) from error
         for send in record.sends:
             target = send[0]
             if target:
@@ -385,36 +351,13 @@ class Replay:
     def _committed_so_far(self, agent: _Host, record: CommitRecord) -> None:
         self._put_first(agent, _turn_id(agent.host, record.message))
         if agent.mailbox and agent.mailbox[0][0].id == record.message:
-            logged = (
-                step for step in record.steps if step.position == MARK
-            )  # it says whether the handler has tidied up
+            # The mark says whether the handler has tidied up.
+            logged = (step for step in record.steps if step.position == MARK)
             mark = next(logged, mark_of(agent.host, agent.mailbox[0][0]))
             count_commit(agent.host)
             put_mark(agent.host, agent.mailbox[0][0].turn_id, mark)
         else:
             self._take_message(agent, record)  # it raises, unless the message is that of `on_restored`
-
-    def _misfit(self, agent: _Host, field: str, error: Exception) -> RecoveryError:
-        if field not in agent.apply:
-            return RecoveryError(f"agent {agent.host.id}: its class has no field {field} that the log holds")
-        return RecoveryError(
-            f"agent {agent.host.id}: what is logged of field {field} does not fit its declared type: {describe(error)}. {_WAY_OUT}"
-        )
-
-    @staticmethod
-    def _warn_of_lost(agent: _Host) -> None:
-        """Newer code may have dropped a field inside of a value. It goes on, since all others would go back to an epoch else."""
-        for field, cell in agent.host.state.cells.items():
-            try:
-                cell.check_replayed()
-            except Exception as error:  # noqa: BLE001 - a model's own validation may raise anything
-                log.warning(
-                    "agent %s: not all that is logged of field %s fits its class: %s. %s",
-                    agent.host.id,
-                    field,
-                    describe(error),
-                    _WAY_OUT,
-                )
 
     def _take_message(self, agent: _Host, record: TurnRecord | EndedRecord) -> None:
         """Remove a message that has been handled, wherever it is."""
@@ -431,7 +374,7 @@ class Replay:
         # Only the turn was logged, if its message came and was handled between two batches, or if the host itself had
         # made it.
         if not record.source and not record.message_type.startswith(RESERVED_PREFIX):
-            raise RecoveryError(
+            raise BrokenLog(
                 f"agent {record.agent}: the log holds a turn over message {identity.hex()}, and neither epoch nor log has it"
             )
 
@@ -478,7 +421,7 @@ class Replay:
                 host.outputs = agent.host.outputs
         else:
             return None
-        agent = self._hosts[name] = _Host(host)
+        agent = self._hosts[name] = _Host(host, self._allowed)
         return agent
 
     def _forgotten(self, record: ForgottenRecord, shards: ReplayedShards) -> None:
@@ -491,7 +434,7 @@ class Replay:
             self._timers.pop(identity, None)
         holder = forgotten_host(name, old.host.registry, old.host.state.clock)
         holder.outputs = old.host.outputs
-        self._hosts[name] = _Host(holder)
+        self._hosts[name] = _Host(holder, self._allowed)
         if not record.with_mailbox and (waiting := left_to_next(old.host)):
             new = self._find(name, begin=True) or self._agent(name)
             new.mailbox.extend(waiting)
@@ -500,7 +443,7 @@ class Replay:
     def _agent_begun(self, record: BegunRecord) -> None:
         """The record of the first message comes before this one, unless that message was handled at once."""
         agent = self._find(record.agent, begin=True) or self._agent(record.agent)
-        _check_version(agent.host, record.version)
+        self._versions[_versioned_as(agent.host)] = record.version
         agent.mailbox[0] = decode_envelope(record.start), record.start
 
     def _shards_changed(self, record: ShardsRecord, shards: ReplayedShards) -> None:
@@ -556,23 +499,23 @@ class Replay:
                         positions.pop(record.peer, None)
             case ArrivedRecord() if self._load_resumed is not None:
                 self._resumed(*self._load_resumed(record, Clocks(record.at, record.uptime, self._boot)))
-                self._check_versions(record.versions)
+                self._versions.update(record.versions)
             case ShardsRecord() if self._shards is not None:
                 self._shards_changed(record, self._shards)
             case BegunRecord():
                 self._agent_begun(record)
             case WokenRecord():
-                _check_version(self._agent(record.agent).host, record.version)
+                self._versions[_versioned_as(self._agent(record.agent).host)] = record.version
             case ForgottenRecord() if self._shards is not None:
                 self._forgotten(record, self._shards)
             case LifeRecord():
                 self._begun(record)
             case _:
-                raise RecoveryError(f"the log holds a {type(record).__name__}, and it is not known what that is")
+                raise BrokenLog(f"the log holds a {type(record).__name__}, and it is not known what that is")
 
     def _resumed(self, hosts: list[AgentHost], unrouted: list[bytes], tokens: list[TokenPair]) -> None:
         """Add agents, and give them the messages that waited here, as the router did."""
-        self._hosts.update((host.id, _Host(host)) for host in hosts)
+        self._hosts.update((host.id, _Host(host, self._allowed)) for host in hosts)
         had = dict(tokens)
         waited, self._unrouted = [*unrouted, *self._still_waiting()], []
         for data in waited:
@@ -618,7 +561,7 @@ class Replay:
         if missing := record.count - len(signals):
             signals[:0] = self._early.pop(record.agent, [])[-missing:]
         if len(signals) < record.count:
-            raise RecoveryError(f"agent {record.agent} has taken an answer, and neither epoch nor log has it")
+            raise BrokenLog(f"agent {record.agent} has taken an answer, and neither epoch nor log has it")
         for message, _ in signals:
             call_journal.take_signal(host, message)
 
@@ -686,20 +629,13 @@ class Replay:
         self._last = record
         self._stepped.update((0, message) for message in record.journaled)
         self._boot = record.boot
-        self._check_versions(record.versions)
-
-    def _check_versions(self, versions: Mapping[str, int]) -> None:
-        self._versions.update(versions)
-        for agent in self._hosts.values():
-            if agent.host.agent.state_version != NO_STATE:
-                _check_version(agent.host, versions.get(_versioned_as(agent.host), NO_STATE))
+        self._versions.update(record.versions)
 
     def _agent(self, name: str, *, loaded: bool = True) -> _Host:
         agent = self._find(name)
         if agent is None:
-            raise RecoveryError(f"the log holds turns of agent {name}, which is not here")
+            raise BrokenLog(f"the log holds turns of agent {name}, which is not here")
         if loaded and agent.host.stored is not None and self._shards is not None:
             self._shards.load(agent.host)
             agent.mailbox = agent.host.mailbox
-            _check_version(agent.host, self._versions.get(_versioned_as(agent.host), NO_STATE))
         return agent

@@ -113,6 +113,8 @@ class TurnLogWriter:
         uptime: int = 0,
         past: int = 0,
         so_far: bool = False,
+        version: int = 0,
+        state: bytes = b"",
     ) -> None:
         """A turn committed.
 
@@ -129,6 +131,8 @@ class TurnLogWriter:
             uptime: Uptime of the computer, nanoseconds.
             past: The agent's past after the turn.
             so_far: See `CommitRecord`.
+            version: See `TurnRecord`.
+            state: See `TurnRecord`.
         """
         source, number = ("", 0) if so_far else self._done(envelope.id)
         raw = msgspec.Raw
@@ -150,6 +154,8 @@ class TurnLogWriter:
                     at,
                     uptime if timers else 0,
                     past,
+                    version,
+                    state,
                 )
             )
         )

@@ -143,7 +143,7 @@ class CoordinatorLink:
             build=__version__,
             address=self._wire.address,
             agents=program.declared,
-            agent_versions={agent.id.partition("/")[0]: agent.state_version for agent in program.agents},
+            agent_versions=_versions(program),
             targets=None if config.targets is None else tuple(config.targets),
             session=machine.session,
             incarnation=machine.entered,
@@ -153,6 +153,7 @@ class CoordinatorLink:
             durability=config.durability,
             written=machine.found,
             resumes=machine.resumption if not machine.session else None,
+            unfit=None if self._turn_log is None or machine.session else self._turn_log.unfit,
             shared_log=self._shared_log is not None,
             stands_in=program.stands_in,
             rules={rule.name: rule.otherwise == "hold" for rule in program.rules},
@@ -222,5 +223,14 @@ class CoordinatorLink:
         core = self._core
         if isinstance(error, Refused) and error.code == "left":
             core.feed(ControlArrived(message=Left(term=core.machine.term, session=core.machine.session)))
+        elif isinstance(error, Refused) and error.code == "unfit":
+            core.end(RecoveryError(str(error)))
         elif not self._departure.over:
             core.end(error)
+
+
+def _versions(program: Program) -> dict[str, int]:
+    """See `Register.agent_versions`."""
+    raised = (cls for cls in program.classes if cls.state_version > 1)
+    declared = {agent.id.partition("/")[0]: agent.state_version for agent in program.agents}
+    return {kind: cls.state_version for cls in raised for kind in cls.__cleancut_kinds__} | declared

@@ -205,6 +205,8 @@ class EpochLoader:
         self._run = run
         self._sleep = sleep
         self._begin = begin
+        self.migrates = True
+        """See `AgentHost.load`. False while a log of turns is replayed."""
         self.state_bytes = 0
         """Of the local snapshots that agents came from last."""
         self.damaged: list[str] = []
@@ -388,7 +390,9 @@ class EpochLoader:
         """See `ReplayedShards.load`."""
         read = partial(_join, ChunkReader(self._store))
         allowed = allow_own_pickle() if self._allow_cloudpickle else None
-        return lambda host: load_stored(host, read_agent(cast("AgentSnapshot", host.stored), read), allowed)
+        return lambda host: load_stored(
+            host, read_agent(cast("AgentSnapshot", host.stored), read), allowed, migrate=False
+        )
 
     def _undeclared(self, order: Resume) -> Loaded:
         hosts = [self._host_of(agent) for agent in order.agents]
@@ -493,6 +497,7 @@ class EpochLoader:
                     dead=snapshot.dead,
                     now=self._clock.now(),
                     allowed=allowed,
+                    migrate=self.migrates,
                 )
             await self._sleep(0)
         return own
@@ -556,6 +561,7 @@ class EpochLoader:
             dead=snapshot.dead,
             now=self._clock.now(),
             allowed=sources.allowed,
+            migrate=self.migrates,
         )
         what = Restoration(
             epoch=order.epoch,

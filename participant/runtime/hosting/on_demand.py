@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from participant.agents.shard_notes import RENEWED
@@ -17,6 +19,8 @@ if TYPE_CHECKING:
     from participant.runtime.program import Program
     from participant.runtime.turn_log.log import TurnLog
     from protocol.envelope import Envelope
+
+log = logging.getLogger("cleancut.participant")
 
 
 class OnDemand:
@@ -39,6 +43,8 @@ class OnDemand:
         self._turn_log = turn_log
         self._released = released
         """Called when shards have left."""
+        self._looked_for: set[tuple[str, str]] = set()
+        """Pairs of kinds of one class: agents of the first have begun, and it was looked whether the second has any."""
 
     def begin(self, message: Envelope) -> AgentHost | None:
         """Wake or begin the target of a message. None: it is an answer or a probe, which nobody waits for."""
@@ -55,7 +61,23 @@ class OnDemand:
             self._turn_log.begun(host)
         self._forgetting.pass_outputs(host)
         core.roster.add((host,))
+        if len(host.agent.__cleancut_kinds__) > 1:
+            self._warn_of_twin(host)
         return host
+
+    def _warn_of_twin(self, host: AgentHost) -> None:
+        """The class of an agent that begins was renamed. Its caller may mean the agent of that name from before."""
+        roster, asleep = self._core.roster, self._sleepers.asleep
+        kind, _, name = host.id.partition("/")
+        for other in (each for each in host.agent.__cleancut_kinds__ if each != kind):
+            twin, begins = f"{other}/{name}", f"{host.id} begins empty"
+            if twin in roster.by_id or twin in asleep:
+                log.warning("%s, although %s has state. Agents keep their ids: call it %s", begins, twin, twin)
+            elif twin not in self._core.machine.router.shards and (kind, other) not in self._looked_for:
+                self._looked_for.add((kind, other))
+                here = chain(roster.by_id, asleep.recent, (each.id for each in asleep.filed.samples()))
+                if any(agent.startswith(f"{other}/") for agent in here):
+                    log.warning("%s, and another host may have %s. Agents keep their ids: call them so", begins, twin)
 
     def change(self, effect: ChangeShards) -> None:
         """A topology has changed the shards here."""

@@ -11,7 +11,6 @@ from participant.hidden import demand_package
 from participant.machine.events import EpochWanted
 from participant.runtime.control.local import LocalControl
 from participant.runtime.one_folder.claim import FolderInUse, lock, set_up
-from participant.runtime.one_folder.more_agents import hand_over_logged_agents
 from participant.runtime.transports.memory import MemoryHub, MemoryTransport
 from protocol.errors import ConfigError, SnapshotError
 from protocol.lazy import import_quickly
@@ -87,22 +86,16 @@ class OpenFolder:
             why = "it is a file" if isinstance(error, FileExistsError) else error.strerror
             raise ConfigError("folder", f"{error.filename or folder.path} cannot be used: {why}") from None
 
-    async def connections(
-        self, config: ParticipantConfig, program: Program
-    ) -> tuple[LocalControl, MemoryTransport] | None:
-        """Control connection and transport of a program that runs alone; None: the settings name them."""
-        coordinator = self._coordinator
-        if coordinator is None:
+    def connections(self, config: ParticipantConfig) -> tuple[LocalControl, MemoryTransport] | None:
+        """A new control connection and transport for a program that runs alone; None: the settings name them."""
+        if self._coordinator is None:
             return None
-        await hand_over_logged_agents(
-            config,
-            program,
-            coordinator.declared_before,
-            control=LocalControl(coordinator),
-            wire=MemoryTransport(config.id, MemoryHub()),
-            leave=self.leave,
-        )
-        return LocalControl(coordinator), MemoryTransport(config.id, MemoryHub())
+        return LocalControl(self._coordinator), MemoryTransport(config.id, MemoryHub())
+
+    @property
+    def declared_before(self) -> tuple[str, ...] | None:
+        """The agents that the last process of a program that runs alone had declared; None: it does not run alone."""
+        return None if self._coordinator is None else self._coordinator.declared_before
 
     async def started(self, driver: Driver, *, wait: bool) -> None:
         """The driver has started. With `wait`, return when the agents of a program that runs alone have their state.

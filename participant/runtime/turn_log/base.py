@@ -22,13 +22,30 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from participant.agents.host import AgentHost
+    from participant.config import ParticipantConfig
     from participant.logs.inputs import TokenPair
     from participant.logs.turns.shards import ReplayedShards
     from participant.machine.events import Delivery
     from participant.machine.peers import ResumedStreams
     from participant.runtime.disk.folder import LocalFolder
+    from participant.runtime.program import Program
 
 BASE_NAME: Final = "turns.json"
+TURNS_FORMAT: Final = 2
+"""In format 1, turns do not name their state version."""
+
+
+class Outline(NamedTuple):
+    """What makes a program the member that it is. Another one cannot go on from its log."""
+
+    declared: tuple[str, ...]
+    hosts: tuple[str, ...]
+    targets: tuple[str, ...] | None
+
+    @classmethod
+    def of(cls, program: Program, config: ParticipantConfig) -> Outline:
+        """Of a program with its settings."""
+        return cls(program.declared, program.hosted, None if config.targets is None else tuple(sorted(config.targets)))
 
 
 class TurnBase(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -77,6 +94,10 @@ class TurnBase(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """`ShardsRecord.closed` at that position."""
     left: bool = False
     """The participant has handed its agents over, so the log is not replayed."""
+    format: int = 1
+    """Of the first records after `position`."""
+    outline: Outline | None = None
+    """Of the program that wrote the log last; None: an earlier release did."""
 
     @property
     def clocks(self) -> Clocks:

@@ -19,10 +19,11 @@ Rules for callers:
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from participant.logs.turns.records import LifeRecord
-from participant.logs.turns.replay import Replay, state_versions
+from participant.logs.turns.records import LifeRecord, decode_records
+from participant.logs.turns.replay import BrokenLog, Replay, state_versions
 from participant.logs.turns.writer import TurnLogWriter
 from protocol.system.uptime import read_clocks
 from protocol.version import __version__
@@ -66,6 +67,7 @@ class TurnLogFile:
         boot: str = "",
         load_resumed: LoadResumed | None = None,
         shards: ReplayedShards | None = None,
+        versions: Mapping[str, int] | None = None,
         now: int,
     ) -> Replayed:
         """Apply the records after an epoch to its agents. Blocks.
@@ -82,11 +84,12 @@ class TurnLogFile:
             boot: Identifies the computer's boot at the epoch's cut (`protocol.system.uptime`).
             load_resumed: Loads agents that came after the epoch.
             shards: The shards at the epoch's cut.
+            versions: See `Replay`.
             now: Driver time.
 
         Raises:
             CorruptLog: There is damage that is no torn tail, or records are missing. Then only a rollback helps.
-            RecoveryError: A record does not fit these agents.
+            RecoveryError: As `Replay.batch`.
             StoreError: The log belongs to somebody else, or cannot be read.
         """
         replay = Replay(
@@ -100,12 +103,22 @@ class TurnLogFile:
             boot=boot,
             load_resumed=load_resumed,
             shards=shards,
+            versions=versions,
         )
         self.logged_bytes = 0
         for batch in self.log.read(after):
             self.logged_bytes += len(batch.body)
             replay.batch(batch.body, batch.first, after=after)
         return replay.finish(now, read_clocks())
+
+    def versions_at(self, number: int) -> dict[str, int]:
+        """`LifeRecord.versions` of the record with which the log begins. Blocks, and raises as `recover`."""
+        for batch in self.log.read(number - 1):
+            with suppress(ValueError, IndexError):
+                if isinstance(record := decode_records(batch.body)[number - batch.first], LifeRecord):
+                    return record.versions
+            break
+        raise BrokenLog(f"record {number} is not the beginning that the base names")
 
     async def claim(self, life: Life, hosts: Iterable[AgentHost]) -> None:
         """Write a record after the recovered ones, durably. From now on, nothing counts that a former writer adds.

@@ -12,7 +12,8 @@ After a crash, `recover` does this before the participant registers:
     2. It brings the agents to the log's base (`participant.runtime.turn_log.base`) or to an own checkpoint
        (`participant.runtime.turn_log.checkpoint_files`), and replays the rest of the log. Then the
        coordinators learn where the log ends, and the ledger decides whether the session goes on. If the log is damaged,
-       the participant registers without it, and the whole cluster goes back to an epoch.
+       the participant registers without it, and the whole cluster goes back to an epoch. If it is whole and the code
+       does not fit it, it stays as it is, and the coordinators refuse the participant as long as the log counts.
 
 The local part of an epoch is reported only when the log has everything up to its cut, and everything that was recorded
 on channels. The reason is that senders forget items once a committed epoch has them.
@@ -22,6 +23,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import msgspec
@@ -38,17 +40,26 @@ from participant.logs.turns.records import (
     WokenRecord,
     history_in,
 )
-from participant.logs.turns.replay import state_versions
+from participant.logs.turns.replay import BrokenLog, state_versions
 from participant.logs.turns.shards import ReplayedShards
 from participant.machine.peers import ResumedStreams
 from participant.runtime.base.part import Part
 from participant.runtime.disk.folder import Life
-from participant.runtime.turn_log.base import BASE_NAME, Recovered, TurnBase, read_base, write_base
+from participant.runtime.turn_log.base import (
+    BASE_NAME,
+    TURNS_FORMAT,
+    Outline,
+    Recovered,
+    TurnBase,
+    read_base,
+    write_base,
+)
 from participant.runtime.turn_log.checkpoint_files import Checkpoint, CheckpointFiles, base_prefix, own_prefix
 from participant.runtime.turn_log.file import TurnLogFile
 from participant.snapshots.sleepers import with_ledgers
 from protocol.calls import CALL, READ_TYPE
 from protocol.channels.items import encode_message_item
+from protocol.channels.resumption import GIVE_UP_LOG, Resumption, UnfitLog
 from protocol.control.alerts import one_line
 from protocol.epochs.journal import TRAIL, for_history
 from protocol.errors import FencedError, ObjectCorrupt, ObjectMissing, RecoveryError, StoreError
@@ -149,11 +160,13 @@ class TurnLog(Part):
         participant: str,
         listener: TurnLogListener,
         tasks: TaskSet,
+        outline: Outline | None = None,
         ledger: Callable[[], str] = str,
         store: ObjectStore | None = None,
         observer: TurnLogObserver | None = None,
     ) -> None:
         self._observer = observer
+        self._outline = outline
         self.ledger = ledger
         """Returns the name of the effect ledger at hand."""
         self._wants_epoch_bytes = WANTS_EPOCH_BYTES
@@ -177,6 +190,8 @@ class TurnLog(Part):
         self._writing = asyncio.Lock()
         self.disturbed = False
         """Whether a recovery has begun to change agents. If it then fails, their state does not count."""
+        self.unfit: UnfitLog | None = None
+        """The log that `recover` has found whole, and could not replay with this code."""
         self._beginning: asyncio.Task[None] | None = None
         """The task that writes where the log begins. Nothing else is written before it has ended."""
         self._active = False
@@ -229,6 +244,7 @@ class TurnLog(Part):
             StoreError: Store or disk do not work, or the log belongs to another participant.
             FencedError: A newer process of the participant has the folder.
         """
+        base, loader.migrates = None, False
         try:
             base = await asyncio.to_thread(read_base, self._folder)
             if base is not None:
@@ -245,6 +261,9 @@ class TurnLog(Part):
             if getattr(self._folder, "in_database", False):
                 # Its stand-in, or the participant itself, may have taken an epoch and dropped turns until now.
                 base = await asyncio.to_thread(read_base, self._folder) or base
+
+            if os.environ.get(GIVE_UP_LOG) == str(base.line):
+                raise BrokenLog(f"{GIVE_UP_LOG} gives it up")
 
             async def replay(head: Checkpoint | None, packs: dict[str, bytes]) -> Recovered:
                 start = base if head is None else head.cut
@@ -273,12 +292,18 @@ class TurnLog(Part):
             if self.disturbed:
                 # A newer process may have begun the log anew since its base was read. That log is whole, and not ours.
                 await asyncio.to_thread(self._folder.check)
+            if base is not None and self.disturbed and _is_of_the_code(error):
+                found = Resumption(session=base.session, line=base.line, incarnation=base.incarnation)
+                self._base, self.unfit = base, UnfitLog(found, one_line(str(error), REASON_CHARS_MAX))
+                return None
             log.error(  # noqa: TRY400 - its sentence says it all
                 "%s: everybody goes back to an epoch, since the log of turns is of no use: %s", self._participant, error
             )
             await asyncio.to_thread(self._put_aside)
             self._nothing_recovered()
             return None
+        finally:
+            loader.migrates = True
         if self._observer is not None:
             self._observer.log_claimed(self._logger.position)
         return recovered
@@ -373,6 +398,11 @@ class TurnLog(Part):
             self._resumed = order.ticket
             return found.hosts, [data for _, data in found.unrouted], tokens
 
+        if base.format > TURNS_FORMAT:
+            raise RecoveryError(f"its turns have format {base.format}, and this Cleancut reads up to {TURNS_FORMAT}")
+        # Agents in an own snapshot have the version of their turns. Of others, only the log's first record tells it.
+        unnamed = base.format == 1 and not base.snapshot and head is None
+        versions = await asyncio.to_thread(self._logger.versions_at, base.position) if unnamed else None
         fp("turns.before_replay")
         replayed = await asyncio.to_thread(
             self._logger.recover,
@@ -387,6 +417,7 @@ class TurnLog(Part):
             boot=start.boot,
             load_resumed=load_resumed,
             shards=shards,
+            versions=versions,
             now=now(),
         )
         # From the base on: an own checkpoint lets the replay skip records that the store may lack.
@@ -493,6 +524,7 @@ class TurnLog(Part):
                 fresh_of=dict(fresh_of),
                 was={host.id: host.lineage for host in hosts if host.lineage != host.id},
                 order=order,
+                format=TURNS_FORMAT,
                 # Without an order, nothing else tells a restart which lost ledgers the agents began with.
                 ledgers=(*self._at_hand(), *sorted({name for host in hosts if order is None for name in host.unheard})),
             ),
@@ -512,7 +544,7 @@ class TurnLog(Part):
         self._base = msgspec.structs.replace(self._base, input_from=position)
 
     def _begin(self, base: TurnBase, life: Life) -> None:
-        self._base = base
+        self._base = msgspec.structs.replace(base, outline=self._outline)
         self._life = life
         self._cuts.clear()
         self._outputs.clear()
@@ -576,6 +608,8 @@ class TurnLog(Part):
                 uptime=clocks.uptime,
                 past=result.past,
                 so_far=so_far,
+                version=result.version,
+                state=result.state,
             )
             if result.steps:
                 self._note_stepped(envelope)
@@ -788,7 +822,7 @@ class TurnLog(Part):
         """As `cut`, for an own checkpoint. Returns `Checkpoint.cut`."""
         assert self._life is not None, "the log has begun"
         cut = self._cut_now()._replace(repeated=positions)
-        # A replay from here must refuse other state versions, as one from the base does.
+        # A replay from here learns from this record which session wrote the next ones.
         self._logger.note_life(self._life, hosts)
         self._flush()
         return _base_at(cut, self.base, self.base.epoch)
@@ -889,6 +923,11 @@ class TurnLog(Part):
         self._active = False
 
 
+def _is_of_the_code(error: SnapshotError) -> bool:
+    """Whether other code could replay the log."""
+    return isinstance(error, RecoveryError) and not isinstance(error, BrokenLog)
+
+
 def _base_at(cut: _Cut, base: TurnBase, epoch: int) -> TurnBase:
     return TurnBase(
         cluster=base.cluster,
@@ -909,6 +948,8 @@ def _base_at(cut: _Cut, base: TurnBase, epoch: int) -> TurnBase:
         snapshot=cut.snapshot,
         repeated=cut.repeated,
         lines=cut.lines,
+        outline=base.outline,
+        format=TURNS_FORMAT,
     )
 
 
@@ -932,7 +973,7 @@ def _streams(replayed: Replayed) -> dict[str, ResumedStreams]:
         flying = replayed.unacknowledged.get(peer, [])
         for expected, (number, data, is_message) in enumerate(flying, sent - len(flying) + 1):
             if number != expected:
-                raise RecoveryError(f"the log has item {number} to {peer} where {expected} was to come")
+                raise BrokenLog(f"the log has item {number} to {peer} where {expected} was to come")
             items.append(encode_message_item(data) if is_message else data)
         found[peer] = ResumedStreams(line, sent, replayed.received.get(peer, 0), tuple(items))
     return found

@@ -209,5 +209,5 @@ class Cancelling:
         if host.history is not None:
             outcome, reason = (CANCELLED, "") if rejected is None else (REJECTED, describe(rejected))
             host.history.ended(host, message, outcome, reason, message.attempts + 1, steps)
-        result = TurnResult(sends, None, (), steps=steps, past=host.past)
+        result = TurnResult(sends, None, (), steps=steps, past=host.past, version=host.agent.state_version)
         self._ended(Committed(message, message.attempts + 1, result), len(delivery[1]))

@@ -9,10 +9,8 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-import msgspec
-
 from participant.state.cells import ObjectCell
-from participant.state.changes import NOTHING
+from participant.state.changes import DICT_EDITS, LIST_EDITS, NOTHING, SPLIT_EDITS
 from participant.state.encoding.schema import check_size, depth_is_legal
 from participant.state.history import MISSING, RELEASED
 from participant.state.long import split
@@ -23,6 +21,8 @@ from participant.state.long.split import Path, Split, as_blocks, container_of, j
 from protocol.errors import Unsavable
 
 if TYPE_CHECKING:
+    import msgspec
+
     from participant.state.changes import Change
     from participant.state.encoding.serializers import PickleAllowed
     from participant.state.fields import AgentState, Value
@@ -30,8 +30,6 @@ if TYPE_CHECKING:
 
 LONG_BLOCKS: Final = 8
 """With fewer blocks it is faster to encode all items."""
-_SPLIT: Final = msgspec.Raw(b"\xc3")
-"""In place of a change's removed keys: its payload is of `split.logged`."""
 
 
 class _Long(NamedTuple):
@@ -101,11 +99,13 @@ class LongCell(ObjectCell):
 
     def change(self) -> Change | None:
         """See `Cell`."""
-        if type(self.prepared) is Split and self.prepared != self.stored:
-            return self.name, split.logged(self.prepared, self.stored), _SPLIT
-        if type(self.stored) is Split and self.prepared != self.stored:
-            return self.name, self.form.logged(self.prepared, ()), NOTHING
-        return super().change()
+        prepared, stored = self.prepared, self.stored
+        if prepared is stored or prepared == stored:
+            return None
+        if type(prepared) is Split:
+            return self.name, split.logged(prepared, stored), SPLIT_EDITS
+        how = NOTHING if type(prepared) is not Blocks else DICT_EDITS if self.form.is_map else LIST_EDITS
+        return self.name, self.form.logged(prepared, stored if type(stored) is Blocks else ()), how
 
     def apply(self) -> None:
         """See `Cell`."""
@@ -123,7 +123,7 @@ class LongCell(ObjectCell):
     def replay(self, payload: msgspec.Raw, removed: msgspec.Raw, allowed: PickleAllowed | None) -> None:
         """See `Cell`."""
         self._long = _SHORT
-        if removed == _SPLIT:
+        if removed == SPLIT_EDITS:
             self.note(None, RELEASED)
             self.stored = split.replayed(payload, NO_BLOCKS if self.stored is MISSING else self.stored)
             self.live, self.replayed = MISSING, True

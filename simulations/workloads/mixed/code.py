@@ -1,7 +1,8 @@
 """Which code each process of the workload `mixed` runs, and the rollout that brings the new code to all in the end.
 
 A process that starts after `Options.change_ns` has the new code, whatever has ended the one before it. A stand-in has the
-code of its host. Code that cannot load agents is mended when the world is healed.
+code of its host. Code that cannot load agents is mended when the world is healed. A deploy that is taken back gives
+way to the old code until then.
 """
 
 from __future__ import annotations
@@ -17,6 +18,9 @@ if TYPE_CHECKING:
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantLife
 
+RAISE_THE_VERSION: Final = frozenset({"version", "broken", "taken-back"})
+_TAKEN_BACK_NS: Final = 700 * MS
+"""Long enough for the process whose end began the deploy to start again."""
 _GOES_ON_NS: Final = 20 * SECOND
 """Several times what a takeover and a rollback take together."""
 _GRACE_NS: Final = 25 * SECOND
@@ -37,6 +41,8 @@ class Code:
         cluster = self._cluster
         if self._change == "broken" and cluster.healing:
             return 2
+        if self._change == "taken-back" and cluster.world.now >= cluster.options.change_ns + _TAKEN_BACK_NS:
+            return int(cluster.healing)
         return int(bool(self._change) and (cluster.healing or cluster.world.now >= cluster.options.change_ns))
 
     def starts(self, life: ParticipantLife) -> None:
@@ -44,6 +50,11 @@ class Code:
         self._releases[life] = self._newest() if life.host is None else self._releases[life.host]
         if self._releases[life]:
             self._cluster.probes.hit(f"mixed.new_{self._change}")
+        elif self._change in RAISE_THE_VERSION and any(
+            new for each, new in self._releases.items() if each.name == life.name
+        ):
+            # Old code cannot read a checkpoint of migrated state, so it rightly replays the whole log.
+            self._cluster.disk_of(life.name).checkpoint = None
 
     def is_new(self, life: ParticipantLife) -> bool:
         """Whether a process has changed code."""
@@ -56,7 +67,7 @@ class Code:
     def kinds(self, life: ParticipantLife | None) -> tuple[type[Agent], ...]:
         """The classes that all versions have, as this process has them. None: one that starts now."""
         release = self._newest() if life is None else self._releases[life]
-        if release and self._change in {"version", "broken"}:
+        if release and self._change in RAISE_THE_VERSION:
             return BrokenDesk if self._change == "broken" and release == 1 else CentsDesk, Cashier
         return Desk, Cashier
 

@@ -12,7 +12,7 @@ from simulations.oracles.delivery.mixed import MixedJudge
 from simulations.workloads.awaited import PlainForms
 from simulations.workloads.mixed.agents import Auditor, Cashier, CentsDesk, Desk, Later, Look, Ping, Work
 from simulations.workloads.mixed.bank import WITHOUT_RESOLVER, Bank
-from simulations.workloads.mixed.code import Code
+from simulations.workloads.mixed.code import RAISE_THE_VERSION, Code
 from simulations.workloads.mixed.people import Users
 from simulations.workloads.mixed.walk import Bill
 from simulations.workloads.outside.bank import Ways
@@ -87,7 +87,7 @@ class Mixed(SameWay):
 
     def take(self, agent: str) -> Agent:
         """An agent for the ghost log, with code that can load each state."""
-        return self._make(agent, (CentsDesk if self.options.change in {"version", "broken"} else Desk, Cashier))
+        return self._make(agent, (CentsDesk if self.options.change in RAISE_THE_VERSION else Desk, Cashier))
 
     def take_at(self, life: ParticipantLife, agent: str) -> Agent:
         """An agent with the code of this process."""

@@ -90,11 +90,15 @@ async def test_corrected_code_begins_an_agent_whose_step_had_failed(tmp_path, mo
         assert cluster["library/main"].found == [2]
 
 
-def third_version(measured, *, broken=False):
-    def measure(name, size):
-        measured.append(name)
-        return size
+MEASURED = []
 
+
+def measure(name, size):
+    MEASURED.append(name)
+    return size
+
+
+def third_version(*, broken=False):
     class New(Library, kind="library", state_version=3):
         sizes = keyed(str, int)
         total = value(int)
@@ -118,14 +122,14 @@ def third_version(measured, *, broken=False):
 
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
 async def test_a_migration_takes_each_step_once_and_is_finished_by_corrected_code(tmp_path, durability):
-    measured = []
+    MEASURED.clear()
     async with Cluster(Library("main"), local=str(tmp_path), durability=durability) as cluster:
-        old = await deploy(cluster, third_version(measured, broken=True))
+        old = await deploy(cluster, third_version(broken=True))
         await cluster.restore(old)
         await cluster.send("library/main", Find())
         await cluster.idle()
         assert alerts(cluster) == [("failed-start", "its migration failed at attempt 1: KeyError: 'seizes'")]
-        meanwhile = await deploy(cluster, third_version(measured), from_log=durability == "turn")
+        meanwhile = await deploy(cluster, third_version(), from_log=durability == "turn")
         assert meanwhile.mailbox("library/main") == [Find()]
         if durability == "turn":
             await cluster.crash("p1")
@@ -133,7 +137,7 @@ async def test_a_migration_takes_each_step_once_and_is_finished_by_corrected_cod
             await cluster.idle()
         state = (await cluster.epoch()).state("library/main")
         assert (state["sizes"], state["total"], state["found"]) == ({"a": MIB, "b": MIB}, 2 * MIB, [2])
-        assert (sorted(measured), alerts(cluster)) == (["a", "b"], [])
+        assert (sorted(MEASURED), alerts(cluster)) == (["a", "b"], [])
 
 
 async def test_a_migration_that_awaits_can_give_captured_state():

@@ -6,7 +6,7 @@ import pytest
 
 from coordinator.ledger import AdoptCommand, ConfigureCommand, Ledger, MarkLostCommand
 from coordinator.policy import PolicySettings
-from protocol.channels.resumption import Resumption
+from protocol.channels.resumption import Resumption, UnfitLog
 from protocol.members import StreamEnd
 from tests.unit.coordinator.ledger.test_ledger import cluster
 from tests.unit.coordinator.ledger.test_rollbacks import begin, roll_back
@@ -119,6 +119,29 @@ def test_log_that_is_not_what_it_had_promised_is_never_gone_on_from():
     come_back(log, "a", boot="boot-3", session=session)
     assert log.ledger.state.participants["a"].state == "joining"
     assert log.ledger.participants.lost_members() != ()
+
+
+def unfit(log, line=1):
+    found = Resumption(session=1, line=line, incarnation=log.ledger.state.incarnation)
+    return log.register("a", boot="boot-2", durability="turn", unfit=UnfitLog(found, "it needs state_version 2"))
+
+
+def test_code_that_does_not_fit_the_log_gets_no_session_and_the_log_still_counts():
+    log = turned("a", "b")
+    lose(log, "a")
+    result = unfit(log)
+    assert "session" not in result
+    assert "it needs state_version 2. Start code that fits" in result["unfit"]
+    assert log.ledger.state.participants["a"].needs == "it needs state_version 2"
+    come_back(log, "a", boot="boot-3")
+    assert log.ledger.participants.lost_members() == ()
+    assert log.ledger.state.participants["a"].needs == ""
+
+
+def test_a_log_that_no_longer_counts_need_not_fit():
+    log = turned("a", "b")
+    lose(log, "a")
+    assert unfit(log, line=9)["session"] == 3
 
 
 def test_other_agents_or_targets_are_another_participant():

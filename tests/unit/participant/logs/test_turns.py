@@ -23,7 +23,7 @@ from participant.runtime.disk.folder import Life
 from participant.runtime.disk.log import Log
 from participant.runtime.disk.log_files import LogFiles
 from participant.runtime.turn_log.file import TurnLogFile
-from participant.state.changes import NOTHING
+from participant.state.changes import LIST_EDITS, NOTHING
 from protocol.errors import RecoveryError
 from protocol.system.files import FolderFiles
 from protocol.system.uptime import Clocks
@@ -48,10 +48,13 @@ def test_a_turn_is_one_flat_record_of_this_form():
         1, "worker/a", (1).to_bytes(16, "big"), "q", 1, [["count", 2, None]],
         [["r", 1, msgspec.msgpack.decode(world.remote[0][1])]], [], [],
     ]  # fmt: skip
-    assert record.hex().startswith("dc001001a8776f726b65722f61c410")
-    # The records of earlier builds end before the past, or before the uptime.
-    for earlier in (b"\x9f" + record[3:-1], b"\x9e" + record[3:-2]):
-        assert decode_records(body_of([earlier])) == decode_records(body_of([record]))
+    assert record.hex().startswith("dc001201a8776f726b65722f61c410")
+    # The records of earlier releases end before the version, the past or the uptime.
+    (now,) = decode_records(body_of([record]))
+    assert now.version == 1
+    for fields in (16, 15, 14):
+        earlier = msgspec.msgpack.encode(msgspec.msgpack.decode(record)[:fields])
+        assert decode_records(body_of([earlier])) == [msgspec.structs.replace(now, version=0, state=b"")]
 
 
 HOUR = 3600 * 10**9
@@ -114,7 +117,7 @@ def test_a_turn_that_only_looks_logs_no_change_and_one_that_appends_logs_only_th
     assert look.changes == []
     ((name, payload, removed),) = last.changes
     _, (kept, new) = msgspec.msgpack.decode(payload)
-    assert (name, removed, kept[0], type(new)) == ("items", NOTHING, 0, bytes)
+    assert (name, removed, kept[0], type(new)) == ("items", LIST_EDITS, 0, bytes)
     assert len(payload) < len(first.changes[0][1]) / 10
 
 
@@ -203,10 +206,6 @@ def refused(world: World, reason: str, into: World | None = None) -> None:
 
 
 def test_a_log_that_does_not_fit_the_agents_is_refused_by_name():
-    world = World()
-    world.writer.life(1, 1, {"worker/a": 2}, "")
-    refused(world, "worker/a: its turns were logged with state_version 2, its class has 1")
-
     world = World()
     world.arrive("worker/a", (("count", "", 1),))
     world.run("worker/a")
