@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -80,6 +81,19 @@ class EpochOrStartKind(EpochKind):
         return "start" if value == "start" else super().convert(value, param, ctx)
 
 
+class EpochOrFileKind(EpochKind):
+    """An epoch, or the file of one that was exported."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int | str:  # noqa: ANN401 - click's signature
+        """The number, ``latest``, the name, or the path."""
+        from pathlib import Path
+
+        text = str(value)
+        if text.startswith(AT) or not (os.sep in text or os.path.isfile(text)):
+            return super().convert(value, param, ctx)
+        return click.Path(exists=True, dir_okay=False, path_type=Path).convert(text, param, ctx)  # type: ignore[return-value]
+
+
 class SavepointKind(click.ParamType[str]):
     """A legal name for a savepoint."""
 
@@ -152,6 +166,7 @@ def _read_since(name: str, text: str) -> int:
 
 EPOCH: Final = EpochKind()
 EPOCH_OR_START: Final = EpochOrStartKind()
+EPOCH_OR_FILE: Final = EpochOrFileKind()
 SAVEPOINT: Final = SavepointKind()
 AGENT: Final = AgentKind()
 DURATION: Final = SettingKind(

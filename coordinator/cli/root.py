@@ -35,6 +35,7 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
     ),
     "audit": ("coordinator.cli.commands.audit:audit", "Who has ordered what, and who was refused."),
     "backup": ("coordinator.cli.commands.backup:backup", "Copy a folder or cluster, also while it runs."),
+    "check": ("coordinator.cli.commands.check:check", "Try new code on what is stored, before a deploy."),
     "completion": ("coordinator.cli.commands.completion:completion", "Print the completion script of a shell."),
     "coordinator": ("coordinator.cli.commands.serve:coordinator", "Run one coordinator."),
     "coordinators": ("coordinator.cli.commands.coordinators:coordinators", "The coordinators; add or remove one."),

@@ -43,3 +43,8 @@ def load(option: str, place: str, default: str = "", make: Callable[[Any], Any] 
         # The user's functions may import more when they run. At the end of the path, the folder hides no module of ours.
         sys.path.remove(here)
         sys.path += [here] * (here not in sys.path)
+
+
+def agents_of(found: Any) -> Any:  # noqa: ANN401 - the user's own
+    """What ``--app`` stands for: a function that is no class of agents makes them."""
+    return found() if callable(found) and not hasattr(found, "__cleancut_code__") else found

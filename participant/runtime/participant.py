@@ -280,6 +280,8 @@ class Participant:
         """It has begun to leave, and its process ends. If that took too long, its end does not try again."""
         self._given_up: Callable[[], bool] = lambda: False
         """Whether a signal has come, for a start that waits on a full disk."""
+        self._paused = False
+        """Its agents are loaded, and run no turn (``cleancut check``)."""
         self._serves = False
         """`run` starts this participant, so nobody waits to see its agents."""
         self._driver: Driver | None = None
@@ -361,7 +363,7 @@ class Participant:
             events=self._events,
             observer=self._observer,
         )
-        driver.admission.alone = alone
+        driver.admission.alone, driver.scheduler.paused = alone, self._paused
         self._program.hooks.incarnation = lambda: driver.machine.incarnation
         driver.host_api.measure = lambda: measures(
             driver.statistics(), driver.roster.hosts, driver.scheduler, driver.steps

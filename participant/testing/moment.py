@@ -135,7 +135,7 @@ class Moment:
     def recorded(self, token: str) -> FinishedStep | None:
         """The end of a step that the original has done, if its effect ledger is at hand."""
         if token not in self.steps:
-            entries = [look_up(token) for look_up in self.lookups]
+            entries = [ledger.get(token) for ledger in self.lookups]
             self.steps[token] = next((finished_of(each) for each in entries if each and each.ended), None)
         return self.steps[token]
 

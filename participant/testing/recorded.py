@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import weakref
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from itertools import chain
 from pathlib import Path
-from typing import TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from participant.effects.entries import Entry
 from participant.runtime.operators.folder_reader import read_effects, whole_effects
@@ -20,12 +21,19 @@ from protocol.ids import ClusterIdentity
 from protocol.postgres_url import names_postgres
 
 T = TypeVar("T")
-
-Lookup = Callable[[str], Entry | None]
-"""A step's token -> its entry. It blocks."""
+_LAST: Final = 2**63 - 1
 
 
-def in_folder(participant: Path) -> Lookup:
+class Ledger(NamedTuple):
+    """An effect ledger that is only read. Its functions block."""
+
+    get: Callable[[str], Entry | None]
+    """A step's token -> its entry."""
+    after: Callable[[int], Iterable[Entry]]
+    """An epoch -> the entries that turns may come to which go on from there."""
+
+
+def in_folder(participant: Path) -> Ledger:
     """The ledger in a participant's folder."""
     ledger = read_effects(participant)
 
@@ -33,10 +41,15 @@ def in_folder(participant: Path) -> Lookup:
         with whole_effects(participant, ledger) as view:
             return view.get(token)
 
-    return look_up
+    def after(epoch: int) -> Iterable[Entry]:
+        with whole_effects(participant, ledger) as view:
+            older = chain(view.archive.loose(), view.archive.closed(epoch, _LAST)) if view.archive else ()
+            return [*older, *(each for each in view.recent.values() if each.loose or each.closed_after >= epoch)]
+
+    return Ledger(look_up, after)
 
 
-def at_server(url: str, cluster: str, identity: str) -> Lookup:
+def at_server(url: str, cluster: str, identity: str) -> Ledger:
     """The ledger of a cluster at the URL that its participants have as ``log`` or as ``effects``.
 
     Raises:
@@ -51,7 +64,7 @@ def at_server(url: str, cluster: str, identity: str) -> Lookup:
     raise ConfigError("effects", "give the participants' log=postgresql://... or effects=redis://...")
 
 
-def _in_postgres(url: str, cluster: str, identity: str) -> Lookup:
+def _in_postgres(url: str, cluster: str, identity: str) -> Ledger:
     from participant.runtime.postgres.database import Database
     from participant.runtime.postgres.step_rows import StepRows
 
@@ -67,10 +80,10 @@ def _in_postgres(url: str, cluster: str, identity: str) -> Lookup:
     except (ConfigError, StoreError):
         close()
         raise
-    return rows.get
+    return Ledger(rows.get, lambda epoch: chain(rows.loose(), rows.closed(epoch, _LAST)))
 
 
-def _in_redis(url: str, cluster: str, identity: str) -> Lookup:
+def _in_redis(url: str, cluster: str, identity: str) -> Ledger:
     def made() -> RedisEffects:
         return RedisEffects(url, cluster=cluster, identity=lambda: ClusterIdentity(identity))
 
@@ -88,7 +101,10 @@ def _in_redis(url: str, cluster: str, identity: str) -> Lookup:
 
     if identity not in ask(RedisEffects.identities):
         raise _no_ledger(made().shown, cluster)
-    return lambda token: ask(lambda ledger: ledger.entry(token))
+    return Ledger(
+        lambda token: ask(lambda ledger: ledger.entry(token)),
+        lambda epoch: ask(lambda ledger: ledger.perhaps_undone(None, closed_from=epoch)),
+    )
 
 
 def _no_ledger(server: str, cluster: str) -> ConfigError:

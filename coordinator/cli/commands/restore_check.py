@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.output import field, items, plural, print_json, print_table, safe, say
-from coordinator.cli.user_code import load
+from coordinator.cli.user_code import agents_of, load
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -138,9 +138,7 @@ def load_codes(places: Sequence[str]) -> tuple[list[AgentCode], dict[str, str] |
 
 
 def _found(place: str) -> list[Any]:
-    value = load(
-        "--app", place, "agents", lambda found: found() if callable(found) and not hasattr(found, _CODE) else found
-    )
+    value = load("--app", place, "agents", agents_of)
     listed: list[Any] = []
     for each in value.values() if isinstance(value, dict) else value if _is_many(value) else [value]:
         listed += each if _is_many(each) else [each]

@@ -249,6 +249,16 @@ def records_after(participant: Path, position: int) -> list[Record]:
     return _read(participant, TURNS, read)
 
 
+def logged_sinks(participant: Path) -> set[str]:
+    """Names of the sinks to which the turns in a participant's log have emitted. Raises as `history_page`."""
+
+    def read(files: _Records) -> set[str]:
+        records = (record for batch in files.batches() for record in decode_records(batch.body))
+        return {output[1] for record in records if isinstance(record, TurnRecord) for output in record.outputs}
+
+    return _read(participant, TURNS, read)
+
+
 def has_turn_log(participant: Path) -> bool:
     """Whether a participant's folder has a log of turns."""
     return elsewhere_of(participant) is None and _has(participant, TURNS)

@@ -1,0 +1,239 @@
+"""Runs open turns against their records, with the product's own scheduler and table of steps.
+
+There is no participant around them. So no message or output leaves, and the effect ledger is a copy in memory. A step
+without a recorded end waits for ever in place of its function: there the records end, and the turn has shown all it can.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from collections import defaultdict
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from participant.agents.messages import RESERVED_PREFIX
+from participant.effects.backend import MemoryEffects
+from participant.effects.entries import plain_name
+from participant.runtime.base.clock import LoopClock
+from participant.runtime.base.tasks import TaskSet
+from participant.runtime.steps.runner import StepRunner
+from participant.runtime.turns.calls import Surroundings
+from participant.runtime.turns.hooks import Hooks
+from participant.runtime.turns.scheduler import TurnScheduler
+from protocol.envelope import MIGRATION_TYPE
+from protocol.outputs.output import FencingToken
+from protocol.restore.ancestry import identity_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Container, Iterable, Sequence
+
+    from participant.agents.context import Context
+    from participant.agents.failures.policies import DeadLettered, RetryAfter, Stopped
+    from participant.agents.host import AgentHost
+    from participant.agents.steps.rules import StepCall
+    from participant.effects.entries import Entry
+    from participant.effects.parked import Parked
+    from participant.runtime.replay.run import Run
+    from participant.testing.check.report import Report
+    from protocol.envelope import Envelope
+    from protocol.epochs.manifest import Manifest
+    from protocol.restore.ancestry import Ancestry
+
+_LOOK_SECONDS: Final = 0.01
+_LOOKS_AT_REST: Final = 5
+"""A turn that only waits at so many looks in a row has nothing more to come."""
+_LOOKS_BEYOND: Final = 100
+"""A turn that has passed all its records, and awaits something of its own, is watched for so many."""
+
+
+class NoSteps:
+    """A hook with which no function of a step, and no resolver, is called."""
+
+    def __init__(self) -> None:
+        self.reached: defaultdict[str, list[StepCall]] = defaultdict(list)
+        """By agent."""
+
+    def __cleancut_instead__(self, _function: object, call: StepCall, agent: str, _token: str) -> Callable[..., Any]:
+        """See `Hooks.instead`."""
+        self.reached[agent].append(call)
+        return _never
+
+
+async def _never(*_arguments: object, **_keywords: object) -> None:
+    await asyncio.get_running_loop().create_future()
+
+
+class _AnySink:
+    def __contains__(self, name: object) -> bool:
+        return True
+
+
+class _AtTheCut(Surroundings):
+    """Time goes on from the cut. Otherwise each open call of an older epoch would have timed out."""
+
+    def __init__(self, clock: LoopClock, cut: int) -> None:
+        super().__init__(clock)
+        self._cut = cut
+
+    def wall(self) -> int:
+        return self._cut + self._clock.now()
+
+
+class Rehearsal:
+    """Some agents, each with only the messages in its mailbox that are to be tried. It listens to scheduler and steps."""
+
+    def __init__(
+        self,
+        hosts: Sequence[AgentHost],
+        entries: Iterable[Entry],
+        unread: Container[str],
+        manifest: Manifest,
+        ancestry: Ancestry,
+        report: Report,
+    ) -> None:
+        self._unread = unread
+        """Agents whose effect ledger is not among the entries."""
+        self._hosts = {host.id: host for host in hosts}
+        self._attempts = {each.id: each.attempts for host in hosts for each, _ in host.mailbox if each.version}
+        """The messages that are tried, and how often they had failed."""
+        self._manifest, self._ancestry, self._report, self._refused = manifest, ancestry, report, report.refused
+        self._no_steps, self._crash = NoSteps(), cast("BaseException | None", None)
+        self._context = contextvars.copy_context()
+        self._tasks, clock, ledger = TaskSet(self.effects_failed), LoopClock(), MemoryEffects()
+        ledger.ledger.entries.update((entry.token, entry) for entry in entries)
+        self._steps = StepRunner(
+            ledger,
+            hosts,
+            cluster=lambda: identity_of(ancestry, manifest.cluster),
+            fence=lambda: FencingToken("check", ancestry.incarnation, 1),
+            epoch=lambda: manifest.epoch,
+            clock=clock,
+            listener=self,
+            hooks=Hooks([self._no_steps]),
+        )
+        self._scheduler = TurnScheduler(clock=clock, listener=self, tasks=self._tasks, steps=self._steps)
+        self._scheduler.calls.around = _AtTheCut(clock, manifest.started_at)
+        self._scheduler.forget_agent = self._pass
+        for host in hosts:
+            host.sinks, host.emits_refused, host.check_target, host.history = _AnySink(), "", None, None
+
+    async def run(self, seconds: float) -> None:
+        """Run until each agent has done its turns or can do no more, and report what has come of it."""
+        loop, scheduler = asyncio.get_running_loop(), self._scheduler
+        end, left = loop.time() + seconds, dict.fromkeys(self._hosts.values(), (0, 0))
+        scheduler.added(list(left))
+        self._steps.rolled_back(self._manifest.epoch, self._ancestry)
+        scheduler.start()
+        try:
+            while left:
+                await asyncio.sleep(_LOOK_SECONDS)
+                if self._crash is not None:
+                    raise self._crash
+                working, late = scheduler.at_work().difference(self._no_steps.reached), loop.time() > end
+                for host, (at_rest, beyond) in list(left.items()):
+                    unseen, rests = self._unseen(host), host.turn is not None and host.id not in working
+                    left[host] = at_rest + 1 if rests else 0, 0 if unseen else beyond + 1
+                    if host.dead or not any(each.id in self._attempts for each, _ in host.unhandled()):
+                        del left[host]
+                    elif late or (rests and at_rest >= _LOOKS_AT_REST) or (not unseen and beyond >= _LOOKS_BEYOND):
+                        self._stands_still(host, unseen, seconds if late else 0)
+                        del left[host]
+        finally:
+            scheduler.stop()
+            self._steps.stop()
+            await self._tasks.close()
+            await scheduler.close()
+            await self._steps.close()
+
+    def _unseen(self, host: AgentHost) -> str:
+        """What an agent has not shown yet; "": its turn has come to all its records."""
+        if host.turn is None:
+            return "its open turn"
+        if host.beginning and host.migrating:
+            return "its migration"
+        others = (each for each, _ in host.unhandled() if each.id != host.turn.envelope.id and not _is_own(each))
+        behind = "an open turn that comes after this one" if any(each.id in self._attempts for each in others) else ""
+        return behind if host.beginning else self._unseen_records(host, host.turn.context) or behind
+
+    def _unseen_records(self, host: AgentHost, context: Context) -> str:
+        run = cast("Run | None", context.run)
+        if run is None or run.order.trail is None:
+            recorded = host.journals.get(context.turn_id) or (host.undone and host.undone.of_turn(context.turn_id))
+            return "the records of its open turn" if recorded else ""
+        for call in self._no_steps.reached.get(host.id, ()):
+            if call.again or call.inside in run.have_run:
+                return f"what is recorded inside of the step {plain_name(call.name)}"
+        for kind, name, *_ in run.matcher.left:
+            return f"its open turn has not come to the recorded {kind} {plain_name(name)}"
+        return "the rest of its open turn's records" if run.is_behind() else ""
+
+    def _stands_still(self, host: AgentHost, unseen: str, seconds: float) -> None:
+        host.dead, reached = True, self._no_steps.reached.get(host.id)
+        if reached and not unseen and host.id in self._unread:
+            what = f"what is recorded of the step {plain_name(reached[-1].name)}"
+            self._report.add("untried", host.id, f"{what}: its effect ledger is not at hand; see --effects")
+        if not unseen:
+            return
+        if reached:
+            why = f"needs the function of the step {plain_name(reached[-1].name)}, which is not called"
+        else:
+            why = f"has not got there in {seconds:g} s" if seconds else "waits for another agent, a person or a time"
+        self._report.add("untried", host.id, f"{unseen}: {host.turn.handler_name if host.turn else 'it'} {why}")
+
+    def _ended(self, agent: str, message: Envelope) -> bool:
+        """A turn has not committed. Returns whether that counts."""
+        host = self._hosts[cast("Any", agent)]
+        counts, host.dead = message.id in self._attempts and not host.dead, True
+        return counts
+
+    def _raised(self, agent: str, message: Envelope, reason: str) -> None:
+        if not self._ended(agent, message):
+            return
+        what = f"its open turn over {message.type}"
+        if _is_own(message):
+            what = "its migration" if message.type == MIGRATION_TYPE else message.type.replace(RESERVED_PREFIX, "on_")
+        elif self._attempts[message.id]:
+            self._report.add("untried", agent, f"{what} fails, as it has with the old code: {reason}")
+            return
+        self._report.failed(agent, f"{what} fails: {reason}", self._refused)
+
+    # --- listening ----------------------------------------------------------------------------------------------------
+
+    def turn_parked(self, outcome: Parked) -> None:
+        """A step is in doubt with any code, and the records end there."""
+        if self._ended(outcome.agent, outcome.message) and outcome.cause == "diverged":
+            # The sentence with the token tells how to settle the turn, which does not wait yet.
+            reason = outcome.reason.partition(outcome.token)[0].rpartition(". ")[0] or outcome.reason
+            self._report.add("problem", outcome.agent, f"its open turn would wait for a decision: {reason}")
+
+    def turn_failed(self, outcome: DeadLettered | Stopped) -> None:
+        """See `TurnListener`."""
+        self._raised(outcome.agent, outcome.message, outcome.reason)
+
+    def turn_to_retry(self, message: Envelope, outcome: RetryAfter) -> None:
+        """See `TurnListener`."""
+        self._raised(message.target, message, outcome.reason)
+
+    def wake(self) -> None:
+        """See `TurnListener`."""
+        asyncio.get_running_loop().call_soon(self._tick, context=self._context)
+
+    def _tick(self) -> None:
+        try:
+            if self._scheduler.run():
+                self.wake()
+        except BaseException as error:  # noqa: BLE001 - `run` raises it
+            self.effects_failed(error)
+
+    def effects_failed(self, error: BaseException) -> None:
+        """See `LedgerListener`. It is a bug of ours, or a handler that ends the process."""
+        self._crash = error
+
+    def _pass(self, *_anything: object, **_more: object) -> None:
+        """Nothing leaves."""
+
+    turn_committed = epoch_wanted = outputs_emitted = question_asked = step_settled = _pass
+
+
+def _is_own(message: Envelope) -> bool:
+    return message.type.startswith(RESERVED_PREFIX)

@@ -1,0 +1,220 @@
+"""``cleancut check`` on what real processes have left. It names what new code cannot take, and touches nothing."""
+
+import json
+import signal
+import socket
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from tests.cli_cluster import ENVIRONMENT, ROOT, CliCluster
+from tests.databases import postgresql_server
+from tests.redis_server import RedisServer
+from tests.s3_server import BUCKET, seaweedfs, variables
+
+SHOP = Path(__file__).with_name("changing_shop.py")
+EACH_IN_A_FORK = """
+import json, os, sys
+import cleancut.sinks, coordinator.cli.commands.check, coordinator.runtime.embedded.folder, participant.testing.check.run
+from coordinator.cli.root import main
+for code in json.loads(sys.argv[1]):
+    if not os.fork():
+        os.environ["CODE"] = code
+        main(["check", "--app", "changing_shop", *sys.argv[2:]])
+    print("ended with", os.waitstatus_to_exitcode(os.wait()[1]), flush=True)
+"""
+"""The imports would cost more than all the checks."""
+
+ALL = "tried 5 agents, 3 waiting messages, 1 timer, 2 open turns"
+FITS = 0, ALL, "this code fits"
+OF_STATE = {
+    "": FITS,
+    "v2": (*FITS, "one-way: account goes from version 1 to 2"),
+    "v2,no-migration": (1, "account/a", "no migration from 1 to 2"),
+    "v2,raises": (1, "account/a", "KeyError: 'euro'"),
+    "v2,odd": (1, "problem: account/a: the migration"),
+    "v2,awaits": (6, "not tried: account/a and 2 more: its migration", "the step bill"),
+    "field": (1, "account/a", "no field euros"),
+    "kind": (1, "problem: ", "account/a"),
+    "kind,renamed-from": FITS,
+    "no-accounts": (1, "problem: ", "account/a"),
+    "restoring-fails": (1, "desk/a and 1 more: on_restored fails"),
+    "lacks-a-module": (1, "No module named 'no_such_library'"),
+}
+OF_WORK = {
+    "no-handler": (1, "desk/a: a waiting message would become a dead letter", "desk/a: a timer would", "'Remind'"),
+    "message-type": (1, "desk/a: a timer would become a dead letter", "$.text"),
+    "message-field": (0, "warning: a Remind", "dropped: text", "stands in the way"),
+    "step": (1, "desk/a: its open turn would wait for a decision: step charge(Order(name='book'), 1)", "wants bill("),
+    "arguments": (1, "desk/b: its open turn would wait", "now wants (Order(name='lamp'), 5)\n"),
+    "last-step": (1, "desk/b: its open turn would wait", "step ship", "by air"),
+    "no-step": (6, "not tried: desk/a", "has not come to the recorded step charge"),
+    "returns,no-step": (0, "warning: agent desk/a: an earlier run of this turn has done 1 steps"),
+    "turn-fails": (1, "desk/a and 1 more: its open turn over Order fails: AssertionError"),
+}
+
+
+class Shop:
+    def __init__(self, root: Path) -> None:
+        self.root, self.folder, self.world = root, root / "shop", root / "world"
+        self.env = {**ENVIRONMENT, "PYTHONPATH": str(ROOT), "WORLD": str(self.world)}
+        self.process: subprocess.Popen[str] | None = None
+
+    def start(self, how: str, *settings: str) -> None:
+        command = [sys.executable, SHOP, how, self.folder, *settings]
+        self.process = subprocess.Popen(command, env=self.env, stdout=subprocess.PIPE, text=True)
+        assert "open\n" in self.process.stdout
+        if how != "runs":
+            assert self.process.wait(30) == (0 if how == "ends" else -signal.SIGKILL)
+
+    def close(self) -> None:
+        if self.process is not None:
+            with self.process:
+                self.process.kill()
+
+    def files(self) -> dict[Path, bytes]:
+        return {path: path.read_bytes() for path in self.folder.rglob("*") if path.is_file()}
+
+    def check(self, cases: dict[str, tuple], *arguments: object) -> str:
+        """Each changed code ends with its exit code, and says its words. No step is done."""
+        world = self.world.read_text()
+        said = subprocess.run(
+            [sys.executable, "-u", "-c", EACH_IN_A_FORK, json.dumps([*cases]), *map(str, arguments)],
+            cwd=SHOP.parent, env=self.env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=True,
+        ).stdout  # fmt: skip
+        for code, (wanted, *words) in cases.items():
+            text, _, said = said.partition("ended with ")
+            exit_code, _, said = said.partition("\n")
+            assert (int(exit_code), [each for each in words if each not in text]) == (wanted, []), f"{code}: {text}"
+            assert ("this code fits" in text) == ("this code fits" in words), f"{code}: {text}"
+        assert self.world.read_text() == world
+        return text
+
+    def cleancut(self, *arguments: object) -> str:
+        command = [sys.executable, "-m", "cleancut", "--dir", self.folder, *arguments]
+        return subprocess.run(command, env=self.env, check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+@pytest.fixture
+def shop(tmp_path):
+    with closing(Shop(tmp_path)) as made:
+        yield made
+
+
+def some(*codes: str) -> dict[str, tuple]:
+    return {code: (OF_STATE | OF_WORK)[code] for code in codes}
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("how", ["ends", "killed"])
+def test_a_folder_shows_each_change_and_stays_as_it_is(shop, how):
+    shop.start(how)
+    before = shop.files()
+    shop.check(OF_STATE | OF_WORK, "--dir", shop.folder)
+    assert shop.files() == before
+
+
+def test_a_folder_after_a_kill_is_tried_with_its_logged_turns(shop):
+    shop.start("killed")
+    before = shop.files()
+    shop.check(some("", "v2", "v2,odd", "step", "no-handler"), "--dir", shop.folder)
+    assert shop.files() == before
+
+
+@pytest.mark.thorough
+def test_turns_that_a_crash_has_undone_are_tried_or_named(shop):
+    shop.start("undone", "durability=epoch")
+    shop.check(
+        {"": (6, "not tried: desk/c: a turn that the crash has undone", "4 open turns"), "step": (1, "desk/b")},
+        "--dir",
+        shop.folder,
+    )
+
+
+@pytest.mark.thorough
+def test_a_folder_is_tried_while_its_program_runs(shop):
+    shop.start("runs")
+    shop.check({"": (0, "2 open turns", "this code fits"), **some("step")}, "--dir", shop.folder)
+    assert shop.process.poll() is None
+
+
+@pytest.mark.thorough
+def test_an_exported_epoch_lacks_the_ledger_and_says_so(shop):
+    shop.start("ends")
+    file = shop.root / "shop.cleancut"
+    shop.cleancut("epoch", "export", "latest", "--out", file)
+    unread = 6, ALL, "not tried: desk/b: what is recorded of the step ship"
+    shop.check({"": unread, "last-step": unread, **some("step", "v2,raises", "no-handler")}, file)
+    shop.check(some("", "last-step"), file, "--dir", shop.folder)
+    shop.check({"": (0, "not tried", "stands in the way"), **some("field")}, file, "--allow-untried")
+    shop.check({"no-accounts": (0, "warning: account/a")}, "latest", "--dir", shop.folder, "--allow-unclaimed")
+
+
+def test_code_that_wants_the_network_does_not_get_it_and_is_not_said_to_fit(shop):
+    shop.start("ends")
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.setblocking(False)
+        shop.env["PORT"] = str(server.getsockname()[1])
+        text = shop.check({"v2,connects": (6, "tried to reach the world")}, "--dir", shop.folder, "--json")
+        with pytest.raises(BlockingIOError):
+            server.accept()
+    assert json.JSONDecoder().raw_decode(text, text.index("{"))[0]["ok"] is False
+
+
+def cluster_of(shop: Shop, *options: str) -> CliCluster:
+    cluster = CliCluster(shop.folder, 1, "--durability", "turn", *options)
+    cluster.start("c1")
+    return cluster
+
+
+@pytest.mark.thorough
+def test_a_cluster_is_tried_with_its_newest_epoch_and_a_log_that_waits_is_said(shop):
+    with closing(cluster_of(shop)) as cluster:
+        shop.start("runs")
+        shop.cleancut("epoch", "trigger")
+        shop.check(
+            {"": (0, "2 open turns", "note: what has", "this code fits"), **some("last-step")}, "--dir", shop.folder
+        )
+        shop.close()
+        while cluster.document("participants")["participants"][0]["state"] != "lost":
+            pass
+        shop.check({"": (6, "what was logged after epoch", "main is lost")}, "--dir", shop.folder)
+    shop.check({"": (6, "the coordinators cannot be asked")}, "--dir", shop.folder)
+    shop.check({"": (0, "this code fits")}, "latest", "--dir", shop.folder)
+
+
+def check_with_ledger(shop: Shop, setting: str, url: str) -> None:
+    with closing(cluster_of(shop)):
+        shop.start("ends", f"{setting}={url}")
+        shop.check({"last-step": (6, "its effect ledger is not at hand")}, "--dir", shop.folder)
+        shop.check(some("", "last-step"), "--dir", shop.folder, "--effects", url)
+
+
+@pytest.mark.thorough
+def test_records_are_read_from_postgresql(shop):
+    with postgresql_server() as server:
+        check_with_ledger(shop, "log", f"postgresql://postgres@127.0.0.1:{server.port}/postgres")
+
+
+@pytest.mark.thorough
+def test_records_are_read_from_redis(shop):
+    server = RedisServer(shop.root)
+    server.start()
+    try:
+        check_with_ledger(shop, "effects", server.url)
+    finally:
+        server.kill()
+
+
+@pytest.mark.thorough
+def test_a_bucket_is_read_although_the_code_may_not_use_the_network(shop, monkeypatch):
+    with seaweedfs(shop.root) as port:
+        for name, text in variables(port).items():
+            monkeypatch.setitem(ENVIRONMENT, name, text)
+            shop.env[name] = text
+        with closing(cluster_of(shop, "--store", f"s3://{BUCKET}/shop")):
+            shop.start("ends")
+            shop.check(some("", "v2,odd"), "--dir", shop.folder)
