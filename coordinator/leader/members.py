@@ -291,7 +291,7 @@ class Members:
         agents = tuple(sorted(message.agents))
         rest = agents[offset:]
         command = _command(message, rest, announced=offset, standby=self._stands_by(message))
-        unfit = _unfit(context.ledger.state.participants.get(message.participant), message)
+        unfit = unfit_log(context.ledger.state.participants.get(message.participant), message)
         if (command.resumes or unfit) and message.written.lacks(self._known_written(message.participant)):
             command = msgspec.structs.replace(command, resumes=None)  # its log of turns is an older copy
         elif unfit is not None:
@@ -671,7 +671,7 @@ def _command(
     )
 
 
-def _unfit(known: ParticipantRecord | None, message: Register) -> UnfitLog | None:
+def unfit_log(known: ParticipantRecord | None, message: Register) -> UnfitLog | None:
     """The log of turns that a process has, if its code or its program keeps it from going on there."""
     log, why = message.resumes, ""
     if message.unfit is not None:

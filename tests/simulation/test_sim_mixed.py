@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 def test_seeds_pass_and_reach_the_features():
     reached = Counter()
-    for seed in (25, 41, 74, 239, 281):
+    for seed in (8, 25, 41, 74, 281):
         outcome = run_seed(seed, workload="mixed")
         assert outcome.ok, f"seed {seed}: {outcome.text}"
         reached.update(outcome.probes)

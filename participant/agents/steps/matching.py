@@ -39,6 +39,14 @@ def was_renamed(made: Made, call: Call | None) -> bool:
     return gone is None or function == (call.named or f"{plain_name(call.name)} {call.owner}")
 
 
+def is_twin(made: Made, other: Made | Call) -> bool:
+    """Whether two steps with a ``name=`` certainly differ in nothing but that."""
+    ours, its = made.traits, other.traits
+    if its is None or not ours.named or other.position[1] == made.position[1]:
+        return False
+    return (other.intent, its.named, its.holds, its.objects) == (made.intent, ours.named, ours.holds, ours.objects)
+
+
 class Matcher:
     """Matches the calls of one run.
 
@@ -99,6 +107,11 @@ class Matcher:
         """Steps to which this run must come before it does a new one."""
         steps = (made for made in self.left.values() if made.position[0] == "step" and not made.traits.repeatable)
         return filter(counts, steps)
+
+    def may_come(self, made: Made, known: Iterable[Made]) -> bool:
+        """Whether this code may still come to a step that is left over. `known` are the calls of all runs."""
+        come_to = (each for each in known if each.position not in self.left)
+        return not was_renamed(made, None) and not any(is_twin(made, each) for each in come_to)
 
     def clashes(self, call: Call) -> bool:
         """Whether the turn has come to a call's key with another function of the same name."""

@@ -49,9 +49,13 @@ class Cancellation(Wait):
         """Whether the handler has begun a step, a question or a call since it saw the cancellation."""
         return self.seen and self._order.begun > self._begun
 
+    def is_known_to(self, task: object) -> bool:
+        """Whether a strand has seen it."""
+        return self.seen and not self._order.strands.is_unaware(task)
+
     def is_unaware(self, wait: Wait) -> bool:
         """Whether the code that makes a call goes on as if the turn were not cancelled."""
-        return not wait.released and (not self.seen or self._order.strands.is_unaware(wait.task))
+        return not wait.released and not self.is_known_to(wait.task)
 
     def _give(self) -> None:
         order = self._order

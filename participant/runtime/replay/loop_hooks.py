@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import contextvars
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final
@@ -24,6 +23,7 @@ from participant.runtime.replay.strands import ThreadStrand
 from participant.state.fields import TURN_CONTEXT
 
 if TYPE_CHECKING:
+    import contextvars
     from collections.abc import Callable
 
     from participant.runtime.replay.order import Order

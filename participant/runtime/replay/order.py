@@ -320,7 +320,8 @@ class Order:
         if not (self.held and self.cancelled) or self._ready or self.unplaced or self.trail is None:
             return False
         if not all(self.strands.is_unaware(wait.task) for wait in self.calls.values()):
-            self._stuck_since = None
+            if not self.stalled:  # such a call waits for the same clock
+                self._stuck_since = None
             return False
         # A handler that commits has tidied up. The calls belong to the turn that ends, so they are cancelled.
         return self._release(cancel=True) if self.at_rest else self._when_stuck(self.trail, self._release)

@@ -9,38 +9,33 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 from zlib import crc32
 
-import msgspec
-
 from participant.agents.calls.errors import CallFailed
 from participant.agents.cancelling import MARK, later_turns
-from participant.agents.failures.failed_steps import round_of
 from participant.agents.inner import top_of
 from participant.agents.lanes import LANE, NO_LANE
 from participant.agents.steps.errors import encode_error
-from participant.agents.steps.matching import Matcher, was_renamed
+from participant.agents.steps.matching import Matcher, is_twin, was_renamed
 from participant.agents.steps.rules import (
     Parking,
     QuestionExpired,
     StepCall,
     StepFailed,
     TurnSteps,
-    finished_of,
 )
-from participant.agents.trail import LIMIT, Made, Page, Trail, Traits, decode_page, decode_traits
-from participant.effects.entries import WITHDRAWN, Kind, State, in_step, step_around
+from participant.agents.trail import LIMIT, Made, Trail, Traits
+from participant.effects.entries import Kind, State, in_step, step_around
+from participant.runtime.replay import mishaps
 from participant.runtime.replay.attempt import Attempt
+from participant.runtime.replay.begun import Begun as Begun  # noqa: PLC0414
 from participant.runtime.replay.cancellation import Cancellation
-from participant.runtime.replay.order import Order, Wait
+from participant.runtime.replay.earlier import Earlier, read_earlier
+from participant.runtime.replay.order import Order
 from participant.runtime.replay.supervision import end_parked, watch_strand
 from participant.runtime.turns.hooks import WAITS
 from participant.state.warn_once import warn_once
-from protocol.calls import CALL, CANCELLED, decode_note
-from protocol.control.alerts import one_line
-from protocol.envelope import Envelope
-from protocol.epochs.journal import CANCEL, TRAIL
-from protocol.errors import LocalProtocolError, SnapshotError, describe
-from protocol.history.records import Step, followed, left_out, step_of
-from protocol.limits import REASON_CHARS_MAX
+from protocol.calls import CALL
+from protocol.epochs.journal import CANCEL
+from protocol.errors import LocalProtocolError, SnapshotError
 from protocol.system.uptime import read_clocks
 
 if TYPE_CHECKING:
@@ -54,6 +49,7 @@ if TYPE_CHECKING:
     from participant.effects.entries import Entry
     from participant.effects.ledger import Known
     from protocol.epochs.journal import FinishedStep, Position
+    from protocol.history.records import Step
 
 log = logging.getLogger("cleancut.participant.turns")
 
@@ -61,12 +57,10 @@ _SWALLOWED_MAX: Final = 100
 """A handler that catches its parking so often is cancelled, or a loop of its own would never end."""
 _NO_MATCHES: Final = Matcher((), by_order=True)
 """Until the trail is read."""
+_TIDYING: Final = " tidying"
+"""Ends the lane of a call after the cancellation. So a refund never counts as a changed form of a step from before."""
 _NOWHERE: Final[Position] = ("", "", 0, b"")
 _COMMIT: Final[Position] = ("commit", "", 0, b"")
-_LATE_RESULT_BYTES_MAX: Final = 4_096
-"""The results of a race's many losers may all go into one page."""
-_RUNS_ON: Final = "the turn has not waited for its end, so it may have happened"
-_OWN_RECORDS: Final = frozenset({Kind.STEP.value, Kind.QUESTION.value})
 
 
 class TrailLedger(Protocol):
@@ -74,6 +68,10 @@ class TrailLedger(Protocol):
 
     remote: bool
     """It is asked over a network."""
+
+    def incarnation(self) -> int:
+        """The cluster's, now."""
+        ...
 
     def earlier(self, host: AgentHost, message: bytes) -> list[Entry] | None:
         """Entries that runs of this turn have left before a crash or rollback; None: they are still being read."""
@@ -96,25 +94,6 @@ class TrailLedger(Protocol):
         ...
 
 
-class Begun(Wait):
-    """A call, from when the handler makes it."""
-
-    __slots__ = ("call", "number", "placed", "request", "sent")
-
-    def __init__(self, of: Position, call: Call | None) -> None:
-        super().__init__(of)
-        self.call = call
-        """None: it is no step or question."""
-        self.request: Envelope | None = None
-        """Of a call to another agent."""
-        self.sent = False
-        """An earlier run has sent that request."""
-        self.placed: asyncio.Future[None] | None = None
-        """Set while it has no place yet."""
-        self.number = 0
-        """Among the calls of its run, from 1."""
-
-
 class Run:
     """See `participant.agents.context.TurnRun`. It is made when the handler first starts a task, sets a timer or calls."""
 
@@ -129,37 +108,26 @@ class Run:
         self.handler: asyncio.Task[Any] | None = None
         self.step: StepCall | None = None
         """Of a step's run: the task that calls its function, and the step."""
-        self._alike: dict[tuple[str, str, bytes, bool], list[Position]] = {}
-        """Positions in the journal of earlier runs: by kind, name, intent, and whether the call had a key."""
+        self.earlier = Earlier()
         self._attempt = Attempt()
         self._has_later_turns: bool | None = None
         self.undone = False
         """See `TurnRun`."""
         self.too_early = False
         """The handler has asked for something that the effect ledger may have, before that was read."""
-        self.tokens: dict[Position, str] = {}
-        """Of the calls of earlier runs that the effect ledger has."""
-        self._ranks: dict[Position, tuple[int, bytes]] = {}
-        """Calls that have ended before: in which order, and their intents."""
-        self._ended: set[Position] = set()
-        """The same, with calls to other agents."""
+        self.tokens, self.began = self.earlier.tokens, self.earlier.began
+        """See `Earlier`. This run adds the times of its own calls."""
         self.cancellation: Cancellation | None = None
         self._ending: set[asyncio.Task[Any]] = set()
         """Tasks of steps and questions that were given up."""
-        self._failed: set[Position] = set()
-        """Those among the calls that have ended before which have no result."""
-        self._began: dict[Position, int] = {}
-        """Times of day, for the history."""
-        self._inside: list[Entry] = []
+        self.inside: list[Entry] = []
         """Of a handler's run: what earlier runs have done inside its steps. The journal may never get these."""
         self._unread: list[Begun] = []
         self._keyed: defaultdict[Position, int] = defaultdict(int)
         self._heard: dict[int, None] = {}
         """Each value that `Traits.heard` has had in this run."""
-        self._followed = self._swallowed = 0
+        self._swallowed = 0
         self._reads_later = self._over = False
-        self._same_page = False
-        """A page of the trail was written from the state that the agent has now."""
         self._past = host.past
         self.follows = False
         """The handler has come here through a commit, and not from its top."""
@@ -222,7 +190,7 @@ class Run:
         failures, turn = self._context.attempt - 1, self._host.turn
         self._heard[0 if turn is None else crc32(turn.envelope.body)] = None
         within = self._context.within
-        self.has_past = bool(journal or entries) and (not within or within in run_of(top_of(self._context)).have_run)
+        self.has_past = bool(journal or entries) and (not within or within in self.top.have_run)
         if self.has_past:
             if not within:
                 self.have_run = {step_around(each[1]) for each in journal} | {
@@ -230,10 +198,20 @@ class Run:
                 }
                 # The turn may not come to these again, if the step around them has its end.
                 self.calls.tokens.update((each.token, None) for each in entries if step_around(each.name))
-                self._inside = [each for each in entries if step_around(each.name) and each.kind is not Kind.TRAIL]
+                self.inside = [each for each in entries if step_around(each.name) and each.kind is not Kind.TRAIL]
             journal = {position: step for position, step in journal.items() if step_around(step.name) == within}
             entries = [each for each in entries if step_around(each.name) == within]
-            trail, self.matcher = self._earlier(journal, entries, failures)
+            self.earlier, trail, self.matcher = read_earlier(
+                self._context.turn_id, journal, entries, failures, self._past
+            )
+            self.tokens, self.began = self.earlier.tokens, self.earlier.began
+            self.order.insists = any(
+                (made.traits.past, made.traits.failures) == (self._past, trail.failures) for made in trail.calls
+            )
+            self.order.has_steps_left = lambda: any(True for _ in self.left_over())
+            # Pages of an undone turn go when this run commits. If a crash loses that commit, only a page of its own returns.
+            pages = {entry.incarnation for entry in entries if entry.kind is Kind.TRAIL}
+            trail.due |= self._ledger is not None and bool(pages) and self._ledger.incarnation() not in pages
         else:
             trail, self.matcher = Trail([], [], failures, self._past), Matcher((), by_order=True)
         self.order.trail = trail
@@ -246,47 +224,6 @@ class Run:
         for begun in unread:
             self._place(begun)
         self.order.changed()
-
-    def _earlier(
-        self, journal: dict[Position, FinishedStep], entries: list[Entry], failures: int
-    ) -> tuple[Trail, Matcher]:
-        pages = _pages(step.result for step in journal.values() if step.kind == TRAIL)
-        in_ledger = _pages(entry.result for entry in entries if entry.kind is Kind.TRAIL)
-        trail = Trail(pages, in_ledger, failures, self._past)
-        known = {made.position: made for made in trail.calls}
-        ends = {step.position: step.intent for step in journal.values() if step.kind in _OWN_RECORDS}
-        by_order = False
-        for position, step in journal.items():
-            self._alike.setdefault((step.kind, step.name, step.intent, bool(step.key)), []).append(position)
-        self._failed = {step.position for step in journal.values() if step.state != State.DONE}
-        # An entry that this turn has taken over from another has that turn's position.
-        own = (each for each in entries if each.kind is not Kind.TRAIL and each.message_id == self._context.turn_id)
-        for entry in sorted(own, key=lambda each: each.ended_at):
-            position = entry.kind.value, entry.name, entry.ordinal, entry.key
-            self.tokens[position], self._began[position] = entry.token, entry.claimed_at
-            if entry.state is not State.DONE:
-                self._failed.add(position)
-            # A failure is an end, too, unless somebody has had the step tried again since.
-            stands = entry.ended and entry.reason != WITHDRAWN and not round_of(journal, position)
-            if entry.state is State.DONE or stands:
-                ends.setdefault(position, entry.intent)
-            if not entry.traits:
-                by_order = by_order or position not in known
-                continue
-            made = Made(position, entry.intent, decode_traits(entry.traits))
-            trail.failures = max(trail.failures, made.traits.failures)
-            if position not in known:
-                known[position] = made
-                trail.calls.append(made)
-        self._ranks = {position: (rank, intent) for rank, (position, intent) in enumerate(ends.items())}
-        self._ended.update(ends, ((CALL, "", 0, step.key) for step in journal.values() if _has_answer(step)))
-        self._followed = len(trail.sights)
-        self._same_page = bool(pages) or any(page.past == self._past for page in in_ledger)
-        self.order.insists = any(
-            (made.traits.past, made.traits.failures) == (self._past, trail.failures) for made in trail.calls
-        )
-        self.order.has_steps_left = lambda: any(True for _ in self.left_over())
-        return trail, Matcher(known.values(), by_order=by_order or not ends.keys() <= known.keys())
 
     def is_behind(self) -> bool:
         """Whether an earlier run has made steps or questions to which this one has not come, or calls and this one none."""
@@ -307,13 +244,15 @@ class Run:
         def counts(made: Made) -> bool:
             traits = made.traits
             same = traits.past == self._past and traits.heard in self._heard
-            stands = after_failures and made.position in self._ranks and made.position not in self._failed
+            twin = call is not None and is_twin(made, call)
+            stands = after_failures and made.position in self.earlier.ranks and made.position not in self.earlier.failed
             if traits.failures != trail.failures and not stands:
                 # Steps inside a step that is done again get new tokens.
-                harmless = traits.harmless and not run_of(top_of(self._context)).have_run - {""}
-                return not harmless and was_renamed(made, call if same else None)
-            # No order of messages explains a function that was renamed.
-            return (made.position in self._ranks or made.position in self.tokens) and (same or was_renamed(made, None))
+                harmless = traits.harmless and not self.top.have_run - {""}
+                return not harmless and (twin or was_renamed(made, call if same else None))
+            # No order of messages explains a step that was renamed.
+            begun = made.position in self.earlier.ranks or made.position in self.tokens
+            return begun and (same or twin or was_renamed(made, None))
 
         return self.matcher.left_over(counts)
 
@@ -342,7 +281,11 @@ class Run:
         trail = self.trail
         left = (made for made in self.matcher.left.values() if made.traits.failures == trail.failures)
         unseen = {made.position for made in left if made.position in self.tokens}
-        unseen |= self._ended.difference(sight.of for sight in trail.sights[: trail.at]) if self._ended else set()
+        unseen |= (
+            self.earlier.ended.difference(sight.of for sight in trail.sights[: trail.at])
+            if self.earlier.ended
+            else set()
+        )
         return unseen | {_COMMIT} if self._went_on() else unseen
 
     def _went_on(self) -> bool:
@@ -382,7 +325,7 @@ class Run:
 
     def has_ended(self, begun: Begun) -> bool:
         """Whether a call has a recorded end."""
-        return begun.of in self._ended or begun.of in self.trail.ahead
+        return begun.of in self.earlier.ended or begun.of in self.trail.ahead
 
     def holds(self, begun: Begun) -> bool:
         """Whether a call must not go on because of a cancellation."""
@@ -426,6 +369,8 @@ class Run:
     def begin(self, call: Call) -> Begun:
         """The handler makes a step or a question."""
         call.lane = self._context.current_lane().name
+        if self.cancellation is not None and self.cancellation.is_known_to(asyncio.current_task(self.order.loop)):
+            call.lane += _TIDYING
         if self._context.within:
             call.name = in_step(call.name, self._context.within)
         begun = Begun(_NOWHERE, call)
@@ -481,7 +426,7 @@ class Run:
         position = call.position
         if not call.key:
             begun.of = position
-        ended = self._ranks.get(position) if self._ranks else None
+        ended = self.earlier.ranks.get(position) if self.earlier.ranks else None
         if ended is not None and (ended[1] == call.intent or call.diverged == "replay"):
             begun.rank = ended[0]
         self.note(call)
@@ -502,15 +447,15 @@ class Run:
         assert begun.call is not None, "only these have names"
         position = begun.call.position
         self.matcher.left.pop(position, None)
-        if position in self._ended:
-            self._ended.remove(position)
-            self._ended.add(begun.of)
+        if position in self.earlier.ended:
+            self.earlier.ended.remove(position)
+            self.earlier.ended.add(begun.of)
         self.note(begun.call)
 
     def keyed_otherwise(self, call: Call) -> FinishedStep | None:
         """A finished call in the journal whose key newer code has added or removed. Each is given once."""
         journal, asked = self._host.journals.get(self._context.turn_id, {}), self.calls.asked
-        alike = self._alike.get((call.kind, call.name, call.intent, not call.key), ())
+        alike = self.earlier.alike.get((call.kind, call.name, call.intent, not call.key), ())
         found = next((journal[each] for each in alike if each in journal and each not in asked), None)
         if found is not None:
             asked.add(found.position)
@@ -523,14 +468,14 @@ class Run:
     def was_answered(self, begun: Begun) -> bool:
         """Whether an earlier run has got an answer to this call, and what it did then rests on that."""
         return (
-            (self.order.insists or self._same_page)
+            (self.order.insists or self.earlier.same_page)
             and begun.of in self.trail.ahead
             and begun.of not in self.trail.errors
         )
 
     def passes_steps(self, call: Call) -> bool:
         """Whether no run has finished this call, and steps are left over."""
-        return bool(self.matcher.left) and call.position not in self._ranks and any(self.left_over(call))
+        return bool(self.matcher.left) and call.position not in self.earlier.ranks and any(self.left_over(call))
 
     def looks_further(self, begun: Begun) -> bool:
         """Whether the journal's end at a step's position may be that of another call with the same key."""
@@ -569,16 +514,16 @@ class Run:
             order.open(begun)
             begun.task = task
             if self._host.history is not None:
-                self._began.setdefault(begun.of if begun.call is None else begun.call.position, read_clocks().wall)
+                self.began.setdefault(begun.of if begun.call is None else begun.call.position, read_clocks().wall)
             if (hooks := WAITS.get()) is not None:
-                work = partial(hooks.wait, self._host.id, begun, work, again=self._came_to(begun))
+                work = partial(hooks.wait, self._host.id, begun, work, again=self.came_to(begun))
             try:
                 apart = (order.tasks or order.timers) and self._ledger is not None and self._ledger.remote
                 value = await (self._apart(begun, work) if apart else work())
             except Exception as raised:  # noqa: BLE001 - it is raised again below
                 error = raised
                 if _is_an_end(raised) or begun.error:
-                    self.mishap(begun.call or begun.request, raised, again=bool(begun.error))
+                    mishaps.has_raised(self, begun.call or begun.request, raised, again=bool(begun.error))
                     begun.error = begun.error or encode_error(raised)
             if error is None and begun.call is not None:
                 self._attempt.rests(begun.number)
@@ -595,7 +540,7 @@ class Run:
             if begun.task is not None:
                 self._note_effect(begun, None)
             if begun.task is not None or begun.parks:
-                self.give_up(begun)
+                mishaps.given_up(self, begun)
             order.drop(begun)
             order.changed()
             raise
@@ -614,7 +559,7 @@ class Run:
     def _note_effect(self, begun: Begun, error: Exception | None) -> None:
         """A call has no result of a step or question. Note whether the next attempt may do without it."""
         if isinstance(call := begun.call, StepCall):
-            call.has_steps = call.has_steps or call.place in run_of(top_of(self._context)).have_run
+            call.has_steps = call.has_steps or call.place in self.top.have_run
             self._attempt.has_no_result(call, begun.of, begun.number, error)
         elif call is not None or begun.request is not None:  # and no sleep
             self._attempt.rests(begun.number)
@@ -626,7 +571,7 @@ class Run:
     def _strand_ended(self, task: asyncio.Task[Any]) -> None:
         watch_strand(self._context, self._handler_task(), task)
 
-    def _came_to(self, begun: Begun) -> bool:
+    def came_to(self, begun: Begun) -> bool:
         """Whether an earlier run has."""
         return begun.sent if begun.call is None else begun.call.position in self.matcher.earlier
 
@@ -743,15 +688,23 @@ class Run:
                 task.cancel()
             raise asyncio.CancelledError
         noted = trail.time(of, first)
-        if self._ledger is not None and trail.due:
-            self._ledger.keep_soon(self._context, trail, durable=True)
+        if trail.due:
+            self.keep_soon(durable=True)
         return noted
 
     def _seen(self, sights: list[Sight]) -> None:
+        # The effect ledger has the order of results by their times, so these need no sync of their own.
+        self.keep_soon(durable=any(sight.error or sight.of[0] in {LIMIT, CALL, CANCEL} for sight in sights))
+
+    def keep_soon(self, *, durable: bool) -> None:
+        """See `TrailLedger`."""
         if self._ledger is not None and self.order.trail is not None:
-            # The effect ledger has the order of results by their times, so these need no sync of their own.
-            durable = any(sight.error or sight.of[0] in {LIMIT, CALL, CANCEL} for sight in sights)
             self._ledger.keep_soon(self._context, self.order.trail, durable=durable)
+
+    @property
+    def top(self) -> Run:
+        """The handler's run: this one, unless it is that of a step's function."""
+        return run_of(top_of(self._context))
 
     @property
     def calls(self) -> TurnSteps:
@@ -761,69 +714,18 @@ class Run:
 
     # --- for the history ----------------------------------------------------------------------------------------------
 
-    def mishap(self, what: Call | Envelope | None, error: BaseException, *, again: bool = False) -> None:
-        """An attempt at a step, or a call, has raised this. `again`: in an earlier run, which has most likely noted it."""
-        if what is not None and not (again and self._known(what)):
-            reason = one_line(describe(error), REASON_CHARS_MAX)
-            self._note_end(what, "failed", 0 if again else read_clocks().wall, reason)
+    @property
+    def keeps_history(self) -> bool:
+        """Whether mishaps are still noted."""
+        return self._host.history is not None and not self._over
 
     def ended_late(self, call: Call, task: asyncio.Task[Known]) -> None:
-        """A step has ended after the handler had given up waiting for it."""
-        if task.cancelled() or isinstance(error := task.exception(), Parking):
-            return
-        if error is not None:
-            self.mishap(call, error)
-        elif task.result().entry.ended:
-            end = step_of(finished_of(task.result().entry), {})
-            result = end.result if len(end.result) <= _LATE_RESULT_BYTES_MAX else left_out(end.result)
-            self._note_end(call, end.state, end.ended, end.reason, result)
-
-    def give_up(self, begun: Begun) -> None:
-        """The handler waits for a call no longer."""
-        if (what := begun.call or begun.request) is None:
-            return
-        known = self._known(what)
-        # A run that follows the trail gives it up again, but the history wants the time of the first.
-        again = 0 < self.trail.at <= self._followed and (known is not None or self._came_to(begun))
-        if known is None or not (again or known.state == "done"):
-            runs_on = begun.call is not None and begun.call.kind is Kind.STEP and not begun.call.repeatable
-            self._note_end(what, CANCELLED, 0 if again else read_clocks().wall, _RUNS_ON if runs_on else "")
-
-    def _known(self, what: Call | Envelope) -> Step | None:
-        trail = run_of(top_of(self._context)).order.trail
-        return None if trail is None else trail.mishaps.get(self.shown(what, "")[0])
-
-    def _note_end(self, what: Call | Envelope, state: str, at: int, reason: str, result: bytes = b"") -> None:
-        """Write into the handler's own trail, since that of a step's function is not kept once the step has an end."""
-        if self._host.history is None or self._over:
-            return
-        top, (of, step) = top_of(self._context), self.shown(what, state)
-        step.ended, step.reason, step.result = at, reason, result
-        run_of(top).trail.mishap(of, step)
-        if self._ledger is not None:
-            self._ledger.keep_soon(top, run_of(top).trail, durable=False)
-
-    def shown(self, what: Call | Envelope, state: str) -> tuple[Position, Step]:
-        """A call without its end, and its position in the journal."""
-        if isinstance(what, Envelope):
-            began = self._began.get((CALL, "", 0, what.id), 0)
-            step = Step(CALL, what.type, 0, state, began, 0, "", b"", "", what.target, what.id)
-            return (CALL, what.type, 0, what.id), step
-        of = what.position
-        return of, Step(of[0], what.name, what.ordinal, state, self._began.get(of, 0), 0, what.shown, b"", "")
+        """See `mishaps.ended_late`."""
+        mishaps.ended_late(self, call, task)
 
     def mishaps(self, *, over: bool) -> dict[Position, Step]:
         """See `TurnRun`."""
-        for run, begun in self.at_work() if over else ():
-            run.give_up(begun)
-        found = {} if self.order.trail is None else {**self.order.trail.mishaps}
-        for end in (finished_of(each) for each in self._inside if each.ended and each.reason != WITHDRAWN):
-            found[end.position] = followed(found.get(end.position), step_of(end, {}))
-        for run, begun in () if over else self.at_work():
-            if (what := begun.call or begun.request) is not None:
-                of, step = run.shown(what, "open")
-                found[of] = followed(found.get(of), step)
-        return found
+        return mishaps.mishaps_of(self, over=over)
 
     def at_work(self) -> Iterator[tuple[Run, Begun]]:
         """The calls that are awaited and have no end, also inside steps."""
@@ -841,13 +743,13 @@ class Run:
 
     def say_what_is_left(self) -> None:
         """The turn has committed. Warn of steps that an earlier run has done, if no other turn can still come to them."""
-        if not self._ranks:
+        if not self.earlier.ranks:
             return
         journal, asked = self._host.journals.get(self._context.turn_id, {}), self.calls.asked
         left = {
             each: step.name for each, step in journal.items() if step.kind == Kind.STEP and step.state == State.DONE
         }
-        left |= {made.position: made.position[1] for made in self.left_over() if made.position in self._ranks}
+        left |= {made.position: made.position[1] for made in self.left_over() if made.position in self.earlier.ranks}
         if names := [name for position, name in left.items() if position not in asked and not step_around(name)]:
             log.warning(
                 "agent %s: an earlier run of this turn has done %d steps to which the last one has not come, such as %s",
@@ -866,7 +768,9 @@ class Run:
         for inner in self.inner:
             run_of(inner).write()
         trail, message = self.order.trail, self._context.turn_id
-        if trail is not None and (trail.calls or (trail.sights and (self.order.begun or self._followed)) or trail.due):
+        if trail is not None and (
+            trail.calls or (trail.sights and (self.order.begun or self.earlier.sights)) or trail.due
+        ):
             trail.write(self._host.journals.setdefault(message, {}), message)
 
     def failed(self, error: BaseException, *, for_good: bool) -> None:
@@ -880,7 +784,8 @@ class Run:
         for run, begun in self.at_work():
             if run is self:
                 self._note_effect(begun, None)
-        again, behind = for_good or trail.at <= self._followed, any(self.left_over(after_failures=True))
+        again = for_good or trail.at <= self.earlier.sights
+        behind = any(self.matcher.may_come(made, trail.calls) for made in self.left_over(after_failures=True))
         trail.failed(self._attempt.forgets(error, trail, self.order.begun, again=again, behind=behind))
 
     def close(self) -> None:
@@ -905,22 +810,6 @@ def run_of(context: Context) -> Run:
 def is_busy(context: Context) -> bool:
     """Whether a turn goes on by itself, although its calls only wait."""
     return context.run is not None and cast("Run", context.run).order.busy
-
-
-def _has_answer(step: FinishedStep) -> bool:
-    """Whether this is a call that has ended, and not by a cancellation, which may have been that of its own turn."""
-    if step.kind != CALL or step.state == "open":
-        return False
-    answer = decode_note(step.result).answer
-    return answer is None or answer.reason != CANCELLED
-
-
-def _pages(encoded: Iterator[bytes]) -> list[Page]:
-    try:
-        return [decode_page(each) for each in encoded]
-    except msgspec.DecodeError as error:
-        log.warning("the trail of a turn cannot be read, so the turn may take another way: %s", error)
-        return []
 
 
 def _is_an_end(error: Exception) -> bool:

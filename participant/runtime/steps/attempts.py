@@ -35,6 +35,7 @@ from participant.agents.usage import noted
 from participant.effects.entries import State, plain_name
 from participant.effects.ledger import Claimed, Known
 from participant.hooks import StepInfo
+from participant.runtime.replay.mishaps import has_raised
 from participant.runtime.replay.run import run_of
 from participant.runtime.steps.inner import InnerSteps
 from participant.runtime.steps.time_limit import LateTimers, TimeLimit
@@ -234,7 +235,7 @@ class StepCaller:
                 raise failure
             log.info("agent %s: step %s failed, attempt %d: %s", step.agent, call.name, attempt, describe(failure))
             if call.turn_id == context.turn_id:  # else the turn has gone on without it, through a commit
-                run_of(context).mishap(call, failure)
+                has_raised(run_of(context), call, failure)
             await self._pause(step, call.retry.backoff.wait_ns(attempt))
             attempt, asked_at = attempt + 1, _LONG_AGO
             if doubtful:

@@ -58,6 +58,10 @@ class Trails:
         self.earlier = places.earlier
         self.wait_earlier = places.wait_earlier
 
+    def incarnation(self) -> int:
+        """See `TrailLedger`."""
+        return self._ledger.fence().incarnation
+
     def when_read(self, host: AgentHost, message: bytes, call: Callable[[], None]) -> None:
         """See `TrailLedger`."""
 

@@ -31,7 +31,7 @@ from participant.agents.inner import top_of
 from participant.agents.steps.errors import decode_error
 from participant.effects.entries import intent_digest
 from participant.runtime.base.clock import Cancellable
-from participant.runtime.replay.run import Begun, is_busy, run_of
+from participant.runtime.replay.run import is_busy, run_of
 from participant.runtime.turns.other_threads import OtherThreads
 from protocol.calls import (
     ANSWER_TYPE,
@@ -70,6 +70,7 @@ if TYPE_CHECKING:
     from participant.agents.streaming import Streamer
     from participant.machine.events import Delivery
     from participant.runtime.base.clock import Clock
+    from participant.runtime.replay.begun import Begun
     from participant.runtime.turns.cancelling import Cancelling
     from protocol.ids import AgentId
 

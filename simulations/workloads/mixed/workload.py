@@ -126,7 +126,9 @@ class Mixed(SameWay):
         Raises:
             Violation: P11.
         """
-        renamed = self.options.change in {"function", "step"} and "_fee" in turn.reason
+        # A turn that is cancelled at its renamed fee does not come to its later steps, so it does not tidy those up.
+        tidies = "left over" in turn.reason and "/tidy" in turn.reason
+        renamed = self.options.change in {"function", "step"} and ("_fee" in turn.reason or tidies)
         if not renamed and not (turn.cause == "in-doubt" and any(name in turn.step for name in WITHOUT_RESOLVER)):
             raise Violation("P11", f"with the same code, somebody has to settle a turn: {turn.reason}")
 

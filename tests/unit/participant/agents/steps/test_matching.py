@@ -2,7 +2,7 @@
 
 import functools
 
-from participant.agents.steps.matching import Matcher
+from participant.agents.steps.matching import Matcher, is_twin
 from participant.agents.steps.rules import EVERYTHING, TurnSteps, step_call
 from participant.agents.trail import Made, Traits
 
@@ -67,3 +67,21 @@ def test_what_a_function_holds_tells_calls_apart():
 def test_a_turn_without_a_trail_keeps_the_order_of_its_calls():
     found, steps = matcher({0: call(pay, 5), 1: call(pay, 7)}, by_order=True), TurnSteps()
     assert ordinals(found, call(pay, 7, steps=steps), call(pay, 5, steps=steps)) == [0, 1]
+
+
+def named(name, cents, function=pay):
+    settings = {"retry": None, "resolve": None, "idempotent": False, "diverged": "refuse"}
+    made = step_call("a/b", TurnSteps(), function, (cents,), {}, name=name, intent=EVERYTHING, **settings)
+    return Made(made.position, made.intent, Traits(made.holds, made.owner, "", False, 0, 0, 0, named=made.named))
+
+
+def test_a_step_that_differs_only_in_its_name_is_a_twin():
+    old = named("old", 7)
+    assert is_twin(old, named("new", 7))
+    assert not any(is_twin(old, other) for other in (old, named("new", 8), named("new", 7, abs)))
+
+
+def test_a_step_is_still_to_come_until_the_run_has_come_to_its_twin():
+    old, new = named("old", 7), named("new", 7)
+    assert Matcher([old, new], by_order=False).may_come(old, [old, new])
+    assert not Matcher([old], by_order=False).may_come(old, [old, new])
