@@ -1,6 +1,8 @@
 """A run with ``--hosts --log postgres``: the fleet of ``docs/fleet.md``, whose hosts vanish for good with their disks.
 
 It is set up by the command, as the guide says: HTTPS, a key for ``worker-*``, and a client's token for the callers.
+Meanwhile one deploy follows the other. The host that replaces a lost one is the first with a raised ``state_version``, and
+after each further failure one more old host is ended in order. So most failures strike while two versions run.
 """
 
 from __future__ import annotations
@@ -9,6 +11,7 @@ import asyncio
 import json
 import secrets
 import shutil
+import signal
 import ssl
 import sys
 from contextlib import AsyncExitStack, suppress
@@ -61,6 +64,7 @@ class Fleet:
         self._coordinators: dict[str, children.Child] = {}
         self._workers: dict[str, children.Child] = {}
         """Those that must be members."""
+        self._versions: dict[str, int] = {}
 
     async def run(self, seconds: float, store: str, durability: str) -> None:
         """Let failures strike, at least one, and judge. All processes end with it."""
@@ -74,7 +78,7 @@ class Fleet:
                     await asyncio.sleep(fault.pause)
                     await self._do(fault)
                     outcome.faults[fault.kind] = outcome.faults.get(fault.kind, 0) + 1
-                    await self._fill_up()
+                    await self._deploy()
                     await callers.ask_again()
                     outcome.seconds = round(self._clock() - self._begun, 1)
                     if outcome.seconds >= seconds:
@@ -125,7 +129,8 @@ class Fleet:
             self._tell(f"{one} is cut off from all but the callers, the database, the bank and the store")
             child = self._workers.pop(one)
             await asyncio.to_thread(self._network.cut, [one], [*COORDINATORS, *self._workers])
-            await self._until_all_work()
+            # If it was the only one with the newest code, its agents wait for another such host.
+            await (self._until_all_work() if len(self._old()) < len(self._workers) else self._fill_up())
             await self._vanish(child)
             await asyncio.to_thread(self._network.heal)
         elif fault.kind != "database":
@@ -154,13 +159,31 @@ class Fleet:
         shutil.rmtree(self._folder / child.name, ignore_errors=True)
         self._outcome.participant_kills += 1
 
+    def _old(self) -> list[str]:
+        return [name for name in self._workers if self._versions[name] < self._outcome.version]
+
+    async def _deploy(self) -> None:
+        """Fill up with the newest code, and take the deploy one host further."""
+        if not (old := self._old()) and len(self._workers) < self._outcome.participants:
+            self._outcome.version += 1
+            self._tell(f"version {self._outcome.version} is deployed")
+        await self._fill_up()
+        if old:
+            self._tell(f"SIGTERM to {old[0]}, which has version {self._versions[old[0]]}")
+            child = self._workers.pop(old[0])
+            child.signal(signal.SIGTERM)
+            if code := await child.wait():
+                raise ClusterFailed(f"{child.name} has not left in order, and ended with {code}: {child.last_lines(3)}")
+            await self._fill_up()
+
     async def _fill_up(self, *, first: bool = False) -> None:
         """Let new hosts join, each with an id that nobody has had."""
         while len(self._workers) < self._outcome.participants:
             name = f"worker-{len(self._network.addresses) - len(COORDINATORS) + 1}"
             await asyncio.to_thread(self._network.add, name)
             places = (str(self._folder / "worker-keys"), str(self._folder / name), database.URL, self._bank.url)
-            self._workers[name] = await self._start(name, "simulations.real.chaos.worker", name, *places)
+            version = self._versions[name] = self._outcome.version
+            self._workers[name] = await self._start(name, "simulations.real.chaos.worker", name, *places, str(version))
         await self._until_all_work(epoch=not first)
 
     async def _until_all_work(self, *, epoch: bool = True) -> None:

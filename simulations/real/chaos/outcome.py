@@ -24,3 +24,5 @@ class Outcome(bank.Result, kw_only=True):
     """With a log in PostgreSQL: acknowledged inputs."""
     replies: int = 0
     """Those of them that were calls."""
+    version: int = 1
+    """With a log in PostgreSQL: the newest state version that was deployed."""

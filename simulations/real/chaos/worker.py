@@ -1,4 +1,4 @@
-"""One of the equal workers of `fleet.py`: ``python -m simulations.real.chaos.worker ID KEYS DISK DATABASE BANK``."""
+"""One of the equal workers of `fleet.py`: ``python -m simulations.real.chaos.worker ID KEYS DISK DATABASE BANK VERSION``."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ import logging
 import secrets
 import sys
 from dataclasses import dataclass
+from typing import Any
 
-from participant import Agent, Context, Participant, Retry, handler, keyed
+from participant import Agent, Context, Participant, Rejected, Retry, handler, keyed, migration, value
 from simulations.real.demo.agents import BankClient
 
 
@@ -38,6 +39,8 @@ class Customer(Agent, kind="customer"):
     """Begins on demand. It does not look for orders that it has had, so one that comes twice has two lines."""
 
     book = keyed(int, Line)
+    points = value(int, default=0)
+    """An order is worth as many as the state version says. So a turn that is replayed on migrated state shows."""
 
     def __init__(self, name: str, bank: BankClient) -> None:
         super().__init__(name)
@@ -49,20 +52,38 @@ class Customer(Agent, kind="customer"):
         bank = self._bank
         receipt = await ctx.step(bank.charge, buy.order, 100, resolve=bank.find_charge, retry=Retry(attempts=5))
         line = self.book[len(self.book)] = Line(buy.order, receipt, secrets.token_hex(4))
+        self.points += self.state_version
         return line
 
     @handler
     def on_show(self, _ctx: Context, _show: ShowBook) -> list[Line]:
         """See `ShowBook`."""
+        if self.points != self.state_version * len(self.book):
+            raise Rejected(
+                f"{self.id} has {self.points} points for {len(self.book)} orders in version {self.state_version}"
+            )
         return list(self.book.values())
 
 
-def main(name: str, keys: str, disk: str, database: str, bank: str) -> None:
+def release(version: int) -> type[Customer]:
+    """The class as a deploy has it, with a migration from each earlier version."""
+
+    def from_version(old: int) -> object:
+        def migrate(state: dict[str, Any]) -> dict[str, Any]:
+            return {**state, "points": state["points"] // old * (old + 1)}
+
+        return staticmethod(migration(old)(migrate))
+
+    migrations = {f"_from_{old}": from_version(old) for old in range(1, version)}
+    return type("Customer", (Customer,), migrations, kind="customer", state_version=version)
+
+
+def main(name: str, keys: str, disk: str, database: str, bank: str, version: str) -> None:
     """Work until SIGTERM."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s %(message)s")
-    client = BankClient(bank)
+    client, kind = BankClient(bank), release(int(version))
     worker = Participant(
-        hosts={Customer: lambda customer: Customer(customer, client)},
+        hosts={kind: lambda customer: kind(customer, client)},
         id=name,
         folder=keys,
         local=disk,
