@@ -205,6 +205,11 @@ def test_records_are_read_from_redis(shop):
     server.start()
     try:
         check_with_ledger(shop, "effects", server.url)
+        shop.close()
+        shop.folder = shop.root / "alone"
+        shop.start("killed", f"effects={server.url}")
+        shop.check({"step": (6, "desk/a and 1 more", "its effect ledger is not at hand")}, "--dir", shop.folder)
+        shop.check(some("", "step"), "--dir", shop.folder, "--effects", server.url)
     finally:
         server.kill()
 

@@ -75,7 +75,7 @@ class EpochTrial:
         self._entries: defaultdict[str, list[Entry]] = defaultdict(list)
         self._at_hand, newest = {NONE, *ledgers}, manifest.incarnation
         self._unread: set[str] = set()
-        """Agents with an open turn whose effect ledger is not at hand."""
+        """Agents with waiting messages whose effect ledger is not at hand."""
         for entry in chain.from_iterable(ledger.after(manifest.epoch) for ledger in ledgers.values()):
             self._entries[entry.had_by[-1].agent].append(entry)
             newest = max(newest, entry.closed_in, entry.had_by[-1].incarnation)
@@ -146,6 +146,9 @@ class EpochTrial:
                 report.failed(record.id, tried.why, refused)
                 return None
             migrates = tried.outcome == "untried"
+        names = self._stored.without_sleepers(participant).ledger or participant, *record.ledgers
+        if mailbox and {"" if is_shared(each) else re.split("[/@]", each)[0] for each in names} - self._at_hand:
+            self._unread.add(record.id)
         open_turns = self._open_turns(record, saved, mailbox) if all(readable) else set()
         first = not on_demand or form_of(record) not in self._begun
         if not (open_turns or migrates or first):
@@ -159,9 +162,6 @@ class EpochTrial:
             return None
         report.tried["turns"] += len(open_turns)
         self._turns.update(each.turn_id for each in mailbox if each.id in open_turns)
-        names = self._stored.without_sleepers(participant).ledger or participant, *record.ledgers
-        if open_turns and {"" if is_shared(each) else re.split("[/@]", each)[0] for each in names} - self._at_hand:
-            self._unread.add(record.id)
         return host
 
     def _try_message(self, message: Envelope, what: str, counter: str = "messages") -> bool:
@@ -194,7 +194,8 @@ class EpochTrial:
         begun.update(each.message_id for each in entries if each.after < self._manifest.epoch)
         messages = [each for each in mailbox if each.version and not each.type.startswith(RESERVED_PREFIX)]
         count = max((n for n, each in enumerate(messages, 1) if each.turn_id in begun or each.commits), default=0)
-        if messages and (record.running or any(each.message_id == messages[0].turn_id for each in entries)):
+        may_run = record.running or record.id in self._unread
+        if messages and (may_run or any(each.message_id == messages[0].turn_id for each in entries)):
             count = count or 1
         return {each.id for each in messages[:count]}
 
