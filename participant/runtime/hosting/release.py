@@ -30,6 +30,12 @@ _REST_SECONDS: Final = 2.0
 _LOOK_SECONDS: Final = 0.02
 _FIRST_PAUSE_SECONDS: Final = 0.25
 _PAUSE_SECONDS_MAX: Final = 60.0
+_AGAIN_SECONDS_MAX: Final = 3600.0
+
+
+def next_pause(pause: float, *, released: bool) -> float:
+    """The pause after an attempt. Shards that have left come back if nobody can load them, and their agents have waited in vain."""
+    return min(2 * pause or _FIRST_PAUSE_SECONDS, _AGAIN_SECONDS_MAX if released else _PAUSE_SECONDS_MAX)
 
 
 class ShardRelease(Part):
@@ -96,13 +102,13 @@ class ShardRelease(Part):
         try:
             while self._surplus(self._core.machine.router.shards):
                 await asyncio.sleep(self._pause)
-                self._pause = min(2 * self._pause or _FIRST_PAUSE_SECONDS, _PAUSE_SECONDS_MAX)
                 await self._attempt()
         except SnapshotError as error:
             log.info("no shards are released: %s", error)  # the effect ledger has failed, which ends the participant
 
     async def _attempt(self) -> None:
-        scheduler = self._scheduler
+        scheduler, pause = self._scheduler, self._pause
+        self._pause = next_pause(pause, released=False)
         bound = await self._bound()
         movable = self._core.machine.router.shards - bound
         chosen = self._surplus(movable - self._busy(movable)) or self._surplus(movable)
@@ -119,6 +125,7 @@ class ShardRelease(Part):
         scheduler.hold(chosen)
         if chosen:
             log.info("%s hands %s over to other hosts", self._core.id, chosen)
+            self._pause = self._pause and next_pause(pause, released=True)  # 0: the hosts have changed meanwhile
             self._gone.clear()
             self._core.feed(ReleaseRequested(shards=chosen, shared_ledger=not self._departure.has_own_ledger))
             await self._gone.wait()

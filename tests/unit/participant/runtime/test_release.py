@@ -1,0 +1,19 @@
+"""Pauses between a host's attempts to hand shards over."""
+
+from participant.runtime.hosting.release import next_pause
+
+
+def attempts_in_a_day(*, released: bool) -> int:
+    count, pause, time = 0, 0.0, 0.0
+    while time < 24 * 3600:
+        pause = next_pause(pause, released=released)
+        count, time = count + 1, time + pause
+    return count
+
+
+def test_shards_that_always_come_back_are_offered_rarely():
+    assert 24 < attempts_in_a_day(released=True) < 40
+
+
+def test_shards_that_are_busy_are_looked_at_each_minute():
+    assert attempts_in_a_day(released=False) > 24 * 60
