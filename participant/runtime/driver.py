@@ -65,6 +65,7 @@ from participant.runtime.core import Core
 from participant.runtime.disk.original import Original
 from participant.runtime.epochs.scrubber import Scrubber
 from participant.runtime.epochs.writer import EpochWriter
+from participant.runtime.event_stream import EventStream
 from participant.runtime.history import Recorder
 from participant.runtime.hosting.admission import Admission
 from participant.runtime.hosting.arrival import Arrival
@@ -78,6 +79,7 @@ from participant.runtime.hosting.restorer import Restorer
 from participant.runtime.hosting.sleepers import Sleepers
 from participant.runtime.hosting.waker import Waker
 from participant.runtime.lease import LeaseKeeper
+from participant.runtime.lifetime import Lifetime
 from participant.runtime.listeners import (
     CallSurroundings,
     DeliveryOutcomes,
@@ -117,8 +119,6 @@ if TYPE_CHECKING:
     from participant.machine.events import Delivery, Effect, Event
     from participant.runtime.base.clock import Cancellable
     from participant.runtime.build import Resources
-    from participant.runtime.event_stream import EventStream
-    from participant.runtime.lifetime import Lifetime
     from participant.runtime.observer import Observer
     from participant.runtime.program import Program
     from participant.runtime.turn_log.log import TurnLog
@@ -700,6 +700,14 @@ class Driver:
         if self._folder is not None:
             # The folder is closed last, since the parts ask until their end who owns it.
             await asyncio.to_thread(self._folder.close)
+
+    async def give_way(self, error: SnapshotError) -> None:
+        """Close before the first session, for another driver of the same participant. Whoever still uses this one gets the error."""
+        self.lifetime = Lifetime(self.id)
+        object.__setattr__(self.core, "lifetime", self.lifetime)  # nothing else may change what all parts share
+        self.lifetime.failure, self.events = error, EventStream()
+        self.output_delivery.closes_sinks = False
+        await self.close()
 
     def _crashed(self, error: BaseException) -> None:
         """End the participant because of a bug of ours, or a BaseException of a handler. Neither may go unnoticed."""

@@ -30,7 +30,12 @@ from participant.runtime.base.plain_log import keep_logs_plain
 from participant.runtime.base.trace import input_headers
 from participant.runtime.build import Resources, open_resources
 from participant.runtime.control.connection import Control
-from participant.runtime.control.durability import clusters_durability
+from participant.runtime.control.durability import (
+    SecondStart,
+    again_after_a_second_start,
+    clusters_durability,
+    has_log_of_turns,
+)
 from participant.runtime.disk.folder import LocalFolder
 from participant.runtime.disk.processes import NOTED
 from participant.runtime.driver import Driver
@@ -285,6 +290,7 @@ class Participant:
         self._serves = False
         """`run` starts this participant, so nobody waits to see its agents."""
         self._driver: Driver | None = None
+        self._second_start: SecondStart | None = None
         self._earlier: Driver | None = None
         """See `participant.runtime.earlier_program`. It comes and goes before `_driver`."""
 
@@ -341,10 +347,13 @@ class Participant:
             await folder.open(self.config, self._program, self._given_up)
         resources, alone = await self._open(), folder is not None and folder.alone
         if not self._names_durability and self._is_real:
-            serves = self._serves and folder is None  # a folder's description is a good guess
-            told = await clusters_durability(self.config, resources, self._given_up, serves=serves)
+            told = await clusters_durability(self.config, resources, self._given_up)
             self.config = self.config if told == self.config.durability else replace(self.config, durability=told)
             self._program.check_durability(told)
+            # What the program has given as an object cannot be opened twice.
+            opens_again = self._wire is None and self._folder is None and isinstance(self.config.effects, str)
+            if opens_again and not alone and resources.folder is not None and not await has_log_of_turns(resources):
+                self._second_start = SecondStart(self._start_anew)
         if self._is_real and self._wire is None and self.config.durability == "turn":
             from participant.runtime.earlier_program import earlier_driver, hand_over_logged_agents
 
@@ -354,6 +363,13 @@ class Participant:
                 self._earlier.admission.alone = alone
                 await hand_over_logged_agents(self._earlier)
                 self._earlier, resources = None, await self._open()
+        driver = await self._start_driver(resources, self._second_start)
+        if folder is not None:
+            await folder.started(driver, wait=not self._serves)
+            if driver.steps is not None:
+                await driver.steps.questions.wait_checked()
+
+    async def _start_driver(self, resources: Resources, second_start: SecondStart | None = None) -> Driver:
         driver = self._driver = Driver(
             self.config,
             self._program,
@@ -363,7 +379,9 @@ class Participant:
             events=self._events,
             observer=self._observer,
         )
-        driver.admission.alone, driver.scheduler.paused = alone, self._paused
+        driver.admission.alone = self._open_folder is not None and self._open_folder.alone
+        driver.scheduler.paused = self._paused
+        driver.coordinators.other_durability = None if second_start is None else second_start.begin
         self._program.hooks.incarnation = lambda: driver.machine.incarnation
         driver.host_api.measure = lambda: measures(
             driver.statistics(), driver.roster.hosts, driver.scheduler, driver.steps
@@ -371,12 +389,26 @@ class Participant:
         if resources.shared_log is not None:
             from participant.runtime.stand_in import StandIns
 
-            await StandIns(self._driver, resources).begin()
-        await self._driver.start(self._given_up)
-        if folder is not None:
-            await folder.started(self._driver, wait=not self._serves)
-            if self._driver.steps is not None:
-                await self._driver.steps.questions.wait_checked()
+            await StandIns(driver, resources).begin()
+        await driver.start(self._given_up)
+        return driver
+
+    async def _start_anew(self) -> None:
+        """See `SecondStart`."""
+        first, other = self._running(), "epoch" if self.config.durability == "turn" else "turn"
+        log.info("%s takes the cluster's durability, %s", self.id, other)
+        try:
+            await first.give_way(
+                Refused("not-started", f"{self.id} has started anew with durability {other}: try again")
+            )
+            self._program.check_durability(other)
+            self.config = replace(self.config, durability=other)
+            await self._start_driver(await self._open())
+        except SnapshotError as error:
+            self._running().end(error)
+            self._lifetime.failure, self._lifetime.closed = error, True
+            self._lifetime.ended.set()
+            self._events.end()
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -404,6 +436,9 @@ class Participant:
         await self._close(leave=False)
 
     async def _close(self, *, leave: bool = True) -> None:
+        if self._second_start is not None:
+            self._running().coordinators.other_durability = None
+            await self._second_start.wait()
         driver = self._running()
         if self._closed:
             return
@@ -512,6 +547,7 @@ class Participant:
         await self._running().wait_idle()
 
     @on_own_loop
+    @again_after_a_second_start
     async def wait_quiet(self, *, timers: bool = False, timeout: float | None = 60) -> int:
         """Wait until the whole team has nothing left to do, as `Client.wait_quiet` does."""
         driver = self._running()
@@ -542,6 +578,7 @@ class Participant:
     # --- input --------------------------------------------------------------------------------------------------------
 
     @on_own_loop
+    @again_after_a_second_start
     async def ingest(
         self,
         agent: str,
@@ -617,6 +654,7 @@ class Participant:
         headers: Mapping[str, str] | None = None,
     ) -> Any: ...  # noqa: ANN401 - the handler's own type
     @on_own_loop
+    @again_after_a_second_start
     async def call(
         self,
         agent: str,
@@ -700,6 +738,7 @@ class Participant:
         )
 
     @on_own_loop
+    @again_after_a_second_start
     async def cancel(self, agent: str, token: str | None = None, *, timeout: float | None = None) -> bool:
         """Cancel the current turn of an agent anywhere in the cluster, or the input with this token.
 

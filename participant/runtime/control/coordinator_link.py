@@ -106,6 +106,8 @@ class CoordinatorLink:
         self._dry_run = resources.dry_run
         self._boot_id = boot_id
         self._shared_log = resources.shared_log
+        self.other_durability: Callable[[], None] | None = None
+        """Called in place of the end, if the cluster has the other durability."""
         self.stand_in: Callable[[StandIn], None] = lambda _: None
         """Carries out such an order. Only a participant with a shared log gets one."""
 
@@ -225,6 +227,8 @@ class CoordinatorLink:
             core.feed(ControlArrived(message=Left(term=core.machine.term, session=core.machine.session)))
         elif isinstance(error, Refused) and error.code == "unfit":
             core.end(RecoveryError(str(error)))
+        elif isinstance(error, Refused) and error.code == "durability" and self.other_durability is not None:
+            self.other_durability()
         elif not self._departure.over:
             core.end(error)
 

@@ -6,23 +6,24 @@ That has to be known before it registers: with ``turn`` it first replays its log
 from __future__ import annotations
 
 import asyncio
+import functools
 import logging
 from contextlib import suppress
-from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from participant.runtime.control.connection import CONNECT_SECONDS, ControlClient
-from protocol.errors import ConfigError
-from protocol.system.folder import read_description
 
 if TYPE_CHECKING:
     import ssl
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable
 
     from participant.config import ParticipantConfig
     from participant.runtime.build import Resources
 
 log = logging.getLogger("cleancut.participant.control")
+
+T = TypeVar("T")
+Method = TypeVar("Method", bound="Callable[..., Any]")
 
 AGAIN_SECONDS: Final = 0.1
 """Pause before a coordinator that has just started is asked again."""
@@ -31,46 +32,87 @@ AWAY_SECONDS: Final = 0.5
 _REFUSED: Final = "refused"
 
 
-async def clusters_durability(
-    config: ParticipantConfig, resources: Resources, given_up: Callable[[], bool], *, serves: bool
-) -> str:
+async def clusters_durability(config: ParticipantConfig, resources: Resources, given_up: Callable[[], bool]) -> str:
     """The cluster's durability; that of `config` if no coordinator tells it.
 
-    A program may start its coordinators only after its participant, so this does not always wait for them. It does if a guess
-    of ``epoch`` would most likely be refused; and at the first start of one that `serves`, since no code waits for that.
+    A program may start its coordinators only after its participant, so this waits for them only if ``epoch`` would pass
+    a log of turns over. Otherwise nothing rests on the setting before the participant has a session (`SecondStart`).
     """
-    control, folder = resources.control, resources.folder
-    if folder is None or not isinstance(control, ControlClient):
+    control = resources.control
+    if resources.folder is None or not isinstance(control, ControlClient):
         return config.durability
     token, warned = resources.keys.participant_token(config.participant_id), False
     while not (told := await _ask_all(control, token)) and config.durability != "turn" and not given_up():
-        from participant.runtime.turn_log.base import BASE_NAME
-
-        if await asyncio.to_thread(folder.has, BASE_NAME):
-            why = "has a log of turns"
-        elif not resources.entered and (serves or await asyncio.to_thread(_was_made_with_turn, config)):
-            why = "starts for the first time"
-        else:
+        if not await has_log_of_turns(resources):
             break
         if not warned:
             warned = True
             log.warning(
-                "%s %s, and waits for a coordinator to tell the cluster's durability (%s); "
+                "%s has a log of turns, and waits for a coordinator to tell the cluster's durability (%s); "
                 "one that names its durability starts without",
                 config.id,
-                why,
                 ", ".join(control.urls),
             )
         await asyncio.sleep(AWAY_SECONDS)
     return told if told in {"epoch", "turn"} else config.durability
 
 
-def _was_made_with_turn(config: ParticipantConfig) -> bool:
-    """Whether the secret lies in a folder of ``cleancut keys init --durability turn``. Blocks."""
-    with suppress(ConfigError):
-        described = read_description("secret_file", Path(config.secret_file).parent) if config.secret_file else {}
-        return (described.get("cluster"), described.get("durability")) == (config.cluster, "turn")
-    return False
+async def has_log_of_turns(resources: Resources) -> bool:
+    """Whether an earlier process has left one."""
+    from participant.runtime.turn_log.base import BASE_NAME
+
+    return resources.folder is not None and await asyncio.to_thread(resources.folder.has, BASE_NAME)
+
+
+class SecondStart:
+    """Starts a participant anew, if the first coordinator that it reaches has the other durability.
+
+    It has had no session by then, so no agent has run, and no input is acknowledged. What waits for it is begun again.
+    """
+
+    def __init__(self, start: Callable[[], Awaitable[None]]) -> None:
+        self._start = start
+        self._task: asyncio.Task[None] | None = None
+        self._waiting: set[asyncio.Timeout] = set()
+
+    def begin(self) -> None:
+        """The coordinators have said so."""
+        for each in self._waiting:
+            each.reschedule(0)
+        self._task = asyncio.ensure_future(self._start())
+
+    async def wait(self) -> None:
+        """Until it is over, if it has begun."""
+        if self._task is not None:
+            await asyncio.shield(self._task)
+
+    async def around(self, work: Callable[[], Awaitable[T]]) -> T:
+        """Do something with the driver, and once more if that is replaced meanwhile."""
+        if self._task is None:
+            limit = asyncio.timeout(None)
+            try:
+                async with limit:
+                    self._waiting.add(limit)
+                    return await work()
+            except TimeoutError:
+                if not limit.expired():
+                    raise
+            finally:
+                self._waiting.discard(limit)
+        await self.wait()
+        return await work()
+
+
+def again_after_a_second_start(method: Method) -> Method:
+    """For a method of a participant that may wait for its first session."""
+
+    @functools.wraps(method)
+    def run(self: Any, /, *arguments: object, **settings: object) -> object:  # noqa: ANN401 - a participant
+        if self._second_start is None or self.session:
+            return method(self, *arguments, **settings)
+        return self._second_start.around(functools.partial(method, self, *arguments, **settings))
+
+    return cast("Method", run)
 
 
 async def _ask_all(control: ControlClient, token: str) -> str:

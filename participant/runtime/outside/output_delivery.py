@@ -123,6 +123,8 @@ class OutputDelivery(Part):
         """Called with the ids of outputs that sinks have taken."""
         self._lease = lease if durability == "turn" else None
         """None: only a commit releases outputs, so a participant that is cut off has no new ones."""
+        self.closes_sinks = True
+        """False: another driver goes on with them."""
         self._outbox = Outbox(self._sinks, durability=durability)
         self.expiry = TokenExpiry(self._sinks, cluster, tasks)
         self._writer = FencingToken(participant, 0, 0)
@@ -271,7 +273,7 @@ class OutputDelivery(Part):
         """Close the sinks. Call this after the tasks have ended."""
         self.stop()
         await self.expiry.close()
-        for sink in self._sinks.values():
+        for sink in self._sinks.values() if self.closes_sinks else ():
             try:
                 await sink.close()
             except Exception as error:  # noqa: BLE001 - a user's sink: the others are to be closed as well

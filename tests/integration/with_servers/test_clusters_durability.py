@@ -9,8 +9,9 @@ import socket
 
 import pytest
 
-from participant import Participant
-from protocol.errors import Refused
+from participant import Participant, rule
+from participant.sinks.memory import MemorySink
+from protocol.errors import ConfigError, Refused
 from tests.integration.coordinators import CLUSTER
 from tests.integration.in_process.test_calls import Price, Pricer, Quote
 from tests.operator_world import shop
@@ -36,23 +37,54 @@ async def test_it_goes_on_from_its_log_also_if_it_starts_again_before_the_coordi
         assert await one.call("pricer/main", Price("b")) == Quote("b", 2)
 
 
-async def test_a_first_start_waits_for_the_cluster_if_it_serves_or_the_folder_of_its_secret_says_turn(tmp_path, caplog):
-    async with shop(tmp_path, durability="turn") as world:
-        made = world.made
+class Closing(MemorySink):
+    closed = 0
+
+    async def close(self):
+        self.closed += 1
+
+
+@pytest.mark.thorough(but=["turn"])
+@pytest.mark.parametrize("durability", ["turn", "epoch"])
+async def test_it_takes_the_durability_of_a_coordinator_that_starts_after_it(tmp_path, durability):
+    async with shop(tmp_path, durability=durability) as world:
+        made, sink, folder = world.made, Closing("mails"), tmp_path / "keys"
         await made.c1.end()
-        place = {"cluster": CLUSTER, "coordinators": [made.c1.http], "store": made.store_url, "local": str(world.local)}
-        one = Participant(id="one", secret_file=str(made.secret_file), **place)
-        serving = asyncio.ensure_future(one.run())
-        await until(lambda: "one starts for the first time, and waits" in caplog.text)
-        (made.secret_file.parent / "cleancut.json").write_text(json.dumps({"cluster": CLUSTER, "durability": "turn"}))
-        joining = asyncio.ensure_future(world.join("two", Pricer("main")))
-        await until(lambda: "two starts for the first time, and waits" in caplog.text)
-        await made.c1.start()
-        two = await joining
-        await one.wait_member()
-        assert one.config.durability == two.config.durability == "turn"
-        await one.leave()
+        folder.mkdir()
+        described = {"cluster": CLUSTER, "coordinators": [made.c1.http], "store": made.store_url}
+        described |= {"secret_file": str(made.secret_file)} | ({"durability": "turn"} if durability == "epoch" else {})
+        (folder / "cleancut.json").write_text(json.dumps(described))
+        two = Participant(id="two", folder=folder)
+        serving = asyncio.ensure_future(two.run())
+        async with Participant(Pricer("main"), id="one", folder=folder, sinks=[sink]) as one:
+            assert one.config.durability != durability
+            waiting = asyncio.gather(one.ingest("pricer/main", Price("a")), one.call("pricer/main", Price("b")))
+            await made.c1.start()
+            await waiting
+            assert (await one.call("pricer/main", Price("c")), sink.closed) == (Quote("c", 3), 0)
+            await two.wait_member()
+            assert one.config.durability == two.config.durability == durability
+        assert sink.closed == 1
+        await two.leave()
         await serving
+
+
+@pytest.mark.thorough
+async def test_what_the_clusters_durability_does_not_allow_ends_it_with_that_reason(tmp_path):
+    async with shop(tmp_path, durability="turn") as world:
+        await world.made.c1.end()
+
+        @rule(otherwise="hold")
+        def holding(cut):
+            return True
+
+        joining = asyncio.ensure_future(world.join("one", rules=[holding]))
+        await until(lambda: "one" in world.stacks and world.stacks["one"]._exit_callbacks)
+        await world.made.c1.start()
+        with pytest.raises(ConfigError, match="otherwise='hold'"):
+            await joining
+        with pytest.raises(ConfigError):
+            await world.stacks.pop("one").aclose()
 
 
 async def test_it_follows_a_change_of_the_policy_and_a_named_durability_is_never_replaced(tmp_path):
