@@ -12,6 +12,7 @@ import json
 import os
 from typing import TYPE_CHECKING, Final
 
+from protocol.data_format import DATA_FORMAT, too_new
 from protocol.errors import ConfigError
 from protocol.system.descriptors import keep_from_children
 from protocol.system.files import write_durably
@@ -40,6 +41,8 @@ class DataDir:
 
     def __init__(self, path: Path, *, cluster: str, coordinator: str) -> None:
         self.path = path
+        self._mine = {"cluster": cluster, "id": coordinator}
+        self._format = 0
         try:
             path.mkdir(parents=True, exist_ok=True, mode=0o700)
             self._lock = os.open(path / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -54,7 +57,7 @@ class DataDir:
                 raise ConfigError("data_dir", f"{path} is in use by another running coordinator") from None
             raise _unusable(path, error) from None
         try:
-            self._check_identity({"cluster": cluster, "id": coordinator})
+            self._check_identity(self._mine)
         except BaseException:
             os.close(self._lock)
             raise
@@ -64,15 +67,16 @@ class DataDir:
         try:
             found = json.loads(read_small(file))
         except FileNotFoundError:
-            try:
-                write_durably(file, json.dumps(mine, sort_keys=True).encode())
-            except OSError as error:
-                raise _unusable(self.path, error) from None
+            self.raise_format()
             return
         except OSError as error:
             raise _unusable(self.path, error) from None
         except (ValueError, RecursionError):
             raise ConfigError("data_dir", f"{file} is damaged; was this folder made by a coordinator?") from None
+        if isinstance(found, dict) and isinstance(found.get("format"), int):
+            self._format = found.pop("format")
+        if self._format > DATA_FORMAT:
+            raise ConfigError("data_dir", too_new(self.path, self._format))
         if found != mine:
             was = (
                 f"coordinator {found.get('id')!a} of cluster {found.get('cluster')!a}"
@@ -80,6 +84,15 @@ class DataDir:
                 else "?"
             )
             raise ConfigError("data_dir", f"{self.path} belongs to {was}, not to {mine['id']!a} of {mine['cluster']!a}")
+
+    def raise_format(self) -> None:
+        """Keep earlier versions of Cleancut out of the folder. Raises `ConfigError`."""
+        if self._format < DATA_FORMAT:
+            try:
+                write_durably(self.path / IDENTITY_NAME, json.dumps({**self._mine, "format": DATA_FORMAT}).encode())
+            except OSError as error:
+                raise _unusable(self.path, error) from None
+            self._format = DATA_FORMAT
 
     def close(self) -> None:
         """Release the folder. Idempotent."""

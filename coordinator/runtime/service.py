@@ -62,6 +62,8 @@ LEADER_WATCH_SECONDS: Final = 0.1
 """How often a coordinator that does not lead looks who does."""
 CATCH_UP_SECONDS: Final = 1.0
 """Longest wait for one barrier after the start; then the next one is tried."""
+RAISE_AGAIN_SECONDS: Final = 30.0
+"""A store that is full or away ends no coordinator, so the number of its format is tried again."""
 
 
 class Service:
@@ -196,6 +198,26 @@ class Service:
                 log.warning("epoch %d was signed with another secret; %s", newest.epoch, self.keys.advice)
         except (SnapshotError, TimeoutError) as error:
             log.warning("the manifest of the newest epoch cannot be read: %s", error)
+
+    async def raise_formats(self, folder: DataDir) -> None:
+        """Keep earlier versions of Cleancut out of the folder and the store, once a quorum of this version has the cluster.
+
+        Until then this start may yet be refused, and the earlier version must be able to go on.
+        """
+        from protocol.storage import raise_format
+
+        def raise_both() -> None:
+            folder.raise_format()
+            raise_format(self.store, self.config.cluster)
+
+        await self._catching_up
+        while self._caught_up:
+            try:
+                return await self.driver.in_thread(raise_both)
+            except (SnapshotError, TimeoutError) as error:
+                log.warning("earlier versions of Cleancut are not kept out of this cluster's data yet: %s", error)
+                await asyncio.sleep(RAISE_AGAIN_SECONDS)
+        return None
 
     def _read_store(self) -> tuple[Fork | None, str, Traces]:
         """The origin of this cluster, if its store says that it is a fork; the store's identity; and its traces. Blocks.
@@ -549,7 +571,7 @@ async def serve(config: CoordinatorConfig, *, owns_process: bool = False) -> int
         await _probe_store(service)
         return service
 
-    with await start_with_room(asyncio.sleep, own_folder):
+    with await start_with_room(asyncio.sleep, own_folder) as folder:
         service = await start_with_room(asyncio.sleep, with_store)
         address = await service.start()
         if owns_process:
@@ -559,7 +581,9 @@ async def serve(config: CoordinatorConfig, *, owns_process: bool = False) -> int
         if service.scheme == "http" and not is_loopback(config.http.host):
             log.warning("the API at %s speaks HTTP: tokens can be read on the way unless a proxy adds TLS", address)
         print(f"coordinator {config.id} of {config.cluster} ready at {service.scheme}://{address}", flush=True)  # noqa: T201
+        raising = asyncio.create_task(service.raise_formats(folder))
         code = await service.run_until_ended()
+        raising.cancel()
         log.info("ended")
         return code
 

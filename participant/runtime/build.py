@@ -9,13 +9,17 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, cast
 
+import msgspec
+
 from participant.logs.recovery import LogIdentity
 from participant.runtime.base.clock import LoopClock
 from participant.runtime.base.threads import in_thread
 from participant.runtime.control.connection import ControlClient
+from participant.runtime.disk.belonging import FOLDER_WAY_OUT, Belonging
 from participant.runtime.disk.folder import LocalFolder
 from participant.runtime.disk.log import Log
 from participant.runtime.disk.log_files import home_in
+from participant.runtime.owners import earlier_owners, owners_of
 from participant.runtime.steps.backend_extras import BackendExtras
 from participant.runtime.steps.settlement import dry_run_backend, make_backend
 from protocol.errors import ConfigError, StoreError
@@ -106,7 +110,7 @@ async def open_resources(
         assert config.secret_file is not None, "the configuration was checked"
         secret = await in_thread(read_secret, config.secret_file)
     keys = ClusterKeys.from_secret(secret) if beside is None else beside.keys.lent_to(config.id)
-    store, fork = await open_store(config, keys)
+    store, fork, of_store = await open_store(config, keys)
     control = control or ControlClient(
         coordinators=config.coordinators,
         token=keys.participant_token(config.participant_id),
@@ -114,7 +118,10 @@ async def open_resources(
     )
     port = None if beside is None else getattr(beside.wire, "inner", beside.wire)
     wire = _sealed_wire(config, keys, wire, port) if keys.separate else wire or make_wire(config, keys, port)
-    folder, log, entered = await asyncio.to_thread(_look_into, folder, config, fork)
+    of_copy, origin = partial(_identity_in_copy, store), "" if fork is None else fork.origin_cluster
+    belonging = Belonging(config.cluster, of_store, told=identity, of_copy=of_copy, origin=origin)
+    lasts = getattr(control, "lasts", True)
+    folder, log, entered = await asyncio.to_thread(_look_into, folder, config, fork, belonging if lasts else None)
     if fork is not None and fork.dry_run:
         from participant.sinks.dry_run import dry_run_sinks
 
@@ -142,14 +149,17 @@ async def open_resources(
 
 
 def _look_into(
-    folder: LocalFolder | None, config: ParticipantConfig, fork: Fork | None
+    folder: LocalFolder | None, config: ParticipantConfig, fork: Fork | None, belonging: Belonging | None
 ) -> tuple[LocalFolder | None, Log | None, int]:
     """The folder, its log, and the highest incarnation that an earlier process entered. Blocks."""
     if config.log:
-        return _look_into_database(config, fork)
+        return _look_into_database(config, fork, belonging)
     folder = folder or open_folder(config, fork)
     if folder is None:
         return None, None, 0
+    if belonging is not None and isinstance(folder, LocalFolder):
+        belonging.demand(owners_of(folder), "local", folder.path, FOLDER_WAY_OUT)
+        folder.belonging = belonging
     life, identity = folder.highest(), LogIdentity(config.cluster, config.participant_id)
     if any(map(folder.has, OLD_LOG_NAMES)):
         from participant.runtime.disk.old_logs import take_over_old_logs
@@ -159,26 +169,47 @@ def _look_into(
     return folder, Log(home_in(folder, identity, config.input_log_bytes_max)), 0 if life is None else life.incarnation
 
 
-def _look_into_database(config: ParticipantConfig, fork: Fork | None) -> tuple[LocalFolder, Log, int]:
+def _look_into_database(
+    config: ParticipantConfig, fork: Fork | None, belonging: Belonging | None
+) -> tuple[LocalFolder, Log, int]:
     from participant.runtime.postgres.folder import DatabaseFolder
 
     root = _root(config, fork)
     try:
-        folder = DatabaseFolder(config.log, root, cluster=config.cluster, participant=config.participant_id)
+        folder = DatabaseFolder(
+            config.log, root, cluster=config.cluster, participant=config.participant_id, belonging=belonging
+        )
     except ImportError as error:
         raise ConfigError("log", f"needs psycopg: pip install 'cleancut[postgres]' ({error})") from None
+    try:
+        folder.database.demand_ours(earlier_owners(folder))
+    except BaseException:
+        folder.close()
+        raise
     return folder, Log(folder.home), folder.entered
 
 
-async def open_store(config: ParticipantConfig, keys: ClusterKeys) -> tuple[ObjectStore, Fork | None]:
-    """Open the store. Also returns the cluster from which this one was forked, as the store says.
+def _identity_in_copy(store: ObjectStore) -> str | None:
+    from protocol.epochs.ledger_copy import read_copy
+
+    copy = read_copy(store, None)
+    if copy is None or not copy.numbers.session:
+        return None  # before the first participant registers, the ledger may not have taken its identity yet
+    try:
+        return str(msgspec.json.decode(copy.ledger)["state"].get("identity", ""))
+    except (msgspec.MsgspecError, LookupError, TypeError, AttributeError):
+        return None
+
+
+async def open_store(config: ParticipantConfig, keys: ClusterKeys) -> tuple[ObjectStore, Fork | None, str]:
+    """Open the store. Also returns the cluster from which this one was forked, and the identity, as the store says.
 
     Raises:
         ConfigError: The store belongs to another cluster.
         StoreError: The store does not work, or does not answer.
     """
+    from protocol.storage import ensure_format, ready
     from protocol.storage import open_store as open_url
-    from protocol.storage import ready
 
     url = config.store if isinstance(config.store, str) else config.store.url
     try:
@@ -187,7 +218,8 @@ async def open_store(config: ParticipantConfig, keys: ClusterKeys) -> tuple[Obje
             store = await in_thread(
                 partial(opening, config.cluster_name, writable=True, secret_file=config.secret_file)
             )
-            return store, await in_thread(_read_fork, store, keys, config.cluster)
+            fork = await in_thread(_read_fork, store, keys, config.cluster)
+            return store, fork, await in_thread(ensure_format, store, config.cluster_name)
     except TimeoutError:
         cause = f"the store did not answer within {STORE_SECONDS_MAX:.0f} s"
         raise StoreError("open", url, cause, errno_name="ETIMEDOUT") from None

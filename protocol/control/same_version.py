@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-PROTOCOL_VERSION: Final = 2
+PROTOCOL_VERSION: Final = 3
 WAY_OUT: Final = "end all processes of the cluster, install the same version of Cleancut for each, and start them again"
 
 

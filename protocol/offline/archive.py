@@ -10,6 +10,9 @@ import os
 import tarfile
 from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple, NoReturn
 
+import msgspec
+
+from protocol.data_format import DATA_FORMAT, too_new
 from protocol.epochs.digests import FORMAT_KEY, epoch_of_key, manifest_key
 from protocol.epochs.documents import canonical_json, verify_signature
 from protocol.epochs.packs import repack
@@ -63,8 +66,18 @@ def write_archive(
     file.write(_END)
 
 
+def _format_of(store: ObjectStore) -> int:
+    """An archive has the number of its store, so that the same versions read both."""
+    try:
+        number = int(msgspec.json.decode(store.get(FORMAT_KEY, size_max=4 * KIB))["format"])
+    except (ObjectMissing, msgspec.MsgspecError, ValueError, LookupError, TypeError, RecursionError):
+        return DATA_FORMAT
+    return number if number >= DATA_FORMAT else 1
+
+
 def _contents(store: ObjectStore, epoch: int, more: dict[str, bytes]) -> Iterator[tuple[str, bytes]]:
-    made = {FORMAT_KEY: canonical_json({"cluster": read_outline(store, epoch).cluster, "format": 1}), **more}
+    described = {"cluster": read_outline(store, epoch).cluster, "format": _format_of(store)}
+    made = {FORMAT_KEY: canonical_json(described), **more}
     digests: dict[str, str] = {}
     chunks: dict[str, set[str]] = {}
     for named in walk_epoch(store, epoch):
@@ -130,6 +143,8 @@ class Archive:
         Raises:
             ObjectCorrupt: With the first thing that is wrong.
         """
+        if (number := _format_of(self)) > DATA_FORMAT:
+            self._refuse(too_new("it", number))
         data = self.get(manifest_key(self.epoch), size_max=MANIFEST_BYTES_MAX)
         unsigned, signature = split_signature(data)
         more = {}

@@ -12,15 +12,15 @@ from pathlib import Path
 
 import msgspec
 
+from protocol.data_format import DATA_FORMAT, too_new
 from protocol.epochs.digests import FORMAT_KEY
 from protocol.epochs.documents import canonical_json
-from protocol.epochs.manifest import FORMAT_VERSION
 from protocol.errors import ConfigError, ObjectConflict, ObjectCorrupt, ObjectMissing, SnapshotError
 from protocol.ids import IDENTITY_CHARS, ClusterName
 from protocol.limits import KIB
 from protocol.ports import ObjectStore
 from protocol.storage.filesystem import FilesystemStore
-from protocol.storage.keyring import ENCRYPTED_LAYOUT, VARIABLE, keyring_path
+from protocol.storage.keyring import VARIABLE, keyring_path
 from protocol.storage.listing import exists
 from protocol.storage.memory import MemoryStore, named_store
 from protocol.storage.probe import probe
@@ -110,6 +110,16 @@ def ensure_format(
     return _format_of(store, cluster, create=create, mint=mint).identity
 
 
+def raise_format(store: ObjectStore, cluster: ClusterName) -> None:
+    """Keep earlier versions of Cleancut out of a store, before this one writes what they would misread. Raises as `ensure_format`.
+
+    A store that cannot replace an object in one step keeps its number, because a crash could lose its identity.
+    """
+    found = store.get(FORMAT_KEY, size_max=4 * KIB)
+    if _checked(store, cluster, found).format < DATA_FORMAT and getattr(store, "atomic_replace", True):
+        store.replace(FORMAT_KEY, canonical_json(msgspec.json.decode(found) | {"format": DATA_FORMAT}))
+
+
 def _format_of(store: ObjectStore, cluster: ClusterName, *, create: bool, mint: Callable[[], str]) -> _Format:
     try:
         found = store.get(FORMAT_KEY, size_max=4 * KIB)
@@ -118,7 +128,7 @@ def _format_of(store: ObjectStore, cluster: ClusterName, *, create: bool, mint: 
             raise ConfigError(
                 "store", f"{store.url} has no {FORMAT_KEY} for cluster {cluster!r}: no epoch was ever written there"
             ) from None
-        found = canonical_json({"cluster": cluster, "format": FORMAT_VERSION, "identity": mint()})
+        found = canonical_json({"cluster": cluster, "format": DATA_FORMAT, "identity": mint()})
         try:
             store.put(FORMAT_KEY, found)
         except ObjectConflict:
@@ -133,11 +143,12 @@ def _checked(store: ObjectStore, cluster: ClusterName, found: bytes) -> _Format:
         raise ObjectCorrupt(
             "open", FORMAT_KEY, f"{found[:60]!r} is not a format document; restore it from a backup"
         ) from None
-    if document.format != (ENCRYPTED_LAYOUT if document.key else FORMAT_VERSION):
+    if document.format > DATA_FORMAT:
+        raise ConfigError("store", too_new(store.url, document.format))
+    if document.format not in {DATA_FORMAT, 2 if document.key else 1}:
         raise ConfigError(
             "store",
-            f"{store.url} has layout version {document.format}, this build reads version {FORMAT_VERSION}: use a build "
-            "that fits it, or another folder",
+            f"{store.url} has layout version {document.format}, which does not fit the rest of its {FORMAT_KEY}: restore that",
         )
     if document.cluster != cluster:
         raise ConfigError(

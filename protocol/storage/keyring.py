@@ -16,8 +16,6 @@ from protocol.system.fsync import sync_file
 from protocol.system.reading import read_small
 
 VARIABLE: Final = "CLEANCUT_KEYRING_FILE"
-ENCRYPTED_LAYOUT: Final = 2
-"""The version in ``format.json`` of an encrypted store. Older builds refuse it, and so write no plain object into it."""
 _KEY: Final = re.compile(rb"[0-9a-fA-F]{64}")
 
 

@@ -7,13 +7,14 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from protocol.data_format import DATA_FORMAT
 from protocol.epochs.digests import DIGEST_PREFIX, FORMAT_KEY, LEDGER_KEY
 from protocol.epochs.documents import canonical_json
 from protocol.epochs.packs import is_pack
 from protocol.errors import ConfigError, ObjectCorrupt, ObjectMissing
 from protocol.limits import KIB, PACK_OBJECT_BYTES_MAX, SNAPSHOT_OBJECT_BYTES_MAX
 from protocol.storage.encrypted import PREFIXES, EncryptedStore
-from protocol.storage.keyring import ENCRYPTED_LAYOUT, add_key, read_keyring
+from protocol.storage.keyring import add_key, read_keyring
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -58,7 +59,7 @@ def encrypt_store(
         add_key(keyring)
     done = Rewritten(key=next(reversed(read_keyring(keyring))))
     if described.get("key") != done.key:
-        store.replace(FORMAT_KEY, canonical_json(described | {"format": ENCRYPTED_LAYOUT, "key": done.key}))
+        store.replace(FORMAT_KEY, canonical_json(described | {"format": DATA_FORMAT, "key": done.key}))
     encrypted = EncryptedStore(store, keyring)
     for prefix in PREFIXES:
         for key in store.list(prefix):

@@ -15,6 +15,7 @@ from participant.logs.parts import PartName
 from participant.runtime.postgres import database, folder, log_rows
 from participant.runtime.postgres.schema import SCHEMA
 from participant.runtime.steps import postgres_ledger
+from protocol.data_format import DATA_FORMAT
 from simulations.storage import step_tables
 from simulations.storage.step_tables import Rows, StepTables, Values, first_bytes
 
@@ -71,10 +72,37 @@ class Tables:
 
     def execute(self, statement: str, values: Values) -> Rows:
         """The rows of a statement. Raises `UnknownStatement`, and `step_tables.Failed` as the server's function does."""
+        if (of_cluster := _OF_CLUSTERS.get(statement)) is not None:
+            return of_cluster(self, values["log"].partition("/")[0], values)
         log = self.logs.get(name := values.get("log", "")) or self.logs.setdefault(name, LogTables())
         return _meaning(statement)(log, self.steps, values)
 
 
+def _heads(tables: Tables, cluster: str) -> dict[str, Head]:
+    return {name: log.head for name, log in tables.logs.items() if log.head and name.startswith(f"{cluster}/")}
+
+
+def _owners(tables: Tables, cluster: str, _values: Values) -> Rows:
+    named = tables.logs.get(f"{cluster}/", LogTables()).files.get("cluster")
+    ledger, heads = tables.steps.ledgers.get(cluster), _heads(tables, cluster).values()
+    owners = [named.decode()] if named else sorted(ledger.fences if ledger else ())
+    was_written = owners or any(head.commits for head in heads)
+    return [(owners if was_written else None, max((head.format for head in heads), default=0))]
+
+
+def _own(tables: Tables, cluster: str, values: Values) -> Rows:
+    for name, head in _heads(tables, cluster).items():
+        if head.format < DATA_FORMAT:
+            tables.logs[name].head = head._replace(format=DATA_FORMAT)
+    tables.logs.setdefault(f"{cluster}/", LogTables()).files.setdefault("cluster", values["owner"])
+    return []
+
+
+_OF_CLUSTERS: Final[dict[str, Callable[[Tables, str, Values], Rows]]] = {
+    database._OWNERS.format(""): _owners,
+    database._OWN: _own,
+}
+"""Statements about all logs of a cluster."""
 _Change: TypeAlias = "Callable[[LogTables, Values], object]"
 _Statement: TypeAlias = "Callable[[LogTables, StepTables, Values], Rows]"
 
@@ -164,6 +192,7 @@ _READS: Final[dict[str, Callable[[LogTables, Values], Rows]]] = {
     "SHOW transaction_isolation": lambda *_: [("read committed",)],
     f"SELECT {database._UNSAFE}": lambda *_: [("",)],
     f"SELECT EXISTS ({database._LAGS})": lambda *_: [(False,)],
+    database._LATER_SCHEMAS: lambda *_: [],
     database._HEAD: lambda log, _: [(False, "", *(log.head[:5] if log.head else (None,) * 5), PLACE)],
     log_rows._EXTENTS: _extents,
     log_rows._PAGE: _page,

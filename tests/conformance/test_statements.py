@@ -19,6 +19,7 @@ import participant
 from participant.effects.entries import Kind, Place, State
 from participant.effects.ledger import EffectLedger
 from participant.logs.parts import Life, PartName, Run
+from participant.runtime.disk.belonging import Belonging
 from participant.runtime.disk.log import Log
 from participant.runtime.postgres import database, log_rows, step_rows
 from participant.runtime.postgres.folder import DatabaseFolder
@@ -68,7 +69,9 @@ class Rig:
         return rows
 
     def folder(self, name):
-        made = DatabaseFolder("", None, cluster="shop", participant=name)
+        made = DatabaseFolder(
+            "", None, cluster="shop", participant=name, belonging=Belonging("shop", "one", told=lambda: "one")
+        )
         made.space.may_wait = True
         return self.stack.enter_context(closing(made))
 
@@ -325,7 +328,7 @@ async def test_each_statement_of_the_product_does_what_the_product_relies_on(rig
         (path, lines) for path, lines in places_that_send() if all((path, each) not in rig.lines for each in lines)
     ]
     assert not left_out, "these send statements that this test does not run"
-    known = (*tables._READS, *tables._WRITES, *tables._CHANGES, *step_tables.STATEMENTS)
+    known = (*tables._OF_CLUSTERS, *tables._READS, *tables._WRITES, *tables._CHANGES, *step_tables.STATEMENTS)
     assert not [text for text in known if not any(text in sent for sent in rig.statements)]
 
 

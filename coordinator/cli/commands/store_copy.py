@@ -73,9 +73,12 @@ def copy(session: Session, *, source: str, target: str, cluster: str | None, rep
 
 def open_target(session: Session, source: ObjectStore, url: str, name: ClusterName, *, repair: bool) -> ObjectStore:
     """The store that a copy goes to. It gets the source's ``format.json``, and so the same identity and encryption."""
+    import msgspec
+
+    from protocol.data_format import DATA_FORMAT
     from protocol.epochs.digests import FORMAT_KEY
     from protocol.limits import KIB
-    from protocol.storage import connect, ensure_format, ready
+    from protocol.storage import connect, ensure_format, raise_format, ready
     from protocol.storage.probe import probe
     from protocol.storage.urls import check_shared, folder_of
 
@@ -104,6 +107,8 @@ def open_target(session: Session, source: ObjectStore, url: str, name: ClusterNa
             renew = True
         if renew:
             target.replace(FORMAT_KEY, described)
+        if msgspec.json.decode(described)["format"] == DATA_FORMAT:
+            raise_format(target, name)
     opened = ready(target, name, writable=False, secret_file=session.secret_file)
     if getattr(source, "encrypted", False) and not getattr(opened, "encrypted", False):
         raise Failure(Exit.REFUSED, f"the source is encrypted, and {url} is not", "copy once without --repair")

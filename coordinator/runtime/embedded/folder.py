@@ -20,7 +20,8 @@ from coordinator.leader.events import CollectRequested
 from coordinator.runtime.embedded import api_socket
 from coordinator.runtime.embedded.loop_thread import LoopThread
 from coordinator.runtime.embedded.service import FolderService
-from protocol.errors import RecoveryError
+from protocol.errors import RecoveryError, SnapshotError
+from protocol.storage import raise_format
 
 if TYPE_CHECKING:
     import socket
@@ -30,7 +31,6 @@ if TYPE_CHECKING:
     from coordinator.ledger.records import ParticipantRecord
     from coordinator.runtime.embedded.connections import DirectConnection
     from protocol.control.embedded import ApiPort, LocalConnection, RunningFolder
-    from protocol.errors import SnapshotError
     from protocol.measures import Measures
 
 log = logging.getLogger("cleancut.service")
@@ -75,7 +75,7 @@ class FolderCoordinator:
         """See `LocalCoordinator.connect`."""
         back: Callable[..., object] = asyncio.get_running_loop().call_soon_threadsafe
         connect = partial(self._service.coordinator.connect, partial(back, received), partial(back, closed))
-        return _AcrossThreads(self._thread.loop, connect)
+        return _AcrossThreads(self._thread.loop, partial(self._connect, connect))
 
     def add_metrics(self, measure: Callable[[], Measures]) -> None:
         """See `RunningFolder`."""
@@ -121,6 +121,15 @@ class FolderCoordinator:
             self._tasks.append(asyncio.create_task(self._serve(self._socket)))
         self._tasks.append(asyncio.create_task(self._watch()))
         self._tasks.append(asyncio.create_task(self._tell_of_left_agents()))
+
+    def _connect(self, connect: Callable[[], DirectConnection]) -> DirectConnection:
+        """Only now has the program's start got so far that an earlier version must no longer go on from the folder."""
+        service, connection = self._service, connect()
+        try:
+            raise_format(service.store, service.config.cluster)
+        except SnapshotError as error:
+            service.coordinator.fail(error)
+        return connection
 
     async def _serve(self, listening: socket.socket) -> None:
         """Load the API when the first command connects, so that a start does not wait for it."""

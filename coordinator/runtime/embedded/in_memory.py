@@ -55,6 +55,9 @@ class InMemoryCoordinator(EmbeddedCoordinator):
         identity: The cluster's identity; by default a new one, so that no other cluster's steps are taken for its own.
     """
 
+    lasts = False
+    """No folder or log becomes this cluster's, since the next test may use it."""
+
     def __init__(
         self,
         *,

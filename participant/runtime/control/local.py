@@ -21,6 +21,8 @@ class LocalControl:
     """A `participant.runtime.control.connection.Control` without a socket."""
 
     def __init__(self, coordinator: LocalCoordinator) -> None:
+        self.lasts: bool = getattr(coordinator, "lasts", True)
+        """False: the coordinator keeps nothing, so the cluster ends with this process."""
         self._coordinator = coordinator
         self._listener: ControlListener | None = None
         self._connection: LocalConnection | None = None

@@ -20,7 +20,9 @@ import msgspec
 
 from participant.logs.parts import Life
 from participant.logs.segment import CorruptLog
-from protocol.errors import FencedError, StoreError
+from participant.runtime.disk.belonging import FOLDER_WAY_OUT
+from protocol.data_format import DATA_FORMAT, too_new
+from protocol.errors import ConfigError, FencedError, StoreError
 from protocol.system.disk_space import DiskSpace
 from protocol.system.files import FolderFiles, make_folder, write_durably
 from protocol.system.folder import LOG_NAME
@@ -30,6 +32,8 @@ from protocol.system.temp_files import remove_old
 
 if TYPE_CHECKING:
     from pathlib import Path
+
+    from participant.runtime.disk.belonging import Belonging
 
 __all__ = ["OWNER_NAME", "Elsewhere", "Life", "LocalFolder", "Owner", "elsewhere_of", "store_error"]
 
@@ -48,6 +52,23 @@ class Owner(Protocol):
     def check(self) -> None:
         """Raise `FencedError` if somebody else has taken the folder over."""
         ...
+
+
+class Owned(msgspec.Struct, frozen=True):
+    """The owner's file."""
+
+    life: Life
+    format: int = DATA_FORMAT
+    cluster: str = ""
+    """The identity of the cluster to which the folder belongs; "": it does not say."""
+
+    def encode(self) -> bytes:
+        """Its content. Format 1 has only the two numbers."""
+        if self.format == 1:
+            return json.dumps(self.life._asdict()).encode()
+        # Earlier versions expect a number there, and refuse the folder with this text.
+        refusal = {"incarnation": "a later version of Cleancut has written this folder: go on with that one"}
+        return json.dumps(refusal | msgspec.structs.asdict(self)).encode()
 
 
 class Elsewhere(msgspec.Struct, frozen=True):
@@ -92,6 +113,8 @@ class LocalFolder:
 
     in_database = False
     """The log and the files beside it are in PostgreSQL, and the next process may not find `path`."""
+    belonging: Belonging | None = None
+    """Of the process; None: it gives the folder to no cluster."""
 
     def __init__(self, root: Path, participant: str) -> None:
         self.path = root / participant
@@ -175,29 +198,40 @@ class LocalFolder:
             raise store_error("delete", str(self.path / without), error) from error
 
     def highest(self) -> Life | None:
-        """The newest process that has owned the folder; None: there was none.
+        """The newest process that has owned the folder; None: there was none. Raises as `owned`."""
+        found = self.owned()
+        return None if found is None else found.life
+
+    def owned(self) -> Owned | None:
+        """The owner's file; None: there is none.
 
         Raises:
-            CorruptLog: The owner's file cannot be read.
+            ConfigError: A later version has written it.
+            CorruptLog: It cannot be read.
             StoreError: The system's error, or the log is in a database.
         """
         path = self._owner_path
         try:
             found = json.loads(read_small(path))
-            return Life(int(found["incarnation"]), int(found["session"]))
+            if "format" not in found:
+                return Owned(Life(int(found["incarnation"]), int(found["session"])), format=1)
+            if found["format"] <= DATA_FORMAT:
+                return msgspec.convert(found, Owned)
         except FileNotFoundError:
             return None
         except OSError as error:
             raise store_error("get", str(path), error) from error
-        except (ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
+        except (ValueError, KeyError, TypeError, OverflowError, RecursionError, msgspec.MsgspecError) as error:
             if (note := elsewhere_of(self.path)) is not None:
                 raise StoreError("open", str(self.path), note.sentence) from None
             raise CorruptLog(str(path), 0, f"not what it must be: {error}") from None
+        raise ConfigError("local", too_new(self.path, found["format"]))
 
     def take_over(self, life: Life) -> None:
         """Become the owner of the folder, durably. The same process may call this again.
 
         Raises:
+            ConfigError: It is another cluster's.
             FencedError: A newer process owns the folder.
             StoreError: The system's error.
         """
@@ -210,10 +244,14 @@ class LocalFolder:
         if self._life is not None and life <= self._life:
             self._check()
             return
-        highest = self.highest()
-        if highest is not None and life < highest:
-            raise self._fenced(life, highest)
-        data = json.dumps({"incarnation": life.incarnation, "session": life.session}).encode()
+        found = self.owned() or Owned(life)
+        new = Owned(life, found.format, found.cluster)
+        if self.belonging is not None and (ours := self.belonging.owner):
+            self.belonging.demand({found.cluster} - {""}, "local", self.path, FOLDER_WAY_OUT, told=ours)
+            new = Owned(life, DATA_FORMAT, ours)
+        if life < found.life:
+            raise self._fenced(life, found.life)
+        data = new.encode()
         try:
             write_durably(self._owner_path, data, shared=True)
             self._close_owner()

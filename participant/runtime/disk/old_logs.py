@@ -92,13 +92,21 @@ def take_over_old_logs(folder: LocalFolder, identity: LogIdentity, *, input_byte
                     shutil.rmtree(path)
                 folder.replace(OLD_LOG_NAMES[PartName.INPUTS], _NO_WAY_BACK)
                 FolderFiles(new).remove([COPIED_NAME])
-            elif old:
-                why = f"it is the log of an earlier version, and {new} has a later one. Move away the one that does not count"
-                raise StoreError("open", str(old[0]), why)
+            else:
+                for path in filter(os.path.isdir, old):
+                    _remove_leftover(path, new)
         finally:
             os.close(handle)
     except OSError as error:
         raise store_error("put", str(new), error) from error
+
+
+def _remove_leftover(path: Path, new: Path) -> None:
+    """An earlier version names its effect ledger before it finds that it must refuse the folder. That is no log."""
+    if any(each.name != "name.json" and not each.name.startswith(".tmp-") for each in path.iterdir()):
+        why = f"it is the log of an earlier version, and {new} has a later one. Move away the one that does not count"
+        raise StoreError("open", str(path), why)
+    shutil.rmtree(path)
 
 
 def _copy(folder: LocalFolder, identity: LogIdentity, input_bytes_max: int, turn_base: str) -> None:

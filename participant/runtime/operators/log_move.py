@@ -10,7 +10,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
-from contextlib import AsyncExitStack, closing
+from contextlib import AsyncExitStack, ExitStack, closing
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -22,10 +23,12 @@ from participant.logs.parts import Life, PartName, Run
 from participant.logs.recovery import LogIdentity
 from participant.logs.segment import CorruptLog
 from participant.runtime.disk import processes
+from participant.runtime.disk.belonging import Belonging
 from participant.runtime.disk.folder import OWNER_NAME, Elsewhere, LocalFolder, elsewhere_of, store_error
 from participant.runtime.disk.log_files import LogFiles
 from participant.runtime.disk.old_logs import joined, take_over_old_logs
 from participant.runtime.operators.folder_reader import read_effects, whole_effects
+from participant.runtime.owners import earlier_owners, owners_of
 from participant.runtime.postgres import connection  # noqa: F401 - without psycopg, the command fails before it begins
 from participant.runtime.postgres.database import Database
 from participant.runtime.postgres.folder import MOVED_NAME, MOVING_NAME, DatabaseFolder
@@ -40,6 +43,7 @@ from protocol.system.files import FolderFiles
 from protocol.system.folder import LOG_NAME, OLD_LOG_NAMES
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
     from pathlib import Path
 
 log = logging.getLogger("cleancut.participant.log")
@@ -53,10 +57,11 @@ def move_folder(path: Path, url: str, cluster: str) -> dict[str, Any]:
         SnapshotError: The folder or the database cannot be used.
     """
     identity = LogIdentity(cluster, path.name)
-    with (
-        closing(LocalFolder(path.parent, path.name)) as old,
-        closing(DatabaseFolder(url, None, cluster=cluster, participant=path.name, moving=True)) as new,
-    ):
+    with ExitStack() as stack:
+        old = stack.enter_context(closing(LocalFolder(path.parent, path.name)))
+        belonging = _one_of(earlier_owners(old) if elsewhere_of(path) else owners_of(old), cluster)
+        new = DatabaseFolder(url, None, cluster=cluster, participant=path.name, belonging=belonging, moving=True)
+        stack.callback(new.close)
         note, where = elsewhere_of(path), new.home.where
         counts: dict[str, int] = {}
         if note is None or new.get(MOVED_NAME) != note.move.encode() or new.has(MOVING_NAME):
@@ -82,6 +87,11 @@ def move_folder(path: Path, url: str, cluster: str) -> dict[str, Any]:
             new.remove([MOVING_NAME])
         old.replace(OWNER_NAME, msgspec.json.encode(Elsewhere.of(where, move=note.move, life=note.life)))
         return {"from": str(path), "to": where, **counts}
+
+
+def _one_of(owners: Collection[str], cluster: str) -> Belonging | None:
+    """The move speaks for the cluster that the old home names."""
+    return next((Belonging(cluster, owner, told=partial(str, owner)) for owner in owners), None)
 
 
 def _copy(old: LocalFolder, new: DatabaseFolder, identity: LogIdentity) -> dict[str, int]:
@@ -150,6 +160,10 @@ async def _move_redis(redis_url: str, database: Database, cluster: str) -> dict[
         moved: dict[str, Any] = {"from": source.shown, "to": where}
         if not (found := await source.identities()):
             raise ConfigError("--redis", f"{source.shown} has no effect ledger of cluster {cluster}")
+        if (owners := database.owners()[0]) and found.keys().isdisjoint(owners):
+            raise Refused(
+                "exists", f"{where} belongs to another cluster named {cluster}: name a schema or database of this one"
+            )
         if (before := max(found.values())) and SHARED not in database.ledger_names():
             raise Refused("moved", f"the ledger of {source.shown} is in {before}, and {where} does not have it")
         ledgers = {identity: ledger_of(identity) for identity, whole_in in found.items() if not whole_in}

@@ -6,6 +6,7 @@ Rules:
     * Each commit of the writer compares and raises a counter in that row. A commit whose answer was lost is sent again: the
       counter lets only one of the two count. A lower counter shows a database that has lost commits.
     * A process that has lost the log never gets it back.
+    * All logs and steps under one cluster's name belong to one identity. That is checked before anything is written.
 """
 
 from __future__ import annotations
@@ -19,13 +20,15 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from participant.effects.reach import IN_DATABASE
 from participant.logs.parts import Life
-from participant.runtime.postgres.schema import FORMAT, SCHEMA, Frequent
+from participant.runtime.postgres.schema import SCHEMA, Frequent
+from protocol.data_format import DATA_FORMAT, too_new
 from protocol.errors import ConfigError, FencedError, StoreError
 from protocol.system.disk_space import SERVER_AWAY, DiskSpace
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Collection, Sequence
 
+    from participant.runtime.disk.belonging import Belonging
     from participant.runtime.postgres.connection import Connection
 
 log = logging.getLogger("cleancut.participant.log")
@@ -58,6 +61,26 @@ _HEAD: Final = f"""
 SELECT pg_is_in_recovery(), {_UNSAFE}, format, writer, incarnation, session, commits, cleancut_logs.ctid::text
 FROM (SELECT) AS one LEFT JOIN cleancut_logs ON log = %(log)s"""
 _OUR_LEDGER: Final = "cluster = split_part(%(log)s, '/', 1)"
+_OF_CLUSTER: Final = "starts_with(log, split_part(%(log)s, '/', 1) || '/')"
+_OWNER_ROW: Final = "split_part(%(log)s, '/', 1) || '/', 'cluster'"
+_OWNERS: Final = f"""
+SELECT coalesce(
+  (SELECT ARRAY[convert_from(data, 'UTF8')] FROM {{0}}cleancut_files WHERE (log, name) = ({_OWNER_ROW})),
+  (SELECT array_agg(key ORDER BY key COLLATE "C") FROM {{0}}cleancut_ledgers, jsonb_object_keys(fences) AS key WHERE {_OUR_LEDGER}),
+  (SELECT ARRAY[]::text[] FROM {{0}}cleancut_logs WHERE {_OF_CLUSTER} AND commits > 0 LIMIT 1)
+), (SELECT coalesce(max(format), 0) FROM {{0}}cleancut_logs WHERE {_OF_CLUSTER})"""
+"""Format 1 names no owner, but each cluster that has kept its steps there has a fence."""
+_OWN: Final = f"""
+WITH raised AS (UPDATE cleancut_logs SET format = {DATA_FORMAT} WHERE {_OF_CLUSTER} AND format < {DATA_FORMAT})
+INSERT INTO cleancut_files VALUES ({_OWNER_ROW}, %(owner)b) ON CONFLICT DO NOTHING"""
+_LATER_SCHEMAS: Final = """
+SELECT quote_ident(name), pg_table_is_visible(logs)
+FROM unnest(current_schemas(false)) WITH ORDINALITY AS path (name, place), to_regclass(format('%%I.cleancut_logs', name)) AS logs
+WHERE place > 1 AND has_table_privilege(logs, 'SELECT') ORDER BY place"""
+_WAY_OUT: Final = (
+    "give each cluster a database, or a schema, of its own (CREATE SCHEMA staging, and ?schema=staging in log=). "
+    "If the other one is gone for good, delete its rows in the tables cleancut_..."
+)
 _GAP: Final = f"""
 WITH noted AS (UPDATE cleancut_ledgers SET gap = %(gap)s WHERE {_OUR_LEDGER} AND gap = '' RETURNING fences, gap),
 unsure AS (DELETE FROM cleancut_steps WHERE state = 'released' AND ledger IN (SELECT jsonb_object_keys(fences) FROM noted))
@@ -110,15 +133,16 @@ class Database:
     Args:
         url: The setting ``log``.
         name: Of the log, among those in the database.
+        belonging: Of the process; None: any cluster's rows will do.
         reads_only: Only `run` will be used, to read. So nothing is made, and a standby will do.
 
     Raises:
-        ConfigError: The URL is wrong, or the server would lose commits.
+        ConfigError: The URL is wrong, the server would lose commits, or the rows are another cluster's or a later version's.
         StoreError: The server cannot be reached, or refuses us.
         ImportError: psycopg is not installed.
     """
 
-    def __init__(self, url: str, name: str, *, reads_only: bool = False) -> None:
+    def __init__(self, url: str, name: str, belonging: Belonging | None = None, *, reads_only: bool = False) -> None:
         self._connection = connection_to(url)
         self.where = f"{self._connection.where}#{name}"
         """For messages; it has no password."""
@@ -126,6 +150,7 @@ class Database:
         self.lock = threading.RLock()
         """Held during each statement."""
         self._name = name
+        self._belonging, self._owns = belonging, False
         self._writer = secrets.token_hex(16)
         self._life: Life | None = None
         self._commits = 0
@@ -153,9 +178,54 @@ class Database:
                 "set synchronous_standby_names, and synchronous_commit=on",
                 self.where,
             )
-        self.run(SCHEMA)
-        self.run("INSERT INTO cleancut_logs (log, format) VALUES (%(log)s, %(n)s) ON CONFLICT DO NOTHING", n=FORMAT)
+        if not self._is_in_a_later_schema():
+            self.run(SCHEMA)
+        self._refuse_others()
+        # The lowest number, since the coordinators may yet refuse this process. An earlier version must then find its way free.
+        self.run("INSERT INTO cleancut_logs (log, format) VALUES (%(log)s, %(n)s) ON CONFLICT DO NOTHING", n=1)
         self._head()
+
+    def _is_in_a_later_schema(self) -> bool:
+        """Whether the cluster's rows are further down the ``search_path``. Another cluster's tables there are left alone."""
+        for schema, is_visible in self.run(_LATER_SCHEMAS):
+            prefix, origin = f"{schema}.".replace("%", "%%"), self._belonging and self._belonging.origin
+            # Tables that a fork made in front of its original's would hide these from the original.
+            if is_visible and origin and self.owners(prefix, log=origin)[0] is not None:
+                return True
+            if self._has_us(prefix):
+                if is_visible or self._has_us(""):
+                    return True
+                hidden = f"its rows are in the schema {schema}, and other tables come first in its search_path"
+                raise ConfigError("log", f"{self.where}: {hidden}: add ?schema={schema}")
+        return False
+
+    def owners(self, schema: str = "", **other: str) -> tuple[list[str] | None, int]:
+        """The identities that the rows under the cluster's name have, and their highest format. None: no log was written."""
+        owners, version = self.run(_OWNERS.format(schema), **other)[0]
+        return owners, version
+
+    def _has_us(self, schema: str) -> bool:
+        owners = self.owners(schema)[0]
+        return owners is not None and (not owners or self._belonging is None or self._belonging.is_ours(owners))
+
+    def _refuse_others(self, told: str = "") -> None:
+        owners, version = self.owners()
+        if version > DATA_FORMAT:
+            raise ConfigError("log", too_new(self.where, version))
+        self.demand_ours(owners or (), told)
+
+    def demand_ours(self, owners: Collection[str], told: str = "") -> None:
+        """See `Belonging.demand`."""
+        if self._belonging is not None:
+            self._belonging.demand(owners, "log", self.where, _WAY_OUT, told=told)
+
+    def _own(self) -> None:
+        """Make the rows the cluster's, and keep earlier versions from them, once the coordinators have admitted this process."""
+        if not self._owns and self._belonging is not None and (told := self._belonging.owner):
+            self._refuse_others(told)
+            self.run(_OWN, owner=told.encode())
+            self._refuse_others(told)  # of two clusters that begin at once, the first has it
+            self._owns = True
 
     def run(self, statement: str, **values: object) -> list[tuple[Any, ...]]:
         """The rows of a statement that may run twice. ``%(log)s`` in it is the log's name."""
@@ -208,8 +278,8 @@ class Database:
                 f"the database has come back older: it had confirmed commit {self._commits} of this log, and has lost it. "
                 "Bring the server with the newest commits back before this participant starts again",
             )
-        if version != FORMAT:
-            raise StoreError("open", self.where, f"its format is {version}, and this version reads {FORMAT}: upgrade")
+        if version > DATA_FORMAT:
+            raise StoreError("open", self.where, too_new("it", version))
         return _Head(writer, Life(incarnation, session), commits)
 
     # --- the cluster's effect ledger ------------------------------------------------------------------------------------
@@ -259,6 +329,7 @@ class Database:
     def take_over(self, life: Life) -> None:
         """Become the writer. The same process may call this again. Raises `FencedError` if a newer one is."""
         with self.lock:
+            self._own()
             while self._life is None:
                 head = self._head()
                 if head.writer == self._writer:

@@ -26,6 +26,8 @@ from protocol.system.folder import LOG_NAME, OLD_LOG_NAMES
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from participant.runtime.disk.belonging import Belonging
+
 log = logging.getLogger("cleancut.participant.log")
 
 MOVING_NAME: Final = "moving"
@@ -47,6 +49,7 @@ class DatabaseFolder(LocalFolder):
         root: The configured folder for local files. If there is none, or it cannot be written, `path` is a temporary one.
         cluster: The cluster's name.
         participant: A checked id.
+        belonging: Of the process.
         moving: The caller moves a log here.
 
     Raises:
@@ -56,10 +59,20 @@ class DatabaseFolder(LocalFolder):
 
     in_database = True
 
-    def __init__(self, url: str, root: Path | None, *, cluster: str, participant: str, moving: bool = False) -> None:
+    def __init__(
+        self,
+        url: str,
+        root: Path | None,
+        *,
+        cluster: str,
+        participant: str,
+        belonging: Belonging | None = None,
+        moving: bool = False,
+    ) -> None:
         note = None if root is None else _refuse_own_log(root / participant)
-        self.database = Database(url, f"{cluster}/{participant}")
+        self.database = Database(url, f"{cluster}/{participant}", belonging)
         self._temporary: Path | None = None
+        self._lacks_note = False
         try:
             if not moving:
                 self._refuse_half_a_move(note)
@@ -70,7 +83,7 @@ class DatabaseFolder(LocalFolder):
             self.close()
             raise
         self.space = self.database.outage
-        self.home = LogRows(self.database)
+        self.home = LogRows(self.database, self.take_over)
 
     def _refuse_half_a_move(self, note: Elsewhere | None) -> None:
         if self.get(MOVING_NAME) is not None:
@@ -87,8 +100,9 @@ class DatabaseFolder(LocalFolder):
             try:
                 super().__init__(root, participant)
                 if not super().has(OWNER_NAME):
-                    super().replace(OWNER_NAME, msgspec.json.encode(Elsewhere.of(self.database.where)))
-            except StoreError as error:
+                    tempfile.TemporaryFile(dir=self.path, prefix=".tmp-").close()
+                    self._lacks_note = True
+            except (StoreError, OSError) as error:
                 log.info("%s uses a temporary folder for its marks of open turns: %s", participant, error)
             else:
                 return
@@ -151,6 +165,13 @@ class DatabaseFolder(LocalFolder):
     def take_over(self, life: Life) -> None:
         """See `LocalFolder.take_over`."""
         self.database.take_over(life)
+        # Not earlier: after a start that was refused, the folder must still be free for a log of its own.
+        if self._lacks_note:
+            self._lacks_note = False
+            try:
+                super().replace(OWNER_NAME, msgspec.json.encode(Elsewhere.of(self.database.where)))
+            except StoreError as error:
+                log.info("%s does not say that its log is in the database: %s", self.path, error)
 
     def check(self) -> None:
         """See `Owner.check`. It asks the server."""

@@ -43,7 +43,8 @@ SELECT log, {part}, %(first{part})s, %(last{part})s, commits, %(checksum{part})s
 class LogRows:
     """`LogHome` in a database."""
 
-    def __init__(self, database: Database) -> None:
+    def __init__(self, database: Database, take_over: Callable[[Life], None]) -> None:
+        self._take_over = take_over
         self._database = database
         self.where = database.where
         self._extents = dict.fromkeys(PartName, Extent())
@@ -61,7 +62,7 @@ class LogRows:
     def begin(self, life: Life) -> None:
         """See `LogHome.begin`."""
         with self._database.lock:
-            self._database.take_over(life)
+            self._take_over(life)
             self.open()
             self._begun = True
 

@@ -1,10 +1,9 @@
-"""The tables, and the function that changes steps. The first participant makes them."""
+"""The tables, and the function that changes steps. The first participant makes them, in the first schema of its ``search_path``."""
 
 from __future__ import annotations
 
 from typing import Final
 
-FORMAT: Final = 1
 TABLES: Final = tuple(f"cleancut_{name}" for name in ("logs", "records", "files", "ledgers", "steps"))
 
 
@@ -16,11 +15,12 @@ class Frequent(str):
 
 SCHEMA: Final = """
 DO $schema$ BEGIN
-IF to_regclass('cleancut_steps') IS NOT NULL THEN RETURN; END IF;
 IF current_schema() IS NULL THEN
   RAISE invalid_schema_name USING MESSAGE = format('its search_path, %s, has no schema that exists and that it may use',
     current_setting('search_path')), HINT = format('run CREATE SCHEMA ... AUTHORIZATION %I, or GRANT USAGE, CREATE ON SCHEMA ... TO %I',
     current_user, current_user);
+ELSIF to_regclass(format('%I.cleancut_steps', current_schema())) IS NOT NULL THEN
+  RETURN;
 ELSIF NOT has_schema_privilege(current_schema(), 'CREATE') THEN
   RAISE insufficient_privilege USING MESSAGE = 'it may not make its tables',
     HINT = format('run GRANT CREATE ON SCHEMA %I TO %I, or give it a schema of its own', current_schema(), current_user);
@@ -31,7 +31,7 @@ CREATE TABLE IF NOT EXISTS cleancut_logs (
   incarnation bigint NOT NULL DEFAULT 0, session bigint NOT NULL DEFAULT 0, commits bigint NOT NULL DEFAULT 0
 ) WITH (fillfactor = 10);
 -- Only now is it seen if somebody else has made all while this waited.
-IF to_regclass('cleancut_steps') IS NOT NULL THEN RETURN; END IF;
+IF to_regclass(format('%I.cleancut_steps', current_schema())) IS NOT NULL THEN RETURN; END IF;
 ALTER TABLE cleancut_logs ADD COLUMN IF NOT EXISTS steps bigint NOT NULL DEFAULT 0;
 CREATE TABLE IF NOT EXISTS cleancut_records (
   log text, part smallint, first bigint NOT NULL, last bigint, commit bigint, checksum bigint NOT NULL,

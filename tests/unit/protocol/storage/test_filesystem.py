@@ -488,7 +488,7 @@ def test_a_folder_may_be_written_in_these_ways(tmp_path, form):
     assert store.url == f"file:{tmp_path}"
     identity = ensure_format(store, "demo")
     written = (tmp_path / "demo" / "format.json").read_bytes()
-    assert written == b'{"cluster":"demo","format":1,"identity":"%b"}' % identity.encode()
+    assert written == b'{"cluster":"demo","format":4,"identity":"%b"}' % identity.encode()
 
 
 def test_each_store_is_made_with_an_identity_and_keeps_it(tmp_path):
@@ -566,7 +566,8 @@ def test_reading_touches_nothing_and_says_which_clusters_there_are(tmp_path):
 @pytest.mark.parametrize(
     ("found", "error", "says"),
     [
-        (b'{"cluster":"demo","format":2}', ConfigError, "layout version 2, this build reads version 1: use a build"),
+        (b'{"cluster":"demo","format":2}', ConfigError, "layout version 2, which does not fit the rest"),
+        (b'{"cluster":"demo","format":5}', ConfigError, "has format 5, and this version of Cleancut reads up to 4"),
         (b'{"cluster":"other","format":1}', ConfigError, "belongs to cluster 'other', not to 'demo': check"),
         (b"{}", ObjectCorrupt, "not a format document"),
         (b"\xff", ObjectCorrupt, "not a format document"),

@@ -1,0 +1,90 @@
+"""The number of the format in a program's folder: when it is raised, and who is refused."""
+
+import json
+import shutil
+import socket
+
+import pytest
+
+from cleancut import Participant
+from coordinator.runtime.data_folder import DataDir
+from protocol.data_format import DATA_FORMAT
+from protocol.errors import ConfigError, ObjectCorrupt
+from protocol.offline.archive import Archive
+from tests.golden.test_three_logs import GOLDEN, own, take_over  # noqa: F401 - a fixture
+from tests.golden.till import Till
+
+# ruff: noqa: F811 - the fixture
+
+MARKS = "store/three-logs/format.json", "local/main/owner.json"
+
+
+async def run(folder, **settings):
+    async with Participant(Till("a"), folder=folder, durability="turn", **settings) as participant:
+        await participant.wait_idle()
+
+
+def numbers(folder):
+    return [json.loads((folder / name).read_text()).get("format", 1) for name in MARKS]
+
+
+def contents(folder):
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+async def test_a_start_raises_it_unless_it_is_refused(own):
+    folder = own.parents[1]
+    with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(ConfigError, match="http"):
+        await run(folder, http=f"127.0.0.1:{taken.getsockname()[1]}")
+    assert numbers(folder) == [1, 1]
+    await run(folder)
+    assert numbers(folder) == [DATA_FORMAT] * 2
+    with pytest.raises(ValueError, match="a later version of Cleancut"):
+        int(json.loads((own / "owner.json").read_text())["incarnation"])  # as the releases read it
+
+
+@pytest.mark.parametrize("mark", MARKS)
+async def test_a_later_format_is_refused_and_stays_as_it_is(own, mark):
+    path = own.parents[1] / mark
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"format": DATA_FORMAT + 1}))
+    before = contents(path.parent)
+    with pytest.raises(ConfigError, match=f"has format {DATA_FORMAT + 1}, and this version"):
+        await run(own.parents[1])
+    after = contents(path.parent)
+    assert after == before
+
+
+async def test_a_folder_of_format_1_is_not_taken_by_another_cluster(own):
+    (own / "cluster").write_text("ab" * 16)
+    before = contents(own)
+    with pytest.raises(ConfigError, match="belongs to the cluster with the identity abab"):
+        await run(own.parents[1])
+    assert contents(own) == before
+
+
+def test_what_a_refused_release_has_left_is_removed(own):
+    take_over(own)
+    (own / "effects").mkdir()
+    shutil.copy(GOLDEN / "local/main/effects/name.json", own / "effects")
+    take_over(own)
+    assert not (own / "effects").exists()
+
+
+def test_a_coordinators_folder_keeps_its_number_until_it_is_raised_and_refuses_a_later_one(tmp_path):
+    mark, mine = tmp_path / "identity.json", {"cluster": "shop", "id": "c1"}
+    mark.write_text(json.dumps(mine))
+    with DataDir(tmp_path, cluster="shop", coordinator="c1") as folder:
+        assert json.loads(mark.read_text()) == mine
+        folder.raise_format()
+    assert json.loads(mark.read_text()) == mine | {"format": DATA_FORMAT}
+    mark.write_text(json.dumps(mine | {"format": DATA_FORMAT + 1}))
+    with pytest.raises(ConfigError, match=f"has format {DATA_FORMAT + 1}"):
+        DataDir(tmp_path, cluster="shop", coordinator="c1")
+
+
+def test_an_archive_of_a_later_format_is_refused(tmp_path):
+    before, found, after = GOLDEN.with_name("format-2.cleancut").read_bytes().rpartition(b',"format":1}')
+    assert found
+    (tmp_path / "later").write_bytes(before + b',"format":9}' + after)
+    with (tmp_path / "later").open("rb") as file, pytest.raises(ObjectCorrupt, match="has format 9"):
+        Archive(file, "later").verify(None)
