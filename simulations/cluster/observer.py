@@ -114,6 +114,10 @@ class ParticipantObserver:
                 self._found = read_base(cast("LocalFolder", life.folder))
             except CorruptLog:
                 self._found = None
+            # An operator who renames or gives up agents restores anyway. No simulated process comes back as it was.
+            before = None if self._found is None else self._found.outline
+            if self._found and driver.turn_log and before and before.declared != driver.program.declared:
+                driver.turn_log.given_up = str(self._found.line)
 
     # --- events -------------------------------------------------------------------------------------------------------
 

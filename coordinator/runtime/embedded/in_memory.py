@@ -15,6 +15,7 @@ import msgspec
 
 from coordinator.leader.ages import Ages, epoch_started
 from coordinator.leader.events import AbortRequested, CommandRequested, EpochTriggered, PolicyChanged, TimerFired
+from coordinator.leader.members import unfit_log
 from coordinator.ledger import Ledger, RegisterCommand, RollbackCommand, TopologyCommand, encode_command, parse_result
 from coordinator.ledger.commands import LetGoCommand
 from coordinator.ledger.records import COMMITTED, DONE
@@ -93,6 +94,11 @@ class InMemoryCoordinator(EmbeddedCoordinator):
         if isinstance(message, Register) and not self.leader.leading:
             self.lead()
             self.configure(durability=message.durability)
+        if isinstance(message, Register) and unfit_log(
+            self.ledger.state.participants.get(message.participant), message
+        ):
+            # No other code is going to come. The test learns that the participant is still lost, and may restore.
+            message = msgspec.structs.replace(message, resumes=None, unfit=None)
         super().message_arrived(connection, message)
 
     def configure(self, **settings: object) -> None:

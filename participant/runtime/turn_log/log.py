@@ -190,6 +190,8 @@ class TurnLog(Part):
         self._writing = asyncio.Lock()
         self.disturbed = False
         """Whether a recovery has begun to change agents. If it then fails, their state does not count."""
+        self.given_up = os.environ.get(GIVE_UP_LOG, "").strip()
+        """The line of a log that an operator gives up."""
         self.unfit: UnfitLog | None = None
         """The log that `recover` has found whole, and could not replay with this code."""
         self._beginning: asyncio.Task[None] | None = None
@@ -262,7 +264,7 @@ class TurnLog(Part):
                 # Its stand-in, or the participant itself, may have taken an epoch and dropped turns until now.
                 base = await asyncio.to_thread(read_base, self._folder) or base
 
-            if os.environ.get(GIVE_UP_LOG) == str(base.line):
+            if self.given_up == str(base.line):
                 raise BrokenLog(f"{GIVE_UP_LOG} gives it up")
 
             async def replay(head: Checkpoint | None, packs: dict[str, bytes]) -> Recovered:
