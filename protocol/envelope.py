@@ -12,11 +12,22 @@ from protocol.ids import MESSAGE_ID_BYTES, AgentId
 
 OUTSIDE: Final = AgentId("outside/ingest")
 """Source of outside input."""
+START_TYPE: Final = "cleancut.start"
+"""Registered name of the message for which `Agent.on_start` is called."""
 MIGRATION_TYPE: Final = "cleancut.migration"
 """Type of the message that holds an agent's old state until it is migrated. It crosses no channel, so it may have any size."""
 
 Schedule: TypeAlias = tuple[str | int, str]
 """A cron expression and the name of its time zone; or a period in nanoseconds, and an empty name."""
+BY_CLASS: Final = "class "
+BY_START: Final = "start "
+BY_HANDLER: Final = "handler"
+
+
+def schedule_in_words(schedule: Schedule) -> str:
+    """Such as ``0 9 * * 1-5 Europe/Berlin`` or ``90s``."""
+    rule, zone = schedule
+    return f"{rule / 1e9:.12g}s" if isinstance(rule, int) else f"{rule} {zone}"
 
 
 class Timer(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -29,6 +40,9 @@ class Timer(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """With one, no handler gets this message. Its turn sets a timer for a copy without it, and one for the next time."""
     of_tick: bool = False
     """Such a turn has set it, so it has replaced no other timer with its key."""
+    set_by: str = ""
+    """Where a schedule comes from: `BY_CLASS` with a digest of it, `BY_START` with a digest of that code, or `BY_HANDLER`.
+    "": it is no schedule, or that is not known."""
 
 
 class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -66,6 +66,7 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
     "status": ("coordinator.cli.commands.cluster:status", "The cluster at a glance."),
     "store": ("coordinator.cli.commands.store:store", "The store of epochs: check it, see what fills it, copy it."),
     "task": ("coordinator.cli.commands.task:task", "All that came of one input, as a tree."),
+    "timers": ("coordinator.cli.commands.timers:timers", "The timers and schedules that come next."),
     "topology": ("coordinator.cli.commands.cluster:topology", "Members and channels."),
     "ui": ("coordinator.cli.commands.ui:ui", "Open the page: see what agents do and did, and answer them."),
     "verify": ("coordinator.cli.commands.verify:verify", "Prove exported epochs whole and genuine."),

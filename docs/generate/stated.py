@@ -84,6 +84,7 @@ STATED: Final[dict[str, dict[str, Any]]] = {
     },
     "/v1/dead-letters": {"ids": list[str]},
     "/v1/effects": {"participant": str},
+    "/v1/timers": {"more": bool, "unanswered": list[Silent]},
     "/v1/epochs/{epoch}": {
         "epoch": int,
         "count": int,

@@ -36,6 +36,7 @@ from functools import lru_cache, wraps
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar, get_args, get_origin, overload
 
 from participant.agents import defined_again
+from participant.agents.class_schedules import Every, schedules_of
 from participant.agents.context import Context
 from participant.agents.failures.policies import PATIENT, DeadLetter, Retry, Stop
 from participant.agents.message_types import shown_type
@@ -171,6 +172,7 @@ class Agent:
 
     __cleancut_fields__: ClassVar[Mapping[str, Field[Any]]] = {}
     __cleancut_handlers__: ClassVar[Mapping[type, Handler]] = {}
+    __cleancut_schedules__: ClassVar[Mapping[str, Every]] = {}
     __cleancut_captures__: ClassVar[bool] = False
     __cleancut_migrations__: ClassVar[Mapping[int, Callable[..., Any]]] = {}
     __cleancut_history__: ClassVar[bool | Callable[[str], str]] = True
@@ -213,6 +215,7 @@ class Agent:
             raise TypeError(f"{cls.__qualname__}.failure is {policy!r}; it must be Retry(...), DeadLetter() or Stop()")
         cls.__cleancut_captures__ = _captures(cls)
         cls.__cleancut_fields__ = _fields(cls)
+        cls.__cleancut_schedules__ = schedules_of(cls)
         cls.__cleancut_handlers__ = _handlers(cls, sys._getframe(1).f_locals)  # noqa: SLF001 - as typing.NamedTuple does
         warn_of_unsaved(cls, stacklevel=2)
         _warn_of_yield(cls)

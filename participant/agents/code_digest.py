@@ -9,6 +9,7 @@ A change that is seen needlessly costs one more try. One that is missed, such as
 
 from __future__ import annotations
 
+import inspect
 import re
 import sys
 from decimal import Decimal
@@ -32,9 +33,42 @@ _OBJECTS_MAX: Final = 50_000
 @lru_cache(1024)
 def code_digest(cls: type) -> str:
     """The digest. It is computed once in a process."""
+    return _digest([cls, *getattr(cls, "__cleancut_handlers__", ())], cls.__module__)
+
+
+@lru_cache(1024)
+def start_digest(cls: type) -> str:
+    """A shorter one of ``on_start`` alone, with the methods and constants of the class that it names."""
+    return _digest([_as_constant(*each) for each in _of_start(cls).items()], cls.__module__)[:8]
+
+
+@lru_cache(1024)
+def start_functions(cls: type) -> list[FunctionType]:
+    """The functions among these, without their decorators."""
+    return [each for each in _of_start(cls).values() if type(each) is FunctionType]
+
+
+@lru_cache(1024)
+def starts_schedules(cls: type) -> bool:
+    """Whether one of them may call `Context.every`."""
+    return any("every" in code_names(each.__code__) for each in start_functions(cls))
+
+
+def _of_start(cls: type) -> dict[str, object]:
+    found: dict[str, object] = {}
+    names = ["on_start"]
+    for name in names:
+        for base in (base for base in cls.__mro__ if name in vars(base)):
+            each = vars(base)[name]
+            each = found[f"{len(found)} {name}"] = inspect.unwrap(each) if type(each) is FunctionType else each
+            if type(each) is FunctionType:
+                names += [other for other in dict.fromkeys(code_names(each.__code__)) if other not in names]
+    return found
+
+
+def _digest(found: list[object], module: str) -> str:
     hasher = blake3()
-    home = cls.__module__.partition(".")[0]
-    found: list[object] = [cls, *getattr(cls, "__cleancut_handlers__", ())]
+    home = module.partition(".")[0]
     seen: set[int] = set()
     for each in found:
         # `isinstance` would ask a proxy object for its class, which runs its code.
@@ -87,7 +121,7 @@ def _of_function(function: FunctionType, home: str) -> Iterator[object]:
             yield cell.cell_contents
         except ValueError:  # the variable has no value yet
             yield None
-    names = tuple(dict.fromkeys(_names(function.__code__)))
+    names = tuple(dict.fromkeys(code_names(function.__code__)))
     spaces = [function.__globals__]
     for space in spaces:
         for name in filter(space.__contains__, names):
@@ -112,11 +146,12 @@ def _as_constant(name: str, value: object) -> object:
     return value
 
 
-def _names(code: CodeType) -> Iterator[str]:
+def code_names(code: CodeType) -> Iterator[str]:
+    """The globals and attributes that code names, also in its inner functions."""
     yield from code.co_names
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from _names(constant)
+            yield from code_names(constant)
 
 
 def _library_version(module: object, home: str) -> str | None:

@@ -18,6 +18,7 @@ import msgspec
 from blake3 import blake3
 
 from participant.agents.blocking import BlockingContext
+from participant.agents.code_digest import start_digest
 from participant.agents.failures.policies import Retry
 from participant.agents.lanes import LANE, Lane, Lanes
 from participant.agents.messages import is_message_type
@@ -44,7 +45,7 @@ from participant.state.encoding.lenient import encode_plain
 from participant.state.encoding.message_id import PrintedId
 from participant.state.encoding.schema import Schema
 from participant.state.warn_once import warn_once
-from protocol.envelope import Envelope, Timer
+from protocol.envelope import BY_HANDLER, BY_START, START_TYPE, Envelope, Timer
 from protocol.errors import ConfigError, LimitExceeded, LocalProtocolError, Overloaded, Unsavable
 from protocol.ids import MESSAGE_ID_BYTES, AgentId, MessageId, agent_id
 from protocol.limits import CALL_SECONDS, MESSAGE_BYTES_MAX
@@ -54,6 +55,7 @@ from protocol.values.arrays import holds_array
 if TYPE_CHECKING:
     from collections.abc import Container
 
+    from participant.agents.agent import Agent
     from participant.agents.messages import MessageRegistry
     from participant.agents.steps.objects import Fixtures
     from participant.agents.steps.rules import Steps
@@ -242,6 +244,7 @@ class TurnRun(Protocol):
 class ContextHost(Protocol):
     """What a context needs of its host."""
 
+    agent: Agent
     id: AgentId
     id_bytes: bytes
     registry: MessageRegistry
@@ -379,6 +382,15 @@ class Context:
         return self._message.origin
 
     @property
+    def planned(self) -> datetime | None:
+        """The time, in UTC, for which a schedule or `at` has planned this message; None for any other message.
+
+        If it comes once for several times that were missed, this is the first of them.
+        """
+        timer = self._message.timer
+        return _1970 + timedelta(microseconds=timer.at // 1000) if timer is not None and timer.at else None
+
+    @property
     def host(self) -> ContextHost:
         """For the participant, not for handlers."""
         return self._host
@@ -511,7 +523,7 @@ class Context:
             ValueError: It is no duration of 0 seconds to a century.
             Unsavable: As for `send`.
         """
-        delay, timer = duration_ns("after", seconds), None if key is None else Timer(checked_key(key))
+        delay, timer = duration_ns("after", seconds), None if key is None else Timer(self._own_key(key))
         self.set_timer(delay, self._host.registry.encode(message, self._host.id), timer)
 
     def at(self, when: datetime, message: object, *, key: str | None = None) -> None:
@@ -520,13 +532,15 @@ class Context:
         Raises:
             ValueError: `when` has no time zone, or is more than a century away.
         """
-        timer = Timer("" if key is None else checked_key(key), moment_ns(when, self.wall()))
+        timer = Timer("" if key is None else self._own_key(key), moment_ns(when, self.wall()))
         self.set_timer(0, self._host.registry.encode(message, self._host.id), timer)
 
     def every(
         self, schedule: float | str | timedelta, message: object, *, zone: str | tzinfo = "UTC", key: str | None = None
     ) -> str:
         """Send a message to this agent itself again and again. For all times that were missed, it comes once.
+
+        The schedule is saved, and stays as it is when the code changes. One that the class declares with `every` follows the code.
 
         Args:
             schedule: A cron expression, such as ``"0 9 * * 1-5"``, or a duration as for `after`.
@@ -543,8 +557,10 @@ class Context:
         rule, content = read_schedule(schedule, zone), self._host.registry.encode(message, self._host.id)
         if key is None:
             key = f"every {blake3(msgspec.msgpack.encode((rule, content))).hexdigest(length=8)}"
-        now = self.wall()
-        self.set_timer(0, content, Timer(checked_key(key), next_time(rule, now, now), rule))
+        now, at_start = self.wall(), self._message.type == START_TYPE
+        cls: type = type(self._host.agent)
+        by = BY_START + start_digest(cls) if at_start else BY_HANDLER
+        self.set_timer(0, content, Timer(self._own_key(key), next_time(rule, now, now), rule, set_by=by))
         return key
 
     def cancel_timer(self, key: str) -> None:
@@ -552,7 +568,16 @@ class Context:
 
         Its message does not come any more, even if it is due already and waits behind this one.
         """
-        self.set_timer(0, (CANCEL_TIMER_TYPE, 1, b"\xc0"), Timer(checked_key(key)))
+        self.set_timer(0, (CANCEL_TIMER_TYPE, 1, b"\xc0"), Timer(self._own_key(key)))
+
+    def _own_key(self, key: object) -> str:
+        cls = type(self._host.agent)
+        if (checked := checked_key(key)) in cls.__cleancut_schedules__:
+            raise ValueError(
+                f"{cls.__name__} declares the schedule {checked!r}, so the next start would undo a change of it: use another key, "
+                "or set the schedule with ctx.every in place of declaring it"
+            )
+        return checked
 
     def set_timer(self, delay: int, content: tuple[str, int, bytes], timer: Timer | None) -> None:
         """For the participant, not for handlers. `content`: type, version and body of the message."""

@@ -24,15 +24,17 @@ from collections import deque
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 from blake3 import blake3
 
+from participant.agents import class_schedules
 from participant.agents import timers as timing
 from participant.agents.agent import Agent, Handler
 from participant.agents.calls.answers import answering
 from participant.agents.calls.replies import KeptReplies
+from participant.agents.code_digest import starts_schedules
 from participant.agents.context import Context, encode_envelope
 from participant.agents.failures.dead_letters import Letters
 from participant.agents.failures.failed_steps import give_up
@@ -68,7 +70,8 @@ from participant.agents.unmade import NO_STATE
 from participant.effects.parked import Parked
 from participant.effects.reach import added
 from participant.state.held import commit_and_keep
-from protocol.envelope import MIGRATION_TYPE, Envelope
+from protocol.envelope import BY_START, MIGRATION_TYPE, Envelope
+from protocol.envelope import START_TYPE as START_TYPE  # noqa: PLC0414 - others take it from here
 from protocol.epochs.journal import TRAIL, FinishedStep, OpenQuestion
 from protocol.errors import LocalProtocolError, UndecodableMessage, describe
 from protocol.ids import MESSAGE_ID_BYTES, AgentId
@@ -98,8 +101,6 @@ if TYPE_CHECKING:
     InThread = Callable[["AgentHost", Context, Callable[[Any], object]], Coroutine[Any, Any, None]]
 
 _CAUSES_MAX: Final = 16
-START_TYPE: Final = "cleancut.start"
-"""Registered name of the message for which `Agent.on_start` is called."""
 _TICK: Final = Handler("every", timing.tick)
 
 _decode_envelope = msgspec.msgpack.Decoder(Envelope).decode
@@ -614,10 +615,21 @@ class AgentHost:
         kept = (delivery for delivery in self.mailbox if delivery[0].type != RESTORED_TYPE)
         self.mailbox = deque(map(as_timer, kept) if self._keeps_order else kept)
         self.mailbox.extend(flying)
-        if self._wants_restored and self.stored is None:
+        if self.stored is not None:
+            return
+        self.tell_of_schedules()
+        if self._wants_restored or class_schedules.is_behind(self):
             # It needs the agent's state, so a migration or an `on_start` that has not succeeded yet comes before it.
             before = sum(envelope.type in {MIGRATION_TYPE, START_TYPE} for envelope, _ in islice(self.mailbox, 2))
             self.mailbox.insert(before, restored_message(self.id, cluster, what, number))
+
+    def tell_of_schedules(self) -> None:
+        """Warn if `on_start` would now set other schedules than this agent has."""
+        cls: type = type(self.agent)
+        if starts_schedules(cls) or any(timer.set_by.startswith(BY_START) for _, timer in timing.ticks(self)):
+            from participant.agents.kept_schedules import warn_of_kept
+
+            warn_of_kept(self)
 
     def forget_refused(self) -> str:
         """See `ContextHost`."""
@@ -964,13 +976,20 @@ def _hooks(
 ) -> dict[tuple[str, int], tuple[Callable[[bytes], Any], Handler]]:
     """Decoders and handlers of the hooks. All agents of a class share them."""
     return {
-        (START_TYPE, 1): (_no_message, _start_handler(on_start)),
-        (RESTORED_TYPE, 1): (_decode_restoration, Handler("on_restored", on_restored)),
+        (START_TYPE, 1): (_no_message, _hook("on_start", on_start, lambda agent, ctx, _: on_start(agent, ctx))),
+        (RESTORED_TYPE, 1): (_decode_restoration, _hook("on_restored", on_restored, on_restored)),
     }
 
 
-def _start_handler(on_start: Callable[..., Any]) -> Handler:
-    """`on_start` in the shape of a handler."""
-    entry = Handler("on_start", on_start)
-    entry.function = lambda agent, ctx, _message: on_start(agent, ctx)
+def _hook(name: str, method: Callable[..., Any], call: Callable[..., Any]) -> Handler:
+    """A hook in the shape of a handler. Its turn also gives the agent the schedules of its class."""
+
+    def run(agent: Agent, ctx: Context, message: object) -> object:
+        host = cast("AgentHost", ctx.host)
+        if class_schedules.is_behind(host):
+            ctx.timers = class_schedules.changes(host, ctx.wall())
+        return call(agent, ctx, message)
+
+    entry = Handler(name, method)
+    entry.function = run
     return entry

@@ -5,12 +5,14 @@ All times of day are nanoseconds since 1970.
 
 from __future__ import annotations
 
+import re
 from datetime import UTC, datetime, timedelta, tzinfo
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 from zoneinfo import ZoneInfo
 
 from protocol.errors import ConfigError
-from protocol.settings import read_duration_ms
+from protocol.settings import bare, read_duration_ms, warn_of_reading
 
 if TYPE_CHECKING:
     from protocol.envelope import Schedule
@@ -27,9 +29,17 @@ _CRON_FIELDS: Final = 5
 _NICKNAMES: Final = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
     "@weekly": "0 0 * * 0",
     "@monthly": "0 0 1 * *",
     "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
+_STEPPED: Final = (("second", 60), ("minute", 60), ("hour", 24), ("day", 31), ("month", 12), ("day of the week", 7))
+_ODD_ZONES: Final = {
+    r"Etc/GMT[+-][1-9].*": "has the opposite sign: Etc/GMT+1 is one hour behind UTC",
+    r"EST|MST": "has no summer time",
+    r"localtime": "is another one on each machine",
 }
 
 
@@ -73,16 +83,54 @@ def read_schedule(schedule: float | str | timedelta, zone: str | tzinfo) -> Sche
     try:
         period = duration_ns("every", schedule)
     except ValueError:
-        fields = _NICKNAMES.get(schedule.strip(), schedule).split() if isinstance(schedule, str) else []
+        fields = _NICKNAMES.get(bare(schedule).lower(), bare(schedule)).split() if isinstance(schedule, str) else []
         if len(fields) in {_CRON_FIELDS, _CRON_FIELDS + 1}:
-            return " ".join(fields), name
+            rule = " ".join(fields)
+            for doubt in _doubts(rule, name):
+                warn_of_reading(f"every({rule!r}): {doubt}")
+            return rule, name
         period = 0
     if period < _PERIOD_NS_MIN:
         raise ValueError(
             f"every({schedule!r}): give a duration of 1ms or more, such as '30m', or the five fields of cron (minute, "
             "hour, day, month, day of the week), such as '0 9 * * 1-5'"
         )
+    if name != "UTC":
+        warn_of_reading(
+            f"every({schedule!r}): a period counts from now, so the zone {name} does nothing; give a cron line"
+        )
     return period, ""
+
+
+@lru_cache(1024)
+def _doubts(rule: str, zone: str) -> list[str]:
+    """Where cron does something else than people often mean."""
+    fields = ["0", *rule.split()][-len(_STEPPED) :]
+    _, minute, hour, day, month, weekday = fields
+    found = [
+        f"the zone {zone} {why}; give the name of a place, such as 'Europe/Berlin'"
+        for pattern, why in _ODD_ZONES.items()
+        if re.fullmatch(pattern, zone)
+    ]
+    for (what, size), field in zip(_STEPPED, fields, strict=True):
+        for term, first, last, step in re.findall(r"((\*|\w+)(?:-(\w+))?/([0-9]{1,9}))", field):
+            length = int(last) - int(first) + 1 if f"{first}{last}".isdecimal() and last else size
+            if int(step) > length or (int(step) > 1 and not last and (size % int(step) or what.startswith("day"))):
+                found.append(
+                    f"{term} only picks values of the field {what}, and begins anew each time that does, so the message does not come "
+                    f"every {step}; for equal gaps give a period, such as '90m' or '14d'"
+                )
+    if not day.startswith("*") and not weekday.startswith("*"):
+        found.append(
+            "it comes when the day or the day of the week fits, and not only when both do; the first Monday is MON#1"
+        )
+    if minute == "*" and (hour.isdecimal() or hour.startswith("*/")):
+        found.append("it comes each minute of these hours; for once in each, write 0 as the minute")
+    if len(rule.split()) > _CRON_FIELDS and hour == "*" and month != "*":
+        found.append(
+            "the first of six fields is the second, and the last is neither a year nor the second; give five fields"
+        )
+    return found
 
 
 def this_time(schedule: Schedule, planned: int, now: int) -> int:

@@ -8,6 +8,7 @@ Rules:
       timer with that key, whether that is still to fire, in the mailbox, or waiting for its next attempt.
     * A schedule is a timer whose turn is ours (`tick`). That sets two timers: the agent's message, and the next tick.
       So the schedule goes on whatever becomes of the message.
+    * A change that a class makes ends only ticks. The message of a time that has come may be in the middle of its steps.
 """
 
 from __future__ import annotations
@@ -17,11 +18,11 @@ from typing import TYPE_CHECKING, Final, TypeAlias, cast
 
 from participant.agents.failures.retries import Fired
 from participant.agents.schedules import next_time, this_time
-from protocol.envelope import Envelope, Timer
+from protocol.envelope import BY_CLASS, Envelope, Timer
 from protocol.headers import without_trace
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable
+    from collections.abc import Container, Iterable, Mapping
 
     from participant.agents.context import Context
     from participant.agents.host import AgentHost
@@ -64,6 +65,14 @@ def is_tick(message: Envelope) -> bool:
     return message.timer is not None and message.timer.schedule is not None
 
 
+def ticks(host: AgentHost) -> list[tuple[Envelope, Timer]]:
+    """An agent's schedules, whether they are due or not."""
+    if host.timer_keys is None:
+        return []
+    messages = (*(each[2] for each in host.timers), *(each[0] for each in host.unhandled()))
+    return [(each, each.timer) for each in messages if each.timer is not None and is_tick(each)]
+
+
 def add(host: AgentHost, timer: Pending) -> None:
     """Add a timer. It replaces none."""
     insort(host.timers, timer)
@@ -96,29 +105,30 @@ def note_fired(host: AgentHost, message: Envelope) -> None:
         _keys(host).fired.setdefault(key, set()).add(message.id)
 
 
-def replaced(changes: Iterable[Change]) -> tuple[list[str], list[Change]]:
-    """The keys whose earlier timers a turn ends, and those of its own timers that are left at its end."""
-    keys: dict[str, None] = {}
+def replaced(changes: Iterable[Change]) -> tuple[dict[str, bool], list[Change]]:
+    """The keys whose earlier timers a turn ends (False: only their ticks), and those of its own timers that are left at its end."""
+    keys: dict[str, bool] = {}
     left: list[Change] = []
     for change in reversed(list(changes)):
         timer = change[1].timer
         if change[1].type != CANCEL_TIMER_TYPE and (timer is None or timer.key not in keys):
             left.append(change)
         if timer is not None and timer.key and not timer.of_tick:
-            keys[timer.key] = None
-    return [*keys], left[::-1]
+            keys[timer.key] = keys.get(timer.key) or not timer.set_by.startswith(BY_CLASS)
+    return keys, left[::-1]
 
 
-def cancel(host: AgentHost, keys: Iterable[str], handled: bytes) -> int:
+def cancel(host: AgentHost, keys: Mapping[str, bool], handled: bytes) -> int:
     """End the timers with these keys, except the message with the id `handled`. Returns the bytes that left the mailbox."""
     known = host.timer_keys
     if known is None:
         return 0
     fired: set[bytes] = set()
-    for key in keys:
+    for key, all_ in keys.items():
         for timer in list(known.pending.get(key, ())):
-            remove(host, timer)
-        fired |= known.fired.pop(key, set())
+            if all_ or is_tick(timer[2]):
+                remove(host, timer)
+        fired |= known.fired.pop(key, set()) if all_ else {tick.id for tick, timer in ticks(host) if timer.key == key}
     fired.discard(handled)
     return _drop(host, fired, handled) if fired else 0
 
@@ -148,7 +158,7 @@ def tick(_agent: object, context: Context, _message: None) -> None:
     content = due.type, due.version, due.body
     context.carried = without_trace(due.headers)  # see `Envelope.origin`
     context.set_timer(0, content, Timer(timer.key, at, of_tick=True))
-    context.set_timer(0, content, Timer(timer.key, following, timer.schedule, of_tick=True))
+    context.set_timer(0, content, Timer(timer.key, following, timer.schedule, of_tick=True, set_by=timer.set_by))
 
 
 def _keys(host: AgentHost) -> Keys:

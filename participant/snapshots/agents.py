@@ -13,6 +13,7 @@ from participant.snapshots.segments import encode_cell
 from participant.snapshots.table import Record
 from participant.state.encoding.schema import ENCODER
 from participant.state.encoding.serializers import pickler
+from protocol.envelope import BY_HANDLER
 from protocol.epochs.documents import agent_refs
 from protocol.epochs.manifest import AgentSnapshot, FieldRef
 
@@ -187,8 +188,14 @@ def describe(written: WrittenAgent) -> Generator[None, None, AgentSnapshot]:
         past=agent.past,
         timers_at=agent.origin,
         next_timer=max(0, agent.timers[0][0] - (agent.origin or 0)) if agent.timers else 0,
+        schedules=_schedules(agent) if agent.timers else (),
         **lists,
     )
+
+
+def _schedules(agent: FrozenAgent) -> tuple[str, ...]:
+    marks = {timer.set_by for each in agent.timers if (timer := each[2].timer) is not None}
+    return tuple(sorted(marks - {"", BY_HANDLER}))
 
 
 def record_of(agent: AgentSnapshot) -> Record:

@@ -126,6 +126,7 @@ class _Writer:
         self._samples: list[str] = []
         self._ledgers: set[str] = set()
         self._replies = False
+        self._schedules: dict[str, set[tuple[str, ...]]] = {}
 
     def add(self, record: AgentSnapshot) -> None:
         self._counts[place_of(record.id)] += 1
@@ -148,6 +149,7 @@ class _Writer:
             self._samples.append(record.id)
         self._ledgers.update(record.ledgers)
         self._replies |= bool(record.replies)
+        self._schedules.setdefault(record.id.partition("/")[0], set()).add(record.schedules)
 
     def finish(self, growth: Growth) -> LocalFile:
         self._end_page()
@@ -155,7 +157,8 @@ class _Writer:
         for place in sorted(self._counts.keys() | growth.keys()):
             shards.setdefault(place[0], {})[place[1]] = self._counts[place], *growth.get(place, (0, 0))
         self._frame(dict(self._packs))
-        self._frame(Summary(shards, self._samples, sorted(self._ledgers), self._replies))
+        schedules = {kind: sorted(marks) for kind, marks in self._schedules.items() if any(marks)}
+        self._frame(Summary(shards, self._samples, sorted(self._ledgers), self._replies, schedules))
         self._frame(self._directory)
         return LocalFile(self._scratch, self._directory.offsets[-1])
 

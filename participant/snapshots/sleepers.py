@@ -58,13 +58,13 @@ def bounded_ledgers(record: AgentSnapshot) -> AgentSnapshot:
 
 
 def samples(records: Iterable[AgentSnapshot]) -> list[AgentSnapshot]:
-    """One record of each kind, state version and set of fields. Code that fits none of its like is found by loading these."""
+    """One record of each kind, state version, and set of fields and schedules. Code that fits none of its like is found by loading these."""
     return list({form_of(each): each for each in records}.values())
 
 
 def form_of(record: AgentSnapshot) -> tuple[object, ...]:
     """See `samples`."""
-    return record.id.partition("/")[0], record.state_version, *[field.name for field in record.fields]
+    return record.id.partition("/")[0], record.state_version, record.schedules, *[field.name for field in record.fields]
 
 
 def waking(host: AgentHost, record: AgentSnapshot) -> AgentHost:

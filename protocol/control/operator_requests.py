@@ -141,6 +141,10 @@ class ListAgents(msgspec.Struct, frozen=True, kw_only=True, tag="list-agents"):
     """In their place: all agents that are in a turn, declared or not."""
     search: str = ""
     """A part of the id, in lower case."""
+    only: str = ""
+    """The whole id."""
+    timers: bool = False
+    """In their place: the timers of all agents, the next one first."""
 
     def wants(self, agent: str, *, asleep: bool) -> bool:
         """Whether an agent belongs into this page or a later one."""
@@ -149,6 +153,7 @@ class ListAgents(msgspec.Struct, frozen=True, kw_only=True, tag="list-agents"):
             and (self.asleep is None or self.asleep == asleep)
             and (not self.kind or agent.startswith(f"{self.kind}/"))
             and (not self.search or self.search in agent.lower())
+            and self.only in {"", agent}
         )
 
 

@@ -100,6 +100,8 @@ class AgentSnapshot(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_de
     """Reading of `LocalSnapshot.clock` from which its timers and questions count, in place of the cut."""
     next_timer: Count = 0
     """Its first timer fires so many ns after `timers_at`."""
+    schedules: tuple[Text, ...] = ()
+    """`Timer.set_by` of those of its timers that its class or its ``on_start`` has set. Sorted, and each once."""
     dead: bool = False
     """Stopped by its failure policy."""
     stop_cause: StopCause | None = None

@@ -71,7 +71,7 @@ class Directory(msgspec.Struct, frozen=True):
     """Where each frame begins, this one included."""
 
 
-class Summary(msgspec.Struct, frozen=True):
+class Summary(msgspec.Struct, frozen=True, omit_defaults=True):
     """What a restore has to know of the records."""
 
     shards: dict[str, dict[int, tuple[int, int, int]]]
@@ -82,6 +82,8 @@ class Summary(msgspec.Struct, frozen=True):
     """All `AgentSnapshot.ledgers`."""
     replies: bool
     """Whether any agent has replies."""
+    schedules: dict[str, list[tuple[str, ...]]] = {}
+    """Kind -> all `AgentSnapshot.schedules` that its agents have. A kind is left out if none of them has any."""
 
 
 _directory: Final = msgspec.msgpack.Decoder(Directory).decode

@@ -19,7 +19,7 @@ from typing import Any, Final
 import msgspec
 
 from protocol.calls import CALL, decode_note
-from protocol.envelope import Envelope, Timer
+from protocol.envelope import Envelope, Timer, schedule_in_words
 from protocol.epochs.contents import (
     decode_channel,
     decode_journal,
@@ -394,10 +394,9 @@ def shown_message(envelope: Envelope) -> dict[str, Any]:
 def shown_timer(envelope: Envelope) -> dict[str, Any]:
     """What a timer has beside its time and its message, as a part of a JSON document."""
     timer = envelope.timer or Timer()
-    rule, zone = timer.schedule or ("", "")
     return {
         "key": timer.key,  # empty: it has none
-        "every": f"{rule / 1e9:.12g}s" if isinstance(rule, int) else f"{rule} {zone}".strip(),  # empty: it comes once
+        "every": schedule_in_words(timer.schedule) if timer.schedule else "",  # empty: it comes once
     }
 
 

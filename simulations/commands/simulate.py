@@ -52,6 +52,7 @@ def simulate() -> None:
             "mixed-unchanged",
             "fleet",
             "rules",
+            "rota",
         ]
     ),
     help="What the agents do.",

@@ -55,7 +55,7 @@ class SeedRange(click.ParamType[range]):
 @click.option("--mutant", default="", help="Plant this bug in every run (`cleancut simulate mutants` lists them).")
 @click.option(
     "--workload",
-    type=click.Choice(["same-way", "long-turns", "cancels", "mixed", "mixed-unchanged", "fleet", "rules", ALL]),
+    type=click.Choice(["same-way", "long-turns", "cancels", "mixed", "mixed-unchanged", "fleet", "rules", "rota", ALL]),
     help="Run only worlds with this workload. No seed has it otherwise. "
     "With `all`, half of the seeds have one of those that are not mixed, and most others a world with recovery.",
 )

@@ -629,3 +629,10 @@ def _draw(kind: str, options: Options, random: Prng) -> Fault:
         fault.rate = random.below(2)
         fault.for_ns = log_uniform(random, SECOND, _CLOCK_NS_MAX)
     return fault
+
+
+def draw_rota(seed: int) -> Run:
+    """A world of `guests`, in which agents fall asleep and processes are replaced, with the workload `rota`."""
+    what = draw_run(seed, workload="guests")
+    what.options.workload = "rota"
+    return what

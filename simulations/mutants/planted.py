@@ -41,6 +41,7 @@ from simulations.mutants import retention as at_retention
 from simulations.mutants import rollbacks as at_recovery
 from simulations.mutants import rules as at_rules
 from simulations.mutants import same_way as at_same_way
+from simulations.mutants import schedules as at_schedules
 from simulations.mutants import shards as at_shards
 from simulations.mutants import sleep as at_sleep
 from simulations.mutants import stand_ins as at_stand_ins
@@ -573,6 +574,7 @@ _STRAIGHT: Final[dict[str, Any]] = {**_CUT_OFF, "world": _API}
 _CALLS: Final[dict[str, Any]] = {"blind": False, "recovery": True, "workload": "calls"}
 _SHARDS: Final[dict[str, Any]] = {**_CALLS, "deploys": True, "workload": "customers"}
 _SLEEP: Final[dict[str, Any]] = {**_SHARDS, "workload": "guests"}
+_ROTA: Final[dict[str, Any]] = {**_SHARDS, "workload": "rota"}
 _FAILING: Final[dict[str, Any]] = {"blind": False, "recovery": True, "workload": "failing"}
 _OUTSIDE: Final[dict[str, Any]] = {"blind": False, "recovery": True, "workload": "orders"}
 _OFFLINE: Final[dict[str, Any]] = {
@@ -1560,6 +1562,12 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "sleeps-unsaved": Mutant(
         what="an agent falls asleep as soon as any epoch has it", patch=at_sleep.sleeps_unsaved, **_SLEEP
+    ),
+    "schedule-stays": Mutant(
+        what="an agent that comes back keeps the schedules of older code", patch=at_schedules.schedule_stays, **_ROTA
+    ),
+    "filed-schedule-stays": Mutant(
+        what="agents in sleeper files are not woken for new schedules", patch=at_schedules.filed_schedule_stays, **_ROTA
     ),
     "oversleeps": Mutant(what="no timer wakes an agent", patch=at_sleep.oversleeps, **_SLEEP, world=_SLOW),
     "wakes-without-timers": Mutant(

@@ -269,6 +269,8 @@ MEANT_FOR: Final = {
     "reply-early": "I45",
     "replies-not-restored": "I45",
     "sleeps-unsaved": "I51",
+    "schedule-stays": "I61",
+    "filed-schedule-stays": "I61",
     "oversleeps": "I50",
     "wakes-without-timers": "I51",
     "asleep-with-mail": "I17 I26 I50",

@@ -22,7 +22,7 @@ from simulations.faults.mixed import draw_mixed
 from simulations.faults.operators.asking import ASKS_ONE_OF, add_asks
 from simulations.faults.ruled import draw_ruled
 from simulations.faults.same_way import draw_same_way
-from simulations.faults.swarm import draw_faults, draw_run
+from simulations.faults.swarm import draw_faults, draw_rota, draw_run
 from simulations.mutants.planted import MUTANTS
 from simulations.options import ASKED_FOR
 from simulations.run import CRASH, Outcome, run
@@ -38,7 +38,7 @@ FAILURES_KEPT: Final = 20
 _DIGESTS: Final = 1 << 128
 LOST: Final = "ProcessLost"
 """Stands for an invariant if the process that ran the seed has died."""
-AMONG_ALL: Final = ("same-way", "long-turns", "cancels", "fleet", "rules")
+AMONG_ALL: Final = ("same-way", "long-turns", "cancels", "fleet", "rules", "rota")
 """The workloads that `--workload all` runs beside the worlds that seeds draw by themselves."""
 WITHOUT_RECOVERY_ONE_OF: Final = 6
 """One of so many worlds without recovery keeps its place there."""
@@ -47,6 +47,7 @@ _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
     "mixed-unchanged": partial(draw_mixed, changes=False),
     "fleet": draw_fleet,
     "rules": draw_ruled,
+    "rota": draw_rota,
 }
 
 

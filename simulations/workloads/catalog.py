@@ -18,6 +18,7 @@ from simulations.workloads.mixed.workload import Mixed
 from simulations.workloads.orders import Orders
 from simulations.workloads.pipeline import Pipeline
 from simulations.workloads.ring import Ring
+from simulations.workloads.rota import Rota
 from simulations.workloads.ruled import Ruled
 from simulations.workloads.same_way.long_turns import LongTurns
 from simulations.workloads.same_way.workload import SameWay
@@ -62,4 +63,5 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "cancels": Cancels,
     "mixed": Mixed,
     "rules": Ruled,
+    "rota": Rota,
 }

@@ -2,7 +2,7 @@
 
 import pytest
 
-from simulations.faults.swarm import draw_run
+from simulations.faults.swarm import draw_rota, draw_run
 from simulations.run import run
 
 pytestmark = pytest.mark.simulation
@@ -15,3 +15,9 @@ def test_shards_move_and_a_seed_gives_one_run(turns):
     assert first.ok, first.text
     assert first.probes["shards.released"]
     assert first.digest == second.digest
+
+
+def test_agents_get_the_schedules_of_each_process_that_hosts_them():
+    outcome = run(draw_rota(2))
+    assert outcome.ok, outcome.text
+    assert outcome.probes["sleep.filed_with_timer"]

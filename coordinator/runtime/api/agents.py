@@ -58,12 +58,8 @@ class AgentRequests:
             ``agents``: a list of `AgentRequests.agents`; ``more``; ``after``; and ``unanswered``: hosts whose agents are missing, and why.
         """
         query = request.query
-        try:
-            kind = check_name("agent kind", query["kind"]) if "kind" in query else ""
-        except IllegalName as error:
-            raise ApiError(400, "bad-value", str(error)) from None
         what = ListAgents(
-            kind=kind,
+            kind=_kind(request),
             asleep=query_flag(request, "asleep") if "asleep" in query else None,
             after=checked_agent(query["after"]) if query.get("after") else "",
             limit=max(1, query_number(request, "limit", AGENTS_LISTED, CONSULT_ROWS_MAX)),
@@ -85,6 +81,35 @@ class AgentRequests:
         page = agents_page([Page(declared, more=False), *pages], limit)
         await self._add_waits([row for row in page["agents"] if row.get("waits_for") is None], what)
         return json_answer({**page, "unanswered": silent})
+
+    async def timers(self, request: web.Request) -> web.Response:
+        """Timers and schedules, the next one first. Sleeping agents sleep on.
+
+        Query:
+            agent: Only this agent's.
+            kind: Only those of agents of this kind.
+            limit: At most so many, up to 1,000. Without it 100.
+
+        Returns:
+            ``timers``: a list of `protocol.control.timer_list.timer_row`; ``more``; and ``unanswered``: hosts whose timers are missing, and why.
+        """
+        from protocol.control.timer_list import merged_timers
+
+        what = ListAgents(
+            timers=True,
+            kind=_kind(request),
+            only=checked_agent(request.query["agent"]) if request.query.get("agent") else "",
+            limit=max(1, query_number(request, "limit", AGENTS_LISTED, CONSULT_ROWS_MAX)),
+        )
+        if (answer := await self._reader.of_leader(request)) is not None:
+            return answer
+        await self._reader.fresh(request)
+        asked = await self._ask_hosts(what)
+        silent = [{"participant": each.participant, "why": each.why} for each in asked if each.document is None]
+        timed = [Page([row for row in rows if _is_timer(row)], more) for rows, more in pages_of(asked, "timers")]
+        for row in (row for page in timed for row in page.rows):
+            del row["host"]
+        return json_answer({**merged_timers((page for page in timed if page.rows), what.limit), "unanswered": silent})
 
     async def _add_waits(self, declared: list[dict[str, Any]], what: ListAgents) -> None:
         """Ask what declared agents wait for. The list is wanted most when a participant hangs, so none is waited for long."""
@@ -139,7 +164,7 @@ class AgentRequests:
         ledger, gate = self._service.ledger, asyncio.Semaphore(_AT_ONCE)
 
         def wanted(shards: Shards) -> bool:
-            return what.busy or bool(shards.count(what.kind) if what.kind else shards)
+            return what.busy or what.timers or bool(shards.count(what.kind) if what.kind else shards)
 
         async def ask(record: ParticipantRecord) -> Asked:
             if not record.live or not self._service.leads:
@@ -152,7 +177,9 @@ class AgentRequests:
         ]
         waiting = [
             Asked(
-                part.participant, None, f"{part.shards} wait for a host; `cleancut epoch state {part.epoch}` has them"
+                part.participant,
+                None,
+                f"{part.shards or 'its agents'} wait for a host; `cleancut epoch state {part.epoch}` has them",
             )
             for part in ledger.state.suspended
             if wanted(part.shards)
@@ -207,11 +234,24 @@ class AgentRequests:
         return json_answer({"agent": agent, "forgotten": forgotten, "durable": durable}, status=200 if durable else 202)
 
 
+def _kind(request: web.Request) -> str:
+    try:
+        return check_name("agent kind", request.query["kind"]) if "kind" in request.query else ""
+    except IllegalName as error:
+        raise ApiError(400, "bad-value", str(error)) from None
+
+
+def _is_timer(row: dict[str, Any]) -> bool:
+    """A participant may answer anything."""
+    return type(row.get("at_ms")) is int and type(row.get("agent")) is str
+
+
 def add_agent_routes(
     app: web.Application, service: RunningCoordinator, reader: LedgerReader, asking: OperatorRequests
 ) -> None:
-    """The list of agents, one agent, and `forget`."""
+    """The lists of agents and of timers, one agent, and `forget`."""
     requests = AgentRequests(service, reader, asking)
     app.router.add_get("/v1/agents", requests.listed)
+    app.router.add_get("/v1/timers", requests.timers)
     app.router.add_get("/v1/agents/{agent:.+}/state", requests.now)
     app.router.add_post("/v1/agents/{agent:.+}/forget", requests.forget)

@@ -338,9 +338,12 @@ class Replay:
         encoded = [(delay, bytes(envelope)) for delay, envelope in record.timers]
         keys, left = timing.replaced((delay, decode_envelope(data), data) for delay, data in encoded)
         timing.cancel(agent.host, keys, record.message)
-        for key in keys:
-            for identity in agent.keyed.pop(key, ()):
-                self._timers.pop(identity, None)
+        for key, all_ in keys.items():
+            for identity in filter(self._timers.__contains__, agent.keyed.pop(key, ())):
+                if all_ or timing.is_tick(decode_envelope(self._timers[identity][3])):
+                    del self._timers[identity]
+                else:
+                    agent.keyed.setdefault(key, []).append(identity)
         set_at = Clocks(record.at, record.uptime, self._boot)
         for delay, envelope, data in left:
             agent.timers.append(envelope.id)

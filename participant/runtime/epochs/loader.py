@@ -384,7 +384,9 @@ class EpochLoader:
             except (ObjectCorrupt, ObjectMissing):
                 self.damaged.append(record.id)
                 continue
-            load_stored(waking(self._on_demand(record), record), saved, allowed)
+            host = waking(self._on_demand(record), record)
+            load_stored(host, saved, allowed)
+            host.tell_of_schedules()
 
     def waker(self) -> Callable[[AgentHost], None]:
         """See `ReplayedShards.load`."""

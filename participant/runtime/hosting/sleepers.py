@@ -15,7 +15,9 @@ from participant.machine.events import EpochWanted
 from participant.runtime.base.part import Part
 from participant.runtime.base.python_gc import collector_off
 from participant.runtime.hosting.filing import Asleep, Filing
+from participant.runtime.hosting.schedules import PAUSE_NS, Behind
 from participant.snapshots.sleepers import first_timer, is_quiet, waking
+from protocol.limits import WAKE_READERS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -70,6 +72,7 @@ class Sleepers(Part):
         self._scheduler = scheduler
         self._epoch_writer = epoch_writer
         self._waker = waker
+        self.chunks = waker.chunks
         self._observer = observer
         self._busy = busy
         """See `Participant.busy`."""
@@ -82,6 +85,8 @@ class Sleepers(Part):
         self.unread_replies: dict[str, None] = {}
         """Agents that have fallen asleep with replies. `StoredReplies` takes them out when it reads those. Files have a flag for that."""
         self._filing = self._new_filing()
+        self._behind = Behind(program)
+        self._catch_up: Cancellable | None = None
         self._epoch_over = asyncio.Event()
         self._due: list[tuple[int, str]] = []
         """A heap of `Asleep.recent`. An entry counts only while that says the same."""
@@ -110,12 +115,14 @@ class Sleepers(Part):
         capturer = self._epoch_writer.capturer
         capturer.filed = self.asleep.filed
         capturer.filed.extend(filed)
+        self._behind.note_files(filed, self.asleep.filed)
         with collector_off():
             for record in records:
                 # The id stays and the decoded record goes. Without a copy, ids would pin all memory between them.
                 agent = record.id.encode().decode()
                 capturer.adopt(replace(record, id=agent))
                 self._add(agent, first_timer(record), replies=bool(record.replies))
+                self._behind.note(record)
         for agent in filed.lifted:
             if agent not in self._core.roster.by_id and agent not in self.asleep.recent:
                 capturer.remove(agent)
@@ -167,6 +174,7 @@ class Sleepers(Part):
         self._set_alarm()
         self.watch()
         self._filing.look()
+        self._plan_catch_up()
 
     def statistics(self) -> dict[str, int]:
         """See `Part`."""
@@ -205,14 +213,15 @@ class Sleepers(Part):
         """See `Part`."""
         self.stop()
         self.asleep, self._due, self._seen = Asleep(), [], {}
+        self._behind.searches.clear()
         self._filing = self._new_filing()
 
     def stop(self) -> None:
         """See `Part`."""
-        for timer in (self._alarm, self._look, self._wish):
+        for timer in (self._alarm, self._look, self._wish, self._catch_up):
             if timer is not None:
                 timer.cancel()
-        self._alarm = self._look = self._wish = None
+        self._alarm = self._look = self._wish = self._catch_up = None
         self._filing.stop()
         self._epoch_over.set()
 
@@ -333,3 +342,18 @@ class Sleepers(Part):
         for agent in self.asleep.filed.take_due(now):
             self.wake(agent)
         self._set_alarm()
+
+    def _plan_catch_up(self) -> None:
+        if self._behind.searches and self._catch_up is None:
+            self._catch_up = self._core.clock.call_at(
+                self._core.clock.now() + PAUSE_NS, self._guarded(self._wake_behind)
+            )
+
+    def _wake_behind(self) -> None:
+        self._catch_up, scheduler = None, self._scheduler
+        if scheduler.running:
+            # Agents that are being handed over must come to rest, and those with messages come first.
+            if not (scheduler.held or scheduler.paused) and self._waker.reading < WAKE_READERS_MAX:
+                for agent in self._behind.take():
+                    self.wake(agent)
+            self._plan_catch_up()

@@ -125,6 +125,10 @@ class Waker(Part):
             if wait.reason or wait.since < slow:
                 yield Alert(kind=CANNOT_WAKE, agent=host.id, detail=wait.reason or "the store has not answered yet")
 
+    def chunks(self) -> ChunkReader:
+        """A new reader of what records name."""
+        return ChunkReader(self._store)
+
     def copy_of(self, record: AgentSnapshot) -> AgentHost:
         """A sleeping agent to look at. It sleeps on. Blocks."""
         host = waking(self._program.make(record.id), record)

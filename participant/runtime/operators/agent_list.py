@@ -37,6 +37,10 @@ async def list_agents(core: Core, scheduler: TurnScheduler, sleepers: Sleepers, 
     """
     if not scheduler.running:
         raise Refused("not-running", f"the agents of {core.id} do not run at the moment")
+    if what.timers:
+        from participant.runtime.operators.timer_list import list_timers
+
+        return await list_timers(core, sleepers, what, scheduler.calls.time_of_day() - core.clock.now())
     if what.busy:
         hosts = (host for host in core.roster.hosts if _current(host) is not None)
         what = replace(what, asleep=False)

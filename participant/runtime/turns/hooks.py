@@ -116,7 +116,8 @@ class Hooks(Part):
             headers=context.headers,
             origin=context.origin,
             internal=is_tick(turn.envelope)
-            or (turn.envelope.type == START_TYPE and type(host.agent).on_start is Agent.on_start),
+            or (turn.envelope.type == START_TYPE and type(host.agent).on_start is Agent.on_start)
+            or (host.restoring and type(host.agent).on_restored is Agent.on_restored),
             incarnation=self.incarnation(),
             again=bool(context.attempt > 1 or context.committed or host.journals.get(context.turn_id)),
         )

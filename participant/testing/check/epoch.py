@@ -11,10 +11,12 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from participant.agents.agent import Agent
+from participant.agents.class_schedules import is_replaced
 from participant.agents.failures.policies import DeadLettered
 from participant.agents.host import START_TYPE, AgentHost, decode_envelope
 from participant.agents.messages import RESERVED_PREFIX
 from participant.agents.restoration import Restoration
+from participant.agents.timers import is_tick
 from participant.agents.unmade import NO_STATE
 from participant.effects.entries import Kind, plain_name
 from participant.effects.reach import NONE, is_shared
@@ -173,6 +175,8 @@ class EpochTrial:
             # Its target may not have existed with the old code either.
             self._report.add("warning", message.target, f"{what} finds no class in --app")
             return False
+        if is_replaced(message, cls.__cleancut_schedules__):
+            return True
         if cls not in self._readers:
             agent = Agent.__new__(cls)
             Agent.__init__(agent, message.target)
@@ -214,6 +218,7 @@ class EpochTrial:
             saved.fields,
             state_version=record.state_version,
             mailbox=[data for data in saved.mailbox if is_kept(decode_envelope(data))],
+            timers=[*saved.timers, *((0, data) for data in saved.mailbox if is_tick(decode_envelope(data)))],
             journal=saved.journal,
             questions=saved.questions,
             past=record.past,
@@ -222,6 +227,8 @@ class EpochTrial:
         told = partial(Restoration, epoch=self._manifest.epoch, incarnation=self._ancestry.incarnation)
         what = told(host=participant, running=record.running, waiting=record.mailbox_count, timers=record.timers_count)
         host.come_back(identity_of(self._ancestry, self._manifest.cluster), what, ())
+        # It has told of its schedules. No timer is to come in the rehearsal.
+        host.timers, host.timer_keys = [], None
 
     async def _rehearse(self, hosts: list[AgentHost], seconds: float) -> None:
         """Afterwards the list is empty."""

@@ -18,7 +18,7 @@ _WAYS_OUT: Final = frozenset({
     "socket.connect", "socket.sendto", "socket.getaddrinfo", "socket.gethostbyname",
     "subprocess.Popen", "os.system", "os.posix_spawn", "os.exec",
 })  # fmt: skip
-_WARNERS: Final = frozenset({"warn_once", "say_what_is_left", "finish"})
+_WARNERS: Final = frozenset({"warn_once", "say_what_is_left", "finish", "warn_of_kept", "warn_of_reading"})
 """The functions whose warnings are about code and data. Others tell of the crash that a copy looks like."""
 _sealed: list[Report] = []
 

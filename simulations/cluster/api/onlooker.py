@@ -64,6 +64,7 @@ VIEWS: Final = (
     Request("GET /v1/epochs/{newest}/why?fresh=1"),
     Request("GET /v1/agents"),
     Request("GET /v1/agents?busy=1"),
+    Request("GET /v1/timers"),
     Request("GET /v1/agents/{agent}/state", refusals=_GONE),
     Request("GET /v1/agents/{agent}/history", refusals=(*_GONE, "no-turn-log")),
     Request("GET /v1/tasks/p1-1", refusals=("no-history", "no-task")),

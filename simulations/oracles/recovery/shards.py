@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from participant.agents.timers import is_tick
 from protocol.offline.reader import EpochReader
 from protocol.shards import SHARDS
 from simulations.oracles.delivery.calls import messages_in
@@ -97,7 +98,7 @@ def _unsettled(cluster: SimulatedCluster) -> str:
         " ".join((host.id, *(each.reason for each in host.retrying())))
         for life in lives
         for host in life.ghost.sleep.hosts()
-        if host.unhandled() or host.timers
+        if host.unhandled() or not all(is_tick(each[2]) for each in host.timers)
     ]
     waiting += [target for life in lives for target, _ in life.ghost.unrouted]
     return f"messages still wait for {waiting}" if waiting else ""

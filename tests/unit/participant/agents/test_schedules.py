@@ -6,6 +6,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from participant.agents.schedules import duration_ns, moment_ns, next_time, read_schedule, this_time
+from protocol.settings import warn_of_reading
 
 BERLIN = ZoneInfo("Europe/Berlin")
 
@@ -78,3 +79,25 @@ def test_a_wrong_schedule_is_refused_with_its_fault(schedule, zone, says):
 def test_a_moment_needs_a_zone():
     with pytest.raises(ValueError, match="with a time zone"):
         moment_ns(datetime.fromisoformat("2030-01-01T09:00"), 0)
+
+
+@pytest.mark.parametrize(
+    ("schedule", "zone", "told"),
+    [
+        ("*/90 * * * *", "UTC", "does not come every 90"),
+        ("0 */5 * * *", "UTC", "does not come every 5"),
+        ("0 0 */14 * *", "UTC", "does not come every 14"),
+        ("0 9 1-7 * MON", "UTC", "the first Monday is MON#1"),
+        ("* 9 * * *", "UTC", "each minute"),
+        ("0 9 * * 1 *", "UTC", "the first of six fields is the second"),
+        ("0 9 * * *", "Etc/GMT+2", "opposite sign"),
+        ("3d", "Europe/Berlin", "does nothing"),
+        ("*/15 9-17/2 * */3 MON-FRI", "Europe/Berlin", ""),
+        ("*/4 * * * * *", "UTC", ""),
+        ('"@Daily"', "UTC", ""),
+    ],
+)
+def test_a_schedule_that_is_often_meant_otherwise_is_told(schedule, zone, told, caplog):
+    warn_of_reading.cache_clear()
+    read_schedule(schedule, zone)
+    assert [told in each.getMessage() for each in caplog.records] == ([True] if told else [])

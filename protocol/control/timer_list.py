@@ -1,0 +1,114 @@
+"""Lists the timers that come next, in the form of the API. Of sleeping agents, only those with the earliest timers are read."""
+
+from __future__ import annotations
+
+from heapq import nsmallest
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any
+
+from protocol.control.operator_requests import Page, page_of
+from protocol.envelope import BY_START
+from protocol.epochs.contents import decode_mailbox, decode_timers
+from protocol.epochs.packs import ChunkReader
+from protocol.epochs.sleeper_files import NEVER, find
+from protocol.epochs.stored import StoredEpoch, read_outline
+from protocol.limits import CONTENT_BYTES_MAX
+from protocol.offline.reader import shown_message, shown_timer
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+    from protocol.control.operator_requests import ListAgents
+    from protocol.envelope import Envelope
+    from protocol.epochs.manifest import AgentSnapshot
+    from protocol.epochs.sleeper_files import Entry, View
+    from protocol.ports import ObjectStore
+
+
+def timer_row(at: int, agent: str, message: Envelope) -> dict[str, Any]:
+    """A timer."""
+    return {
+        "agent": agent,  # whose it is
+        "at_ms": at // 1_000_000,  # when it comes; in the past, if it waits for its agent
+        "set_by": _setter(message),  # class, on_start or handler; null if it is no schedule, or that is not known
+        **shown_timer(message),
+        **shown_message(message),
+    }
+
+
+def _setter(message: Envelope) -> str | None:
+    by = message.timer.set_by if message.timer else ""
+    return "on_start" if by.startswith(BY_START) else by.partition(" ")[0] or None
+
+
+def timers_page(timers: Iterable[tuple[int, str, Envelope]], limit: int) -> Page:
+    """The first of these. Each has the time of day at which it is due, and its agent."""
+    # The clock is read a little after a delay begins, and 9:00 must not be shown as 8:59:59.
+    exact = ((_planned(at, message), agent, message) for at, agent, message in timers)
+    return page_of((timer_row(*each) for each in nsmallest(limit + 1, exact, key=itemgetter(0, 1))), limit)
+
+
+def _planned(at: int, message: Envelope) -> int:
+    planned = message.timer.at if message.timer else 0
+    return planned if planned and (not at or abs(planned - at) < 60 * 10**9) else at
+
+
+def merged_timers(pages: Iterable[Page], limit: int) -> dict[str, Any]:
+    """The pages of several participants as one. It ends where one of them has more."""
+    pages = list(pages)
+    end = min((page.rows[-1]["at_ms"] for page in pages if page.more), default=NEVER)
+    rows = sorted((row for page in pages for row in page.rows if row["at_ms"] <= end), key=itemgetter("at_ms", "agent"))
+    return {"timers": rows[:limit], "more": end != NEVER or len(rows) > limit}
+
+
+def overdue(messages: Iterable[Envelope]) -> Iterator[tuple[int, Envelope]]:
+    """Those of a mailbox that a schedule or a moment has put there. They have no other time than the planned one."""
+    return ((0, each) for each in messages if each.timer is not None and each.timer.at)
+
+
+def first_filed(views: tuple[View, ...], wanted: Callable[[str], bool], count: int) -> list[AgentSnapshot]:
+    """The records of the wanted agents in sleeper files that are due first. Blocks."""
+    pages = [
+        (due + view.ref.shift, view, page) for view in views for page, due in enumerate(view.file.dues) if due < NEVER
+    ]
+    best: list[tuple[int, Entry]] = []
+    for earliest, view, page in sorted(pages, key=itemgetter(0)):
+        if len(best) == count and earliest >= best[-1][0]:
+            break
+        for agent, due in view.file.keys(page).items():
+            entry = find(views, agent) if type(due) is int and wanted(agent) else None
+            if entry is not None and entry.view is view:
+                best.append((int(due or 0) + view.ref.shift, entry))
+        best = nsmallest(count, best, key=itemgetter(0))
+    return [entry.record() for _, entry in best]
+
+
+def timers_in(chunks: ChunkReader, record: AgentSnapshot) -> list[tuple[int, Envelope]]:
+    """An agent's timers, with nanoseconds after its `AgentSnapshot.timers_at`. Blocks."""
+    return decode_timers(chunks.join(record.timers, size_max=CONTENT_BYTES_MAX), f"timers of {record.id}")
+
+
+def stored_timers(store: ObjectStore, epoch: int, what: ListAgents) -> Page:
+    """Those of an epoch. Blocks."""
+    stored, chunks = StoredEpoch(store, read_outline(store, epoch), sleepers=False), ChunkReader(store)
+    return timers_page((each for name in stored.rows for each in _of_member(stored, name, chunks, what)), what.limit)
+
+
+def _of_member(
+    stored: StoredEpoch, name: str, chunks: ChunkReader, what: ListAgents
+) -> Iterator[tuple[int, str, Envelope]]:
+    row, part = stored.rows[name], stored.without_sleepers(name)
+    cut, newer = (row.left or stored.outline).started_at, {each.id for each in part.agents}
+
+    def filed(agent: str) -> bool:
+        return what.wants(agent, asleep=True) and agent not in newer and (not row.left or row.holds(agent))
+
+    records = [each for each in stored.unfiled(name) if what.wants(each.id, asleep=True)]
+    for each in (each for each in records if each.mailbox_count):
+        mailbox = decode_mailbox(chunks.join(each.mailbox, size_max=CONTENT_BYTES_MAX), f"mailbox of {each.id}")
+        yield from ((at, each.id, message) for at, message in overdue(mailbox))
+    timed = [each for each in (*records, *first_filed(stored.views(name), filed, what.limit + 1)) if each.timers_count]
+    # The oldest records do not say when their first timer is due.
+    count = what.limit + 1 + sum(each.timers_at is None for each in timed)
+    for each in nsmallest(count, timed, key=lambda each: each.next_timer - part.timers_age(each)):
+        yield from ((cut + left - part.timers_age(each), each.id, message) for left, message in timers_in(chunks, each))

@@ -1,0 +1,99 @@
+"""Workload `rota`: that of `customers`, with watchmen who sleep. Each process has other schedules in their class (I61)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, ClassVar, Final
+
+from participant import Agent, Context, every, handler
+from simulations.workloads.customers import Customers, Once, Teller
+from simulations.world.event_queue import MS, SECOND
+from simulations.world.prng import log_uniform, stream
+from simulations.world.violations import LivenessViolation
+
+if TYPE_CHECKING:
+    from participant.agents.host import AgentHost
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.cluster.participant import ParticipantLife
+    from simulations.options import Options
+
+WATCHMEN: Final = tuple(f"watch/{number}" for number in range(8))
+_DAY_NS: Final = 86_400 * SECOND
+_CAUGHT_UP_NS: Final = 10 * SECOND
+
+
+class Watch(Teller, kind="watch"):
+    """The first release has no schedule. Those of the others never come within a run, so that it ends."""
+
+    days: ClassVar[list[tuple[str, int]]] = []
+    """What the oracle expects: key and period."""
+
+    @handler
+    def on_once(self, ctx: Context, once: Once) -> None:  # type: ignore[override]
+        """No message is handled with the schedules of other code."""
+        del once
+        host = next(each for each in self.life.hosts if each.id == self.id)
+        self._workload.judged.expect(_days(host) == self.days, f"{self.id} works with schedules {_days(host)}", "I61")
+        ctx.emit("receipts", ctx.message_id.hex())
+
+
+class _Daily(Watch, kind="watch"):
+    days: ClassVar[list[tuple[str, int]]] = [("round", 1)]
+    round = every("1d", Once("round"))
+
+
+class _Weekly(Watch, kind="watch"):
+    days: ClassVar[list[tuple[str, int]]] = [("gate", 2), ("round", 7)]
+    round = every("7d", Once("round"))
+    gate = every("2d", Once("gate"))
+
+
+def _days(host: AgentHost) -> list[tuple[str, int]]:
+    timers = (each[2].timer for each in host.timers)
+    return sorted((each.key, int(each.schedule[0]) // _DAY_NS) for each in timers if each and each.schedule)
+
+
+class Rota(Customers):
+    """The workload."""
+
+    hosted: ClassVar[tuple[type[Agent], ...]] = (*Customers.hosted, Watch)
+
+    def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
+        super().__init__(options, targets)
+        self.idle_after = log_uniform(self._random, 100 * MS, SECOND) / SECOND
+
+    def _release(self, life: ParticipantLife) -> type[Watch]:
+        life = life.host or life
+        return stream(self.options.seed, f"rota:{life.name}:{life.number}").pick((Watch, _Daily, _Weekly))
+
+    def hosted_by(self, life: ParticipantLife) -> tuple[type[Agent], ...]:
+        """See `Workload`."""
+        return *Customers.hosted, self._release(life)
+
+    def take(self, agent: str) -> Agent:
+        """See `Workload`."""
+        return Watch(agent.partition("/")[2], self) if agent in WATCHMEN else super().take(agent)
+
+    def take_at(self, life: ParticipantLife, agent: str) -> Agent:
+        """See `Workload`."""
+        return self._release(life)(agent.partition("/")[2], self) if agent in WATCHMEN else self.take(agent)
+
+    def _post(self, life: ParticipantLife) -> None:
+        super()._post(life)
+        if life.member and life.now < self.options.faults_ns:
+            life.run(self._give(life, self._random.pick(WATCHMEN)), name="input")
+
+    def demand(self, cluster: SimulatedCluster) -> None:
+        """In the end each watchman has the schedules of its host's code, also if no message has woken it."""
+        super().demand(cluster)
+        world = cluster.world
+        world.run(world.now + _CAUGHT_UP_NS, until=lambda: not self._behind(cluster))
+        if behind := self._behind(cluster):
+            raise LivenessViolation("I61", f"these keep the schedules of other code: {behind}")
+
+    def _behind(self, cluster: SimulatedCluster) -> list[str]:
+        return [
+            host.id
+            for life in cluster.lives.values()
+            for host in life.ghost.sleep.hosts()
+            if host.id in WATCHMEN and _days(host) != self._release(life).days
+        ]
