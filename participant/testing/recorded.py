@@ -77,6 +77,7 @@ def _in_postgres(url: str, cluster: str, identity: str) -> Ledger:
     try:
         if not rows.was_opened():
             raise _no_ledger(database.where, cluster)
+        database.refuse_others()
     except (ConfigError, StoreError):
         close()
         raise

@@ -8,6 +8,7 @@ import pytest
 
 from cleancut import Participant
 from coordinator.runtime.data_folder import DataDir
+from participant.runtime.operators import folder_reader
 from protocol.data_format import DATA_FORMAT
 from protocol.errors import ConfigError, ObjectCorrupt
 from protocol.offline.archive import Archive
@@ -50,8 +51,13 @@ async def test_a_later_format_is_refused_and_stays_as_it_is(own, mark):
     before = contents(path.parent)
     with pytest.raises(ConfigError, match=f"has format {DATA_FORMAT + 1}, and this version"):
         await run(own.parents[1])
-    after = contents(path.parent)
-    assert after == before
+    assert contents(path.parent) == before
+
+
+def test_commands_do_not_read_a_folder_of_a_later_format(own):
+    (own / "owner.json").write_text(json.dumps({"format": DATA_FORMAT + 1}))
+    with pytest.raises(ConfigError, match=f"has format {DATA_FORMAT + 1}"):
+        folder_reader.effects_page(own)
 
 
 async def test_a_folder_of_format_1_is_not_taken_by_another_cluster(own):

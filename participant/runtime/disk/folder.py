@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
     from participant.runtime.disk.belonging import Belonging
 
-__all__ = ["OWNER_NAME", "Elsewhere", "Life", "LocalFolder", "Owner", "elsewhere_of", "store_error"]
+__all__ = ["OWNER_NAME", "Elsewhere", "Life", "LocalFolder", "Owner", "elsewhere_of", "refuse_later", "store_error"]
 
 OWNER_NAME: Final = "owner.json"
 ASIDE_MAX: Final = 3
@@ -98,6 +98,16 @@ def elsewhere_of(path: Path) -> Elsewhere | None:
         return msgspec.json.decode(read_small(path / OWNER_NAME), type=Elsewhere)
     except (OSError, ValueError, RecursionError, msgspec.MsgspecError):
         return None
+
+
+def refuse_later(path: Path) -> None:
+    """Raise `ConfigError` if a later version of Cleancut has written a participant's folder."""
+    try:
+        found = int(json.loads(read_small(path / OWNER_NAME))["format"])
+    except (OSError, ValueError, KeyError, TypeError, OverflowError, RecursionError):
+        return
+    if found > DATA_FORMAT:
+        raise ConfigError("local", too_new(path, found))
 
 
 class LocalFolder:
@@ -210,13 +220,13 @@ class LocalFolder:
             CorruptLog: It cannot be read.
             StoreError: The system's error, or the log is in a database.
         """
+        refuse_later(self.path)
         path = self._owner_path
         try:
             found = json.loads(read_small(path))
             if "format" not in found:
                 return Owned(Life(int(found["incarnation"]), int(found["session"])), format=1)
-            if found["format"] <= DATA_FORMAT:
-                return msgspec.convert(found, Owned)
+            return msgspec.convert(found, Owned)
         except FileNotFoundError:
             return None
         except OSError as error:
@@ -225,7 +235,6 @@ class LocalFolder:
             if (note := elsewhere_of(self.path)) is not None:
                 raise StoreError("open", str(self.path), note.sentence) from None
             raise CorruptLog(str(path), 0, f"not what it must be: {error}") from None
-        raise ConfigError("local", too_new(self.path, found["format"]))
 
     def take_over(self, life: Life) -> None:
         """Become the owner of the folder, durably. The same process may call this again.

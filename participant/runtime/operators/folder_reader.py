@@ -17,7 +17,7 @@ from participant.logs.parts import PartName
 from participant.logs.segment import CorruptLog
 from participant.logs.turns.history import agent_history
 from participant.logs.turns.records import EndedRecord, HistoryRecord, TurnRecord, decode_records, history_in
-from participant.runtime.disk.folder import OWNER_NAME, elsewhere_of, store_error
+from participant.runtime.disk.folder import OWNER_NAME, elsewhere_of, refuse_later, store_error
 from participant.runtime.disk.log_files import LogFiles
 from participant.runtime.disk.old_logs import old_batches
 from participant.runtime.steps.archiver import ARCHIVE_FILE
@@ -309,6 +309,7 @@ def _files_in(folder: Path) -> dict[str, int]:
 
 
 def _folder_of(participant: Path, part: PartName) -> Path:
+    refuse_later(participant)
     return participant / (LOG_NAME if (participant / LOG_NAME).is_dir() else OLD_LOG_NAMES[part])
 
 

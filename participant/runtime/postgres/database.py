@@ -180,7 +180,7 @@ class Database:
             )
         if not self._is_in_a_later_schema():
             self.run(SCHEMA)
-        self._refuse_others()
+        self.refuse_others()
         # The lowest number, since the coordinators may yet refuse this process. An earlier version must then find its way free.
         self.run("INSERT INTO cleancut_logs (log, format) VALUES (%(log)s, %(n)s) ON CONFLICT DO NOTHING", n=1)
         self._head()
@@ -208,7 +208,8 @@ class Database:
         owners = self.owners(schema)[0]
         return owners is not None and (not owners or self._belonging is None or self._belonging.is_ours(owners))
 
-    def _refuse_others(self, told: str = "") -> None:
+    def refuse_others(self, told: str = "") -> None:
+        """Raise `ConfigError` if the rows under the cluster's name are another cluster's, or a later version's."""
         owners, version = self.owners()
         if version > DATA_FORMAT:
             raise ConfigError("log", too_new(self.where, version))
@@ -222,9 +223,9 @@ class Database:
     def _own(self) -> None:
         """Make the rows the cluster's, and keep earlier versions from them, once the coordinators have admitted this process."""
         if not self._owns and self._belonging is not None and (told := self._belonging.owner):
-            self._refuse_others(told)
+            self.refuse_others(told)
             self.run(_OWN, owner=told.encode())
-            self._refuse_others(told)  # of two clusters that begin at once, the first has it
+            self.refuse_others(told)  # of two clusters that begin at once, the first has it
             self._owns = True
 
     def run(self, statement: str, **values: object) -> list[tuple[Any, ...]]:

@@ -1,18 +1,22 @@
 """Clusters of one name meet in a database or a folder, beside real coordinators."""
 
+import asyncio
 import json
-from contextlib import ExitStack, closing
+import subprocess
+import sys
+from contextlib import AsyncExitStack, ExitStack, closing
 
 import pytest
 
-from cleancut import Participant
+from cleancut import Agent, Context, Participant, Say, handler, value
 from participant.logs.parts import Life
 from participant.runtime.disk.belonging import Belonging
 from participant.runtime.postgres.folder import DatabaseFolder
+from participant.testing.recorded import at_server
 from protocol.data_format import DATA_FORMAT
 from protocol.errors import ConfigError, StoreError
 from protocol.storage import open_store
-from tests.integration.coordinators import CLUSTER, Cluster, cluster
+from tests.integration.coordinators import CLUSTER, Cluster, Coordinator, cluster, free_ports
 from tests.integration.fleet import end_abruptly
 from tests.integration.with_servers.test_log_homes import Till, buy, sql
 from tests.waiting import until
@@ -108,9 +112,12 @@ def test_rows_of_format_1_belong_to_the_cluster_whose_steps_are_there(log_url, i
 def test_rows_of_a_later_version_are_refused_under_any_id(log_url, process):
     running = process("live")
     running.take_over(Life(1, 1))
-    sql(log_url, "UPDATE cleancut_logs SET format = format + 1")
+    running.database.ledger_names()
+    sql(log_url, """UPDATE cleancut_ledgers SET fences = '{"live": 1}'; UPDATE cleancut_logs SET format = format + 1""")
     with pytest.raises(ConfigError, match=f"has format {DATA_FORMAT + 1}"):
         process("live", "b")
+    with pytest.raises(ConfigError, match=f"has format {DATA_FORMAT + 1}"):
+        at_server(log_url, "shop", "live")
     with pytest.raises(StoreError, match=f"has format {DATA_FORMAT + 1}"):
         running.check()
 
@@ -128,3 +135,49 @@ def test_a_cluster_has_tables_in_its_first_schema_unless_its_rows_are_further_do
     assert len(sql(both, TABLES)) == 2
     with pytest.raises(ConfigError, match=rf"add \?schema={shared}"):
         process("live", at=both)
+
+
+class Counter(Agent, kind="desk"):
+    said = value(list[str], default=[])
+
+    @handler
+    async def on_say(self, ctx: Context, say: Say) -> list[str]:
+        self.said.append(await ctx.ask("what?", answer=str) if say.text == "ask" else say.text)
+        return self.said
+
+
+def cleancut(*words):
+    done = subprocess.run(
+        [sys.executable, "-m", "cleancut", *map(str, words)], capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("declared", [False, True])
+async def test_a_programs_folder_becomes_a_fleet_whose_workers_have_other_ids(tmp_path, log_url, declared):
+    """The steps of "Take your state along" in docs/fleet.md."""
+    team, grown, keys = tmp_path / "team", tmp_path / "cluster", tmp_path / "keys"
+    async with (
+        Participant(Counter("main"), folder=team) if declared else Participant(hosts=[Counter], folder=team) as alone
+    ):
+        await alone.call("desk/main", Say("one"))
+        await alone.ingest("desk/main", Say("ask"))
+        (question,) = await until(alone.questions)
+    raft, http = free_ports(2)
+    for words in (
+        ("keys", "init", grown, "--from", team, "--coordinators", f"c1=127.0.0.1:{raft}:{http}"),
+        ("keys", "separate", "--dir", grown),
+        ("keys", "participant", "worker-*", "--into", keys, "--dir", grown),
+        ("log", "move", "--dir", grown, "--to", log_url),
+    ):
+        await asyncio.to_thread(cleancut, *words)
+    async with AsyncExitStack() as stack:
+        coordinator = Coordinator("c1", grown / "c1.toml", f"127.0.0.1:{http}")
+        await coordinator.start()
+        stack.push_async_callback(coordinator.end)
+        await asyncio.to_thread(cleancut, "policy", "set", "--takeover-after", "1s", "--dir", grown)
+        worker = await stack.enter_async_context(Participant(hosts=[Counter], id="worker-7", folder=keys, log=log_url))
+        assert [each.token for each in await until(worker.questions)] == [question.token]
+        await worker.answer(question.token, "two")
+        assert await worker.call("desk/main", Say("three"), timeout=30) == ["one", "two", "three"]
