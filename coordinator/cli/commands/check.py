@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from coordinator.cli.by_time import by_time
 from coordinator.cli.commands.verify import verified
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.folder_copy import copy_of
@@ -153,3 +154,6 @@ def _tell(report: Any, found: dict[str, list[Any]], since: str) -> None:  # noqa
     say(f"tried {', '.join(plural(count, words[what]) for what, count in report.tried.items())}")
     if since:
         say(f"note: {since}")
+
+
+by_time(check)
