@@ -12,7 +12,7 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from participant.logs.parts import PartName
-from participant.runtime.postgres import database, folder, log_rows
+from participant.runtime.postgres import database, folder, gone_logs, log_rows
 from participant.runtime.postgres.schema import SCHEMA
 from participant.runtime.steps import postgres_ledger
 from protocol.data_format import DATA_FORMAT
@@ -98,9 +98,26 @@ def _own(tables: Tables, cluster: str, values: Values) -> Rows:
     return []
 
 
+def _notes(tables: Tables, cluster: str, _values: Values) -> Rows:
+    files = {name: tables.logs[name].files for name in sorted(_heads(tables, cluster))}
+    return [(name, each[database.LEFT_NAME]) for name, each in files.items() if database.LEFT_NAME in each]
+
+
+def _delete_log(tables: Tables, _cluster: str, values: Values) -> Rows:
+    log = tables.logs[values["gone"]]
+    if log.files.get(database.LEFT_NAME) == values["note"]:
+        del log.files[database.LEFT_NAME]
+        if log.head and (log.head.incarnation, log.head.session) <= (values["incarnation"], values["session"]):
+            log.head, log.records = None, {}
+            log.files.clear()
+    return []
+
+
 _OF_CLUSTERS: Final[dict[str, Callable[[Tables, str, Values], Rows]]] = {
     database._OWNERS.format(""): _owners,
     database._OWN: _own,
+    gone_logs._NOTES: _notes,
+    gone_logs._DELETE: _delete_log,
 }
 """Statements about all logs of a cluster."""
 _Change: TypeAlias = "Callable[[LogTables, Values], object]"
@@ -206,6 +223,7 @@ _READS: Final[dict[str, Callable[[LogTables, Values], Rows]]] = {
 _WRITES: Final[dict[str, _Change]] = {
     "INSERT INTO cleancut_logs (log, format) VALUES (%(log)s, %(n)s) ON CONFLICT DO NOTHING": _make,
     database._TAKE_OVER: _take_over,
+    database._IS_BACK: lambda log, _: log.files.pop(database.LEFT_NAME, None),
 }
 _CHANGES: Final[dict[str, _Change]] = {
     f"{folder._INSERT}UPDATE SET data = excluded.data": lambda log, values: log.files.update(

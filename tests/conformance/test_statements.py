@@ -26,6 +26,7 @@ from participant.runtime.postgres.folder import DatabaseFolder
 from participant.runtime.steps import postgres_ledger
 from protocol.errors import FencedError, Refused, StoreError
 from protocol.outputs.output import FencingToken
+from protocol.restore.ancestry import Ancestry
 from simulations.cluster import connections
 from simulations.storage import step_tables, tables
 from tests.conformance.test_effect_backends import entry
@@ -303,6 +304,25 @@ async def move_and_gap(rig):
     await host.log.close()
 
 
+def gone_hosts(rig):
+    """Each leaves with epoch 5. One has started again since, and one was taken over by a process that had started before."""
+    folders = {name: rig.folder(name) for name in ("gone", "back", "taken")}
+    waiting = rig.folder("taken")
+    for each in folders.values():
+        each.home.begin(Life(1, 1))
+        each.home.write({PartName.INPUTS: Run(1, 1, b"\xc0")}, sync=True)
+        each.replace("base", b"1")
+        each.note_left(Life(1, 1), 5)
+    rig.folder("back")
+    waiting.take_over(Life(1, 2))
+    for horizon, kept in ((5, {"gone", "back", "taken"}), (6, {"back", "taken"})):
+        waiting.delete_gone_logs(horizon, Ancestry(incarnation=1))
+        logs = {name: rig.tables.logs[f"shop/{name}"] for name in folders}
+        assert {name for name, log in logs.items() if log.head and log.records and "base" in log.files} == kept
+        rig.beside.compare(rig.tables)
+    assert logs["gone"] == tables.LogTables()
+
+
 @cache
 def places_that_send():
     """Each call in the product that is given the text of a statement, or of a part of one."""
@@ -322,6 +342,7 @@ async def test_each_statement_of_the_product_does_what_the_product_relies_on(rig
     await draw_steps(rig)
     await what_is_refused(rig)
     await move_and_gap(rig)
+    gone_hosts(rig)
     rig.beside.compare(rig.tables)
     assert len(places_that_send()) > 30
     left_out = [

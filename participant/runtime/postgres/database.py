@@ -61,17 +61,20 @@ _HEAD: Final = f"""
 SELECT pg_is_in_recovery(), {_UNSAFE}, format, writer, incarnation, session, commits, cleancut_logs.ctid::text
 FROM (SELECT) AS one LEFT JOIN cleancut_logs ON log = %(log)s"""
 _OUR_LEDGER: Final = "cluster = split_part(%(log)s, '/', 1)"
-_OF_CLUSTER: Final = "starts_with(log, split_part(%(log)s, '/', 1) || '/')"
+OF_CLUSTER: Final = "starts_with(log, split_part(%(log)s, '/', 1) || '/')"
+LEFT_NAME: Final = "left"
+"""A file in the log of a host that has left in order (`gone_logs`)."""
+_IS_BACK: Final = f"DELETE FROM cleancut_files WHERE log = %(log)s AND name = '{LEFT_NAME}'"
 _OWNER_ROW: Final = "split_part(%(log)s, '/', 1) || '/', 'cluster'"
 _OWNERS: Final = f"""
 SELECT coalesce(
   (SELECT ARRAY[convert_from(data, 'UTF8')] FROM {{0}}cleancut_files WHERE (log, name) = ({_OWNER_ROW})),
   (SELECT array_agg(key ORDER BY key COLLATE "C") FROM {{0}}cleancut_ledgers, jsonb_object_keys(fences) AS key WHERE {_OUR_LEDGER}),
-  (SELECT ARRAY[]::text[] FROM {{0}}cleancut_logs WHERE {_OF_CLUSTER} AND commits > 0 LIMIT 1)
-), (SELECT coalesce(max(format), 0) FROM {{0}}cleancut_logs WHERE {_OF_CLUSTER})"""
+  (SELECT ARRAY[]::text[] FROM {{0}}cleancut_logs WHERE {OF_CLUSTER} AND commits > 0 LIMIT 1)
+), (SELECT coalesce(max(format), 0) FROM {{0}}cleancut_logs WHERE {OF_CLUSTER})"""
 """Format 1 names no owner, but each cluster that has kept its steps there has a fence."""
 _OWN: Final = f"""
-WITH raised AS (UPDATE cleancut_logs SET format = {DATA_FORMAT} WHERE {_OF_CLUSTER} AND format < {DATA_FORMAT})
+WITH raised AS (UPDATE cleancut_logs SET format = {DATA_FORMAT} WHERE {OF_CLUSTER} AND format < {DATA_FORMAT})
 INSERT INTO cleancut_files VALUES ({_OWNER_ROW}, %(owner)b) ON CONFLICT DO NOTHING"""
 _LATER_SCHEMAS: Final = """
 SELECT quote_ident(name), pg_table_is_visible(logs)
@@ -134,7 +137,7 @@ class Database:
         url: The setting ``log``.
         name: Of the log, among those in the database.
         belonging: Of the process; None: any cluster's rows will do.
-        reads_only: Only `run` will be used, to read. So nothing is made, and a standby will do.
+        reads_only: Only `run` will be used, and no log is opened. So nothing is made, and for reading a standby will do.
 
     Raises:
         ConfigError: The URL is wrong, the server would lose commits, or the rows are another cluster's or a later version's.
@@ -181,6 +184,7 @@ class Database:
         if not self._is_in_a_later_schema():
             self.run(SCHEMA)
         self.refuse_others()
+        self.run(_IS_BACK)
         # The lowest number, since the coordinators may yet refuse this process. An earlier version must then find its way free.
         self.run("INSERT INTO cleancut_logs (log, format) VALUES (%(log)s, %(n)s) ON CONFLICT DO NOTHING", n=1)
         self._head()

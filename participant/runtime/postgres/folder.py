@@ -10,6 +10,8 @@ import errno
 import logging
 import shutil
 import tempfile
+from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -17,7 +19,8 @@ import msgspec
 
 from participant.logs.parts import Life
 from participant.runtime.disk.folder import OWNER_NAME, Elsewhere, LocalFolder, elsewhere_of, store_error
-from participant.runtime.postgres.database import Database
+from participant.runtime.postgres.database import LEFT_NAME, Database
+from participant.runtime.postgres.gone_logs import Left, delete_spent
 from participant.runtime.postgres.log_rows import LogRows
 from protocol.errors import ConfigError, StoreError
 from protocol.system.files import FolderFiles
@@ -27,6 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from participant.runtime.disk.belonging import Belonging
+    from protocol.restore.ancestry import Ancestry
 
 log = logging.getLogger("cleancut.participant.log")
 
@@ -71,6 +75,7 @@ class DatabaseFolder(LocalFolder):
     ) -> None:
         note = None if root is None else _refuse_own_log(root / participant)
         self.database = Database(url, f"{cluster}/{participant}", belonging)
+        self._connect_again = partial(Database, url, f"{cluster}/{participant}", reads_only=True)
         self._temporary: Path | None = None
         self._lacks_note = False
         try:
@@ -172,6 +177,15 @@ class DatabaseFolder(LocalFolder):
                 super().replace(OWNER_NAME, msgspec.json.encode(Elsewhere.of(self.database.where)))
             except StoreError as error:
                 log.info("%s does not say that its log is in the database: %s", self.path, error)
+
+    def note_left(self, life: Life, epoch: int) -> None:
+        """See `gone_logs.Left`."""
+        self.replace(LEFT_NAME, msgspec.json.encode(Left(*life, epoch)))
+
+    def delete_gone_logs(self, horizon: int, ancestry: Ancestry) -> None:
+        """See `gone_logs.delete_spent`. It has a connection of its own, so that no commit waits for a long log."""
+        with closing(self._connect_again()) as database:
+            delete_spent(database, horizon, ancestry)
 
     def check(self) -> None:
         """See `Owner.check`. It asks the server."""
