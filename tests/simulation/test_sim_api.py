@@ -14,7 +14,7 @@ pytestmark = pytest.mark.simulation
 
 
 def test_calls_and_streams_take_both_ways_over_connections_that_break_and_do_so_in_each_run_alike():
-    connector, world = aiohttp.TCPConnector, drawn(67)
+    connector, world = aiohttp.TCPConnector, drawn(840)
     world.options.api = world.options.listens = True
     outcome = run(world)
     assert outcome.ok, outcome.text
