@@ -226,7 +226,7 @@ def read_beside_writer(seed: int, trace: Trace, probes: Probes) -> None:
 
 def _read(read: Callable[[_Path, _Reading], str], reading: _Reading) -> str:
     """What is wrong with a reading; "": nothing."""
-    notes = dict.fromkeys(("elsewhere_of", "refuse_later"), lambda _: None)
+    notes: dict[str, Any] = dict.fromkeys(("elsewhere_of", "refuse_later"), lambda _: None)
     with patch.multiple(folder_reader, FolderFiles=lambda _: reading, os=reading, **notes):
         try:
             return read(_Path(reading.where).parent, reading)
