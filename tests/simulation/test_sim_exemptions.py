@@ -29,8 +29,10 @@ from tests.simulation.regress.test_false_alarms import running
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 
-def replay(name):
-    return run(decode_run((Path(__file__).parent / "regress" / f"{name}.json").read_bytes()))
+def replay(name, *, other_seed=0):
+    what = decode_run((Path(__file__).parent / "regress" / f"{name}.json").read_bytes())
+    what.options.seed += other_seed
+    return run(what)
 
 
 # --- liveness ---------------------------------------------------------------------------------------------------------
@@ -131,7 +133,9 @@ def test_the_log_of_a_process_that_was_overtaken_must_take_nothing(monkeypatch):
             ghost._life.observer.event_arrives(LogSynced(1_000))
 
     monkeypatch.setattr(Turns, "goes_on", and_is_not_fenced)
-    outcome = replay("twin-that-goes-on-after-its-successor")
+    # Whether a run with these faults comes to that depends on its timing.
+    outcomes = (replay("twin-that-goes-on-after-its-successor", other_seed=more) for more in range(60))
+    outcome = next(each for each in outcomes if each.probes.get("turns.overtaken"))
     assert (outcome.invariant, "was overtaken" in outcome.text) == ("I22", True), outcome.text
 
 
@@ -163,9 +167,9 @@ def test_a_crash_may_take_records_only_if_their_epoch_has_waited_for_the_store(m
         monkeypatch.setattr(recording.Recorder, "wait_stored", lambda *_: asyncio.sleep(0))
     with running(recovery=True, history=True, history_refused=True) as cluster:
         demand_commits(cluster, 1)
-        cluster.options.history_refused = False
         assert cluster.crash_participant("p1", 100 * MS)
         demand_all_members(cluster)
+        cluster.options.history_refused = False
         monkeypatch.undo()
         demand_commits(cluster, 1)
         with nullcontext() if waits else pytest.raises(Violation, match="account/p1-0 lacks the standing turn"):
