@@ -293,6 +293,8 @@ EFFECTS_RECENT_BYTES: Final = 32 * MIB
 UNDONE_LOADED_MAX: Final = 10_000
 """If an archive has more entries of undone turns, each is read only when a turn may need it."""
 UNDONE_LOADED_BYTES_MAX: Final = 32 * MIB
+GAPS_CLOSED_MAX: Final = 64
+"""Names of closed gaps that the ledger keeps. Each participant is told all when it registers. A forgotten one can only open again."""
 LEDGERS_CARRIED_MAX: Final = 64
 """Effect ledgers that are remembered by name for one agent: those of lost disks and former hosts. More are remembered as one."""
 EFFECT_RESULT_BYTES_MAX: Final = 1 * MIB

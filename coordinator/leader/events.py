@@ -28,7 +28,14 @@ if TYPE_CHECKING:
     from coordinator.leader.assembler import AssemblyRequest
     from coordinator.leader.collector_jobs import Job, Outcome
     from coordinator.ledger import Command, CommandId, Result
-    from coordinator.ledger.commands import ForgetRuleCommand, GrantCommand, LetGoCommand, ReadmitCommand, RevokeCommand
+    from coordinator.ledger.commands import (
+        CloseGapCommand,
+        ForgetRuleCommand,
+        GrantCommand,
+        LetGoCommand,
+        ReadmitCommand,
+        RevokeCommand,
+    )
     from coordinator.policy import PolicySettings
     from coordinator.retention import Retention
     from protocol.control.messages import FromLeader, ToCoordinator
@@ -289,7 +296,7 @@ class CommandRequested(Plain, frozen=True, kw_only=True):
     """An operator decides about a named token or a rule; answered by `Answer`."""
 
     request: str
-    command: GrantCommand | RevokeCommand | LetGoCommand | ForgetRuleCommand
+    command: GrantCommand | RevokeCommand | LetGoCommand | ForgetRuleCommand | CloseGapCommand
 
 
 class ForgetRequested(Plain, frozen=True, kw_only=True):

@@ -720,6 +720,7 @@ class Leader:
         self._members.keep_probing(now)
         self._effect_leases.keep()
         self._rules.keep(now)
+        self._members.keep_gaps()
         self._epochs.keep(now)
         self._stand_ins.keep(now)
         self._rollbacks.keep(now)

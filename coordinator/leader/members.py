@@ -32,8 +32,10 @@ from coordinator.ledger.commands import agents_that_fit, command_bytes, sentence
 from coordinator.ledger.records import JOINING
 from coordinator.ledger.registration import other_program
 from protocol.channels.resumption import Resumption, UnfitLog
+from protocol.control.gaps import NO_GAPS
 from protocol.control.messages import (
     Fenced,
+    GapsChanged,
     Left,
     Register,
     Registered,
@@ -97,6 +99,8 @@ class Members:
         self._where = where
         self._settle_ns = settle_ns
         self._prober = Prober(context)
+        self._gaps = NO_GAPS
+        """As the participants know them."""
         self._told = 0
         """Version of the topology that this leader has sent to the members."""
         self._waiting: dict[int, Register] = {}
@@ -121,7 +125,7 @@ class Members:
         ledger = self._context.ledger
         self._proposed.clear()
         self._before.clear()
-        self._settled_at = None
+        self._settled_at, self._gaps = None, ledger.state.gaps
         self._prober.clear()
         self._context.leases.begin(((each.id, each.session) for each in ledger.participants.all() if each.live), now)
         self._context.leases.topology_set(ledger.state.topology, (), now)
@@ -296,6 +300,8 @@ class Members:
             command = msgspec.structs.replace(command, resumes=None)  # its log of turns is an older copy
         elif unfit is not None:
             command = msgspec.structs.replace(command, unfit=unfit)
+        if context.ledger.state.leap is not None:
+            command = msgspec.structs.replace(command, wrote_as=message.written.session)
         frame = msgspec.structs.replace(command, agents=())
         fit = agents_that_fit(rest, COMMAND_BYTES_MAX - _HEAD_BYTES - command_bytes(frame))
         if fit == len(rest):
@@ -406,12 +412,21 @@ class Members:
                 history=bool(context.ledger.policy.keep_history_ns),
                 returns=record is not None and record.lost_as_member and not record.line,
                 clearance=context.ledger.rules.clearance(),
+                gaps=state.gaps,
                 lease_rule=self._effect_leases.rule_for(session),
             ),
         )
         if self._members.get(participant) == session and context.ledger.state.incarnation_begun:
             self._tell_topology(session)
         yield session
+
+    def keep_gaps(self) -> None:
+        """Tell everybody if a gap was opened or closed."""
+        context, gaps = self._context, self._context.ledger.state.gaps
+        if gaps is not self._gaps:
+            self._gaps = gaps
+            for each in context.ledger.participants.all():
+                context.send(each.session, GapsChanged(term=context.term, session=each.session, gaps=gaps))
 
     # --- leases and leaves ------------------------------------------------------------------------------------------
 

@@ -213,6 +213,8 @@ class Rollbacks:
         record = ledger.state.rollback
         if record is not None and record.state == SUPERSEDED and not ledger.state.stopped:
             return record.cause  # see `coordinator.ledger.recovery`; here, too, the policy does not matter
+        if (leap := ledger.state.leap) is not None and leap.missed:
+            return f"{leap.missed} knows of changes that the ledger of `cleancut recover` lacks"
         if ledger.policy.recovery != "auto" or ledger.state.policy is None or ledger.state.stopped:
             return ""
         lost = ledger.participants.lost_members()
@@ -494,7 +496,7 @@ class Rollbacks:
         context.propose(
             ("rollback",),
             RollbackCommand(
-                incarnation=state.incarnation + 1,
+                incarnation=state.next_incarnation,
                 epoch=epoch,
                 membership=state.membership,
                 cause=sentence(cause + back),

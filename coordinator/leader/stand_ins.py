@@ -190,6 +190,7 @@ class StandIns:
             agents=record.declared,
             hosts=absent.kinds,
             targets=record.targets,
+            newest=self._context.ledger.state.session,
         )
         self._context.send(host.session, order)
 

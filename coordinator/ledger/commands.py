@@ -177,6 +177,8 @@ class RegisterCommand(CommandBase, frozen=True, kw_only=True, tag="register"):
     shared_log: bool | msgspec.UnsetType = msgspec.UNSET
     stands_in: Name | msgspec.UnsetType = msgspec.UNSET
     unfit: UnfitLog | msgspec.UnsetType = msgspec.UNSET
+    wrote_as: int | msgspec.UnsetType = msgspec.UNSET
+    """The session that has written its log last. It is only said while the ledger has a `Leap`."""
     rules: dict[RuleName, bool] | msgspec.UnsetType = msgspec.UNSET
     """See `protocol.control.messages.Register`."""
 
@@ -591,6 +593,15 @@ class ForgetRuleCommand(CommandBase, frozen=True, kw_only=True, tag="forget-rule
     rule: RuleName
 
 
+class CloseGapCommand(CommandBase, frozen=True, kw_only=True, tag="close-gap"):
+    """An operator has checked the steps of a gap (`protocol.control.gaps`)."""
+
+    kind: ClassVar[str] = "close-gap"
+    command_version: ClassVar[int] = LATER_KINDS
+    v: int = LATER_KINDS
+    gap: Annotated[str, msgspec.Meta(min_length=1, max_length=256)]
+
+
 Command: TypeAlias = (
     LeadCommand
     | ConfigureCommand
@@ -629,6 +640,7 @@ Command: TypeAlias = (
     | VerdictCommand
     | LetGoCommand
     | ForgetRuleCommand
+    | CloseGapCommand
 )
 
 VERSIONS: Final = {each.kind: each.command_version for each in get_args(Command)}

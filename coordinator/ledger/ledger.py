@@ -76,6 +76,7 @@ from coordinator.ledger.commands import (
     AdoptCommand,
     AnnounceCommand,
     BeginCommand,
+    CloseGapCommand,
     Command,
     CommitCommand,
     ConfigureCommand,
@@ -397,6 +398,9 @@ class Ledger:
                 return self.rules.let_go(command)
             case ForgetRuleCommand():
                 return self.rules.forget(command)
+            case CloseGapCommand():
+                self.state.gaps = self.state.gaps.with_closed(command.gap)
+                return yes(gap=command.gap)
             case _:
                 assert_never(command)
 

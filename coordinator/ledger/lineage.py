@@ -64,6 +64,7 @@ class Lineage:
             known_from=known_from,
             named=self._beginnings(),
             identity=self._state.identity,
+            replies_unknown=self._state.leap is None and self._state.base < self._state.replies_unknown_before,
         )
 
     def _beginnings(self) -> tuple[Named, ...]:

@@ -112,6 +112,7 @@ class Participants:
         return (
             record.state == LOST
             and not record.damaged
+            and not (state.leap is not None and state.leap.missed)
             and policy.durability == "turn"
             and policy.recovery != "off"
             and state.incarnation_begun

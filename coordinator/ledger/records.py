@@ -14,6 +14,7 @@ import msgspec
 from coordinator.ledger.commands import WaitingNote
 from coordinator.policy import PolicySettings
 from coordinator.retention import DEFAULT, KEEP_ALL, Retention
+from protocol.control.gaps import NO_GAPS, Gaps
 from protocol.control.rules import VerdictState
 from protocol.epochs.suspension import SuspendedPart
 from protocol.members import Member, StreamEnd
@@ -37,6 +38,8 @@ KEYS_FORMAT: Final = 12
 """The same for a dump with named tokens. An older build would forget their revocations."""
 RULES_FORMAT: Final = 13
 """The same for a dump with users' rules. An older build would let outputs go that they hold."""
+GAPS_FORMAT: Final = 14
+"""The same for a dump with gaps, or with a `Leap`. An older build would repeat steps, or use an incarnation twice."""
 FORMATS: Final = (
     LEDGER_FORMAT,
     SAVEPOINTS_FORMAT,
@@ -47,6 +50,7 @@ FORMATS: Final = (
     RETENTION_FORMAT,
     KEYS_FORMAT,
     RULES_FORMAT,
+    GAPS_FORMAT,
 )
 """Formats that this build reads."""
 
@@ -470,6 +474,17 @@ class KeyRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
         return not self.is_revoked and now < self.ends
 
 
+class Leap(msgspec.Struct, kw_only=True):
+    """`cleancut recover` has let an incarnation go on, from a ledger that may have missed its last changes."""
+
+    incarnation: int
+    """That of the next rollback. The lost ledger may have used those before it."""
+    sessions: tuple[int, int]
+    """First and last of those that only the lost ledger may have given out."""
+    missed: str = ""
+    """A participant that has shown such a change. Then no log of turns counts, and everybody goes back."""
+
+
 class LedgerState(msgspec.Struct, kw_only=True):
     """All of it. One entry of the log changes it from one consistent value to the next."""
 
@@ -550,6 +565,21 @@ class LedgerState(msgspec.Struct, kw_only=True):
     """How often `keys` has changed."""
     rules: dict[str, RuleRecord] = {}
     """Users' rules, by name."""
+    gaps: Gaps = NO_GAPS
+    leap: Leap | None = None
+    """Until the next rollback."""
+    replies_unknown_before: int = 0
+    """A rollback to an earlier epoch than this may undo answers that only a lost leader knew of."""
+
+    @property
+    def next_incarnation(self) -> int:
+        """The one that the next rollback begins."""
+        return self.incarnation + 1 if self.leap is None else self.leap.incarnation
+
+    @property
+    def just_recovered(self) -> bool:
+        """Whether no epoch has been committed since `cleancut recover` has made this ledger."""
+        return bool(self.skipped) and self.committed <= self.skipped[-1][1]
 
     def suspended_shards(self) -> Shards:
         """The shards of all suspended parts."""
@@ -587,6 +617,8 @@ class LedgerState(msgspec.Struct, kw_only=True):
     @property
     def format_needed(self) -> int:
         """The lowest that holds all of this."""
+        if self.gaps != NO_GAPS or self.leap is not None:
+            return GAPS_FORMAT
         if self.rules:
             return RULES_FORMAT
         if self.keys:

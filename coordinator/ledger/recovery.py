@@ -1,7 +1,10 @@
 """Makes a ledger fit the store again, after one of the two was lost or put back from a copy (P12). Pure.
 
-The recovered ledger goes on from the best that is left of the old one, which may be nothing. It has no live session, and its
-newest rollback is one that never ran. So the first thing that its leader does is a real rollback, to the same epoch.
+The recovered ledger goes on from the best that is left of the old one, which may be nothing. It has no live session.
+
+* If turns are logged, and the store shows no change that the ledger lacks, its incarnation goes on. The members come back with their
+  logs as after a crash. A log that knows more than the ledger takes everybody back after all (`coordinator.ledger.registration`).
+* Otherwise its newest rollback is one that never ran. So the first thing that its leader does is a real rollback, to the same epoch.
 
 The lost ledger may have given out numbers of which no trace is left here, and participants, sinks and effect ledgers refuse
 numbers that are lower than those that they have seen. So all numbers leap to the time, counted in tenths of a second. A leap
@@ -10,18 +13,24 @@ by a fixed amount would not do: a backup knows nothing of the recoveries that ca
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from coordinator.ledger.lineage import Lineage
 from coordinator.ledger.records import (
     COMMITTED,
+    JOINING,
+    LEAVING,
+    LEFT,
     LOST,
     SUPERSEDED,
     EpochRecord,
+    Leap,
+    MemberRecord,
     ParticipantRecord,
     RollbackRecord,
     TopologyRecord,
 )
+from protocol.control.gaps import Gap
 from protocol.epochs.ledger_copy import Numbers
 from protocol.restore.former_hosts import note_stays
 from protocol.shards import NO_SHARDS
@@ -38,6 +47,7 @@ _NS_PER_NUMBER: Final = 100_000_000
 """No cluster keeps up more than ten epochs, sessions or rollbacks a second."""
 _LEAP_MIN: Final = 1_000
 """For a number that is ahead of the time, because a clock is wrong or was."""
+_NAMED_MAX: Final = 3
 _CAUSE: Final = "`cleancut recover` has made the ledger anew"
 
 
@@ -94,6 +104,7 @@ def recover(
     rows: Collection[ManifestMember],
     seen: Numbers,
     at: int,
+    logs_count: bool = False,
 ) -> None:
     """Change a ledger so that the cluster goes on from a stored epoch.
 
@@ -104,11 +115,61 @@ def recover(
         rows: The members of that epoch, with their agents.
         seen: The highest numbers of which the store has a trace.
         at: Wall clock, ns.
+        logs_count: As far as is known, the store has lost nothing. So logs of turns may go on from it.
     """
+    policy = state.policy
+    goes_on = logs_count and _is_up_to_date(state, stored.get(epoch), seen)
     _take_epochs(state, stored, epoch)
     base = state.epochs.get(epoch)
     if base is not None:
         _take_members(state, base, rows)
+    if goes_on:
+        _await_logs(state, seen, at)
+    else:
+        _go_back(state, epoch, rows, seen, at)
+    # With `epoch` a reply waits for its epoch, so only a store that has lost something can undo one.
+    if policy is None or policy.durability == "turn" or not logs_count:
+        state.replies_unknown_before = state.epoch
+
+
+class Evidence(NamedTuple):
+    """What `cleancut recover` has found out about the effect ledgers."""
+
+    originals: Collection[str] = ()
+    """Participants whose logs it has seen in their own folders, which are no copies."""
+    brought_back: Collection[str] = ()
+    """Participants whose logs come from the backup."""
+    backup: str = ""
+    """When that was made, in words; "": none was given."""
+    promises_steps: bool = False
+    """An earlier release has made it, with the promise that steps go on when its logs are back."""
+    horizon: int = 0
+    """Retention has let the steps before this epoch go, and the cluster goes on from an earlier one; 0: it does not."""
+
+
+def mark_gap(state: LedgerState, found: Evidence, *, at: int) -> None:
+    """Open a gap in a recovered ledger, unless all steps since its epoch are known to be in their effect ledgers (P14)."""
+    hosts = {each.id for each in state.topology.members if each.agents or each.shards}
+    hosts |= {part.participant for part in state.suspended}
+    in_database = {each.id for each in state.participants.values() if each.shared_log}
+    unseen = sorted({*found.brought_back, *(hosts & in_database), *hosts.difference(found.originals)})
+    names = ", ".join(unseen[:_NAMED_MAX]) + (" and others" if unseen[_NAMED_MAX:] else "")
+    if unseen and found.backup:
+        why = f"the backup of {found.backup} was put back, and what {names} did since may be lost"
+    elif unseen:
+        why = f"`cleancut recover` could not see whether the logs of {names} have lost their end"
+    elif found.horizon:
+        why = f"steps between epochs {Lineage(state).recovery_epoch} and {found.horizon} are forgotten by retention"
+    else:
+        return
+    holds = not (found.promises_steps and found.brought_back)
+    # The session's number has just leapt, so no other gap has this name.
+    state.gaps = state.gaps.with_open(Gap(name=f"recover/{state.session}", why=why, at=at, holds=holds))
+
+
+def _go_back(state: LedgerState, epoch: int, rows: Collection[ManifestMember], seen: Numbers, at: int) -> None:
+    """End all sessions, and the incarnation."""
+    base = state.epochs.get(epoch)
     hosts = {agent: member.id for member in state.topology.members for agent in member.agents}
     note_stays(state.stays, hosts, hosts, (), state.incarnation)
     for record in state.participants.values():
@@ -122,11 +183,7 @@ def recover(
     dropped = lineage.given_up_since(epoch)
     if (before := state.rollback) is not None and before.running:
         before.state, before.ended_at = SUPERSEDED, at
-    known = Numbers(*map(max, numbers_of(state), seen))
-    state.incarnation, state.session, state.epoch, state.term = (_leap(number, at) for number in known)
-    state.skipped = (*state.skipped, (known.epoch + 1, state.epoch))
-    state.topology.version = _leap(state.topology.version, at)
-    state.ended_through, state.base, state.leader = state.epoch, epoch, ""
+    state.incarnation, state.base, state.leap = _leap_numbers(state, seen, at), epoch, None
     state.rollbacks[state.incarnation] = RollbackRecord(
         incarnation=state.incarnation,
         epoch=epoch,
@@ -141,6 +198,45 @@ def recover(
         started_at=at,
         ended_at=at,
     )
+
+
+def _is_up_to_date(state: LedgerState, newest: EpochRecord | None, seen: Numbers) -> bool:
+    """Whether no member or agent was on its way, and the store shows no rollback or topology that the ledger lacks."""
+    policy, topology, known = state.policy_in_force, state.topology, Lineage(state).recovery_epoch
+    if policy.durability != "turn" or policy.recovery == "off" or state.stopped or not state.incarnation_begun:
+        return False
+    on_its_way = (each.state in {JOINING, LEAVING} for each in state.participants.values())
+    if not topology.members or topology.leaving or state.adoptions or any(on_its_way):
+        return False
+    if seen.incarnation > state.incarnation or (state.leap is not None and state.leap.missed):
+        return False
+    if newest is None:
+        return not known
+    is_later = newest.epoch > known and newest.incarnation == state.incarnation
+    return (newest.epoch == known or is_later) and newest.topology <= topology.version
+
+
+def _await_logs(state: LedgerState, seen: Numbers, at: int) -> None:
+    """End all sessions, as if each participant had crashed."""
+    for record in state.participants.values():
+        if record.live:
+            record.state, record.cause, record.ended_at, record.lost_as_member = LOST, _CAUSE, at, True
+            if record.agentless:
+                record.state, record.lost_as_member = LEFT, False
+                state.topology.dismissed = (*state.topology.dismissed, record.id)
+    first = state.leap.sessions[0] if state.leap is not None and state.just_recovered else state.session + 1
+    incarnation = _leap_numbers(state, seen, at)
+    state.leap, state.announced = Leap(incarnation=incarnation, sessions=(first, state.session)), {}
+
+
+def _leap_numbers(state: LedgerState, seen: Numbers, at: int) -> int:
+    """Let all numbers leap but that of the incarnation, which is returned."""
+    known = Numbers(*map(max, numbers_of(state), seen))
+    incarnation, state.session, state.epoch, state.term = (_leap(number, at) for number in known)
+    state.skipped = (*state.skipped, (known.epoch + 1, state.epoch))
+    state.topology.version = _leap(state.topology.version, at)
+    state.ended_through, state.leader = state.epoch, ""
+    return incarnation
 
 
 def _leap(number: int, at: int) -> int:
@@ -173,6 +269,11 @@ def _take_members(state: LedgerState, base: EpochRecord, rows: Collection[Manife
     state.suspended = tuple(part for part in state.suspended if part.epoch >= base.epoch or part.row() in rows)
     state.sharded = tuple(sorted({*state.sharded, *(kind for row in rows for kind in (row.shards or NO_SHARDS).kinds)}))
     state.session = max([state.session, *(row.session for row in rows)])
+    # A log that lacks this cut is an older copy (`protocol.control.written`).
+    reports = {
+        row.participant: MemberRecord(session=row.session, snapshot=row.snapshot) for row in rows if not row.left
+    }
+    base.members = base.members or dict(sorted(reports.items()))
     if base.topology <= state.topology.version:
         return
     members = []

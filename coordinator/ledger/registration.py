@@ -66,6 +66,8 @@ class Registration:
         refusal = self._refusal(known, command)
         if refusal is not None:
             return refusal
+        if (leap := self._state.leap) is not None and self._shows_lost_changes(command):
+            leap.missed = leap.missed or command.participant
         if known is not None and command.unfit is not msgspec.UNSET and self._counts(known, command.unfit.log):
             known.needs = command.unfit.why
             kept = f"the log of {known.id} has turns that this code cannot go on from: {known.needs}"
@@ -107,7 +109,7 @@ class Registration:
 
     def _refusal(self, known: ParticipantRecord | None, command: RegisterCommand) -> Result | None:
         """Why this process gets no session."""
-        if command.incarnation > self._state.incarnation:
+        if command.incarnation >= self._state.next_incarnation:
             return no(
                 "fenced",
                 f"{command.participant} has entered incarnation {command.incarnation}; this ledger knows only "
@@ -128,6 +130,16 @@ class Registration:
                 f"{durability!r}",
             )
         return None
+
+    def _shows_lost_changes(self, command: RegisterCommand) -> bool:
+        """Whether a process knows of an incarnation or a session that only the lost ledger had."""
+        state = self._state
+        assert state.leap is not None
+        first, last = state.leap.sessions
+        lines = () if command.resumes is None else (each.line for each in command.resumes.streams)
+        # Once an epoch has all members, a rollback to it would bring nothing back.
+        knows_session = state.just_recovered and any(first <= each <= last for each in (command.wrote_as or 0, *lines))
+        return knows_session or command.incarnation > state.incarnation
 
     def _taken_by_others(self, command: RegisterCommand) -> set[str] | Result:
         """Agents of this participant that others have adopted; a refusal if another participant declares one of them."""

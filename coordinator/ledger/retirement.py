@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from coordinator.ledger.recovery import readmit, stored_record
 from coordinator.ledger.results import Result, no, yes
 from coordinator.ledger.rules import needed_by_rules
+from protocol.control.gaps import Gap
 
 if TYPE_CHECKING:
     from coordinator.ledger.commands import ReadmitCommand, RetainCommand, RetireCommand
@@ -89,6 +90,9 @@ class Retirement:
                 command.epoch, command.manifest, command.incarnation, command.started_at, members=command.members
             ),
         )
+        if horizon is not None:
+            why = f"a restore has gone back to epoch {command.epoch}, and steps before epoch {horizon} are forgotten"
+            state.gaps = state.gaps.with_open(Gap(name=f"restore/{command.at}", why=why, at=command.at))
         return yes(epoch=command.epoch, lost=len(lost), steps_forgotten_until=horizon)
 
     def _move_horizon(self) -> None:

@@ -107,7 +107,7 @@ class Rollbacks:
         members = self._participants.all_become_members()
         if ran:
             note_stays(state.stays, hosts, _hosts_in(members), command.renames, state.incarnation)
-        state.incarnation = command.incarnation
+        state.incarnation, state.leap = command.incarnation, None
         state.base = command.epoch
         if not command.automatic:
             state.stopped = ""
@@ -142,7 +142,7 @@ class Rollbacks:
     def _refusal(self, command: RollbackCommand, base: EpochRecord | None) -> Result | None:
         """Why this rollback does not begin; `base` is the record of the epoch that it goes to."""
         state = self._state
-        if command.incarnation != state.incarnation + 1:
+        if command.incarnation != state.next_incarnation:
             return no("incarnation-changed", f"the cluster is in incarnation {state.incarnation}")
         if command.membership != state.membership:
             return no("membership-changed", "who is live, or who hosts what, has changed since")

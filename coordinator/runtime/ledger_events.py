@@ -40,6 +40,7 @@ from coordinator.ledger import (
 )
 from coordinator.ledger.commands import (
     BeginCommand,
+    CloseGapCommand,
     ForgetRuleCommand,
     GrantCommand,
     LetGoCommand,
@@ -217,6 +218,8 @@ class LedgerEvents:
                     yield f"rule-{command.state}", {"rule": command.rule, "epoch": command.epoch, "says": command.says}
             case LetGoCommand():
                 yield "outputs-released", {"rule": command.rule, "epoch": result["through"]}
+            case CloseGapCommand():
+                yield "gap-closed", {"gap": command.gap}
             case ForgetRuleCommand():
                 yield "rule-forgotten", {"rule": command.rule}
             case _:

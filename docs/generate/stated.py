@@ -95,6 +95,7 @@ STATED: Final[dict[str, dict[str, Any]]] = {
         "map": dict[str, str],
         "moves": dict[str, str],
     },
+    "/v1/gaps": {"gap": str},
     "/v1/keys": {"kinds": list[str], "grant": Grant},
     "/v1/participants": {"participant": str},
     "/v1/questions": {"participant": str},

@@ -101,6 +101,7 @@ from participant.runtime.outside.output_delivery import OutputDelivery
 from participant.runtime.outside.reads import Reads
 from participant.runtime.outside.replies import Replies
 from participant.runtime.outside.streams import Streams
+from participant.runtime.steps.gaps import GapWatch
 from participant.runtime.steps.runner import StepRunner
 from participant.runtime.transports.peer_link import PeerLink
 from participant.runtime.transports.peer_watch import PeerWatch, Watched
@@ -239,6 +240,7 @@ class Driver:
             self.lease,
             self.targets,
             self.steps,
+            self.gaps,
             self.admission,
             self.restorer,
             self.arrival,
@@ -280,6 +282,7 @@ class Driver:
         self.lease = LeaseKeeper(core, control=self.control, store=resources.store, shared_log=resources.shared_log)
         self.steps: StepRunner | None = None
         """None: there is no effect ledger."""
+        self.gaps: GapWatch | None = None
         if resources.effects is not None:
             waits = self.config.durability == "turn" and self.config.effects != ""
             self.steps = StepRunner(
@@ -296,6 +299,7 @@ class Driver:
                 before_open=self._check_folder,
             )
             self.steps.extras.follow(lambda: self.machine.topology is not None)
+            self.gaps = GapWatch(core, self.steps, lambda: self.heartbeats.say_who_waits(), looks=self.observer is None)
         self.output_delivery = OutputDelivery(
             resources.sinks,
             self.roster,
@@ -589,6 +593,7 @@ class Driver:
             departure=self.departure,
             output_delivery=self.output_delivery,
             input_log=gate.log,
+            gaps=self.gaps,
             turn_log=turn_log,
             events=self.events,
             resources=resources,
@@ -896,6 +901,8 @@ class Driver:
     def _deliver_to_agents(self, effect: DeliverToAgents) -> None:
         if self.activity.on:
             self.activity.received(effect.deliveries)
+        if self.replies.after_recover:
+            self.replies.delivered(effect.deliveries)
         self.scheduler.deliver(effect.deliveries)
 
     def _enter_topology(self, effect: EnterTopology) -> None:

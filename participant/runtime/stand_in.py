@@ -145,7 +145,7 @@ async def _begin_as_it_did(order: StandIn, config: ParticipantConfig, program: P
     data, writer = await asyncio.to_thread(folder.get, BEGINNING_NAME), await asyncio.to_thread(folder.highest)
     if data is None:
         raise ConfigError("log", f"this database, or its schema, has no log of {order.participant}")
-    if writer is not None and writer.session > order.lost:
+    if writer is not None and writer.session > max(order.lost, order.newest):
         raise FencedError(f"{order.participant} is back")
     beginning, allowed = Beginning.decode(data), allow_own_pickle() if config.allow_cloudpickle else None
     for host in program.roster.declared:

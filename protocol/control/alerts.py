@@ -34,6 +34,10 @@ DEADLOCK: Final = "deadlock"
 """A call has failed lately, because it closed a circle of agents that waited for each other."""
 LOST_INPUT: Final = "lost-input"
 """The participant has found lately that its folder lacks input which it may have acknowledged."""
+GAP: Final = "gap"
+"""Steps may have been done that the effect ledger does not know (`protocol.control.gaps`)."""
+ASYNC_STANDBY: Final = "async-standby"
+"""The database with the participant's log has a standby, and commits wait for none."""
 INCOMPLETE_HISTORY: Final = "incomplete-history"
 """The store lacks records of turns that committed epochs have. They wait in memory, or were lost lately."""
 MISSING_AGENT: Final = "missing-agent"
@@ -63,12 +67,14 @@ KINDS: Final = (
     STOPPED,
     DEAD_LETTERS,
     OUTPUT_IN_DOUBT,
+    GAP,
     LOST_INPUT,
     UNDONE_CALLS,
     DEADLOCK,
     SUSPENDED,
     MISSING_AGENT,
     INCOMPLETE_HISTORY,
+    ASYNC_STANDBY,
     RETRYING,
 )
 """All kinds, the most urgent first."""
@@ -89,6 +95,8 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     peer: str = ""
     """Who is not heard, for `UNREACHABLE_PEER`."""
     peer_session: int = 0
+    gap: str = ""
+    """Its name, for `GAP`."""
 
 
 class Alerts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -15,7 +15,7 @@ from protocol.control.alerts import UNDONE_CALLS, Alert, one_line
 from protocol.limits import ANSWERED_CALLS_MAX, UNDONE_CALLS_ALERT_NS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
     from protocol.restore.ancestry import Ancestry
 
@@ -69,11 +69,15 @@ class AnsweredCalls:
             for message, each in self.unsaved.items()
             if each.incarnation >= ancestry.incarnation and each.after >= committed
         }
-        self._undone += ((now + UNDONE_CALLS_ALERT_NS, each) for each in undone)
-        del self._undone[:-ANSWERED_CALLS_MAX]
-        if undone:
-            self._alerts = None
+        self.add_undone(undone, now)
         return undone
+
+    def add_undone(self, calls: Sequence[AnsweredCall], now: int) -> None:
+        """A rollback has undone these calls."""
+        self._undone += ((now + UNDONE_CALLS_ALERT_NS, each) for each in calls)
+        del self._undone[:-ANSWERED_CALLS_MAX]
+        if calls:
+            self._alerts = None
 
     def undone(self, now: int) -> list[AnsweredCall]:
         """The calls whose alert lasts."""

@@ -21,6 +21,7 @@ from protocol.audit import ROWS_MAX, Entry
 from protocol.channels.resumption import Resumption, UnfitLog
 from protocol.control.alerts import Alerts
 from protocol.control.answered import AnsweredCall
+from protocol.control.gaps import NO_GAPS, Gaps
 from protocol.control.lease import LeaseRule
 from protocol.control.operator_requests import ConsultRequest, ReadReply, ReadStreams
 from protocol.control.restarts import Restart
@@ -411,6 +412,15 @@ class Registered(Control, frozen=True, kw_only=True, tag="registered"):
     """Whether the cluster keeps a history."""
     clearance: Clearance | None = None
     """As in `OutputsCleared`."""
+    gaps: Gaps = NO_GAPS
+
+
+class GapsChanged(Control, frozen=True, kw_only=True, tag="gaps-changed"):
+    """A gap was opened or closed."""
+
+    term: int
+    session: int
+    gaps: Gaps
 
 
 class OutputsCleared(Control, frozen=True, kw_only=True, tag="outputs-cleared"):
@@ -539,6 +549,8 @@ class StandIn(Control, frozen=True, kw_only=True, tag="stand-in"):
     hosts: tuple[str, ...]
     targets: tuple[str, ...] | None
     """What to register with."""
+    newest: int = 0
+    """The newest session of anybody. After `cleancut recover`, the log may be of one between the two that the ledger lacks."""
 
 
 class Ingest(Control, frozen=True, kw_only=True, tag="ingest"):
@@ -722,7 +734,7 @@ ToParticipant: TypeAlias = (
 
 FromParticipant: TypeAlias = ToCoordinator | Ingested | Inspected | Consulted | CallsAnswered | AskRevoked
 """All that a participant says on its connection."""
-FromLeader: TypeAlias = ToParticipant | StandIn | AskRule | OutputsCleared
+FromLeader: TypeAlias = ToParticipant | StandIn | AskRule | OutputsCleared | GapsChanged
 """What the leader's machine sends. A participant's machine gets only `ToParticipant`."""
 FromCoordinator: TypeAlias = FromLeader | Ingest | Inspect | Consult | Revoked | Coordinators
 """All that a participant is sent."""

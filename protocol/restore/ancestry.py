@@ -43,6 +43,8 @@ class Ancestry(msgspec.Struct, frozen=True, kw_only=True):
     """How the remembered incarnations began, also those that failed; empty if no agent was ever renamed."""
     identity: str = ""
     """The cluster's identity; "": a build without identities began it."""
+    replies_unknown: bool = False
+    """It goes back behind a `cleancut recover`. So no coordinator knows which of the calls that come again were answered."""
 
     def undone(self, incarnation: int, epoch: int) -> bool:
         """Whether rollbacks have undone a membership as a whole; False also if that is not known.

@@ -71,6 +71,11 @@ def draw_fleet(seed: int) -> Run:
     in_claim = stream(seed, "fleet moves")
     if workload == "orders" and turns and in_claim.chance(1, 2):
         faults.append(Fault(kind="move-in-claim", at_ns=in_claim.below(options.faults_ns // 2), for_ns=300 * MS))
+    disaster = stream(seed, "fleet disasters")
+    if disaster.chance(1, 6):
+        at_ns, for_ns = disaster.below(options.faults_ns - SECOND), log_uniform(disaster, 50 * MS, 2 * SECOND)
+        age, nth = disaster.pick((0, 1)) * disaster.below(1000), disaster.pick((1, 1, 2))
+        faults.append(Fault(kind="recover", at_ns=at_ns, for_ns=for_ns, rate=age, nth=nth))
     run = Run(options=options, faults=faults)
     if turns and random.chance(1, 4):
         add_checkpoints(run)

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from coordinator.leader.events import RestoreRequested
 from protocol.errors import SnapshotError
+from simulations.faults.disaster import recover
 from simulations.faults.operators.operator import REASON
 from simulations.world.event_queue import MS
 
@@ -212,6 +213,7 @@ FLEET_KINDS: Final[dict[str, tuple[Any, Any]]] = {
     "vanish-joining": (_vanish_joining, None),
     "restore-in-step": (_restore_in_step, None),
     "move-in-claim": (_move_in_claim, None),
+    "recover": (recover, None),
     "cut-off": (_cut_off, _end_cut_off),
     "database-down": (_down, _end_down),
     "database-unheard": (_unheard, _end_unheard),

@@ -21,6 +21,7 @@ from simulations.mutants import calls as at_calls
 from simulations.mutants import cancels as at_cancels
 from simulations.mutants import checkpoints as at_checkpoints
 from simulations.mutants import dead_letters as at_letters
+from simulations.mutants import disasters as at_disasters
 from simulations.mutants import drivers as at_drivers
 from simulations.mutants import edges as at_edges
 from simulations.mutants import handovers as at_handovers
@@ -1842,6 +1843,18 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "arrival-forgotten": Mutant(
         what="a host that vanishes just when it gets agents costs a rollback",
         patch=at_stand_ins.arrival_forgotten,
+        **_FLEET,
+    ),
+    "gap-unmarked": Mutant(
+        what="`recover` opens no gap, although the database has lost steps",
+        patch=at_disasters.gap_unmarked,
+        faults=at_disasters.STEPS_LOST,
+        **_FLEET,
+    ),
+    "recover-goes-back": Mutant(
+        what="`recover` gives up logs that are whole",
+        patch=at_disasters.logs_given_up,
+        faults=at_disasters.WHOLE,
         **_FLEET,
     ),
     "restored-outputs-leave": Mutant(

@@ -339,6 +339,8 @@ MEANT_FOR: Final = {
     "broken-commit-believed": "I17 I19 I29 I31 I45",
     "other-row-ignored": "I29",
     "fence-raised-early": "I31",
+    "gap-unmarked": "I29",
+    "recover-goes-back": "I31",
     "arrival-forgotten": "I31",
     "restored-outputs-leave": "I53",
     "unknown-counts-as-held": "I53",

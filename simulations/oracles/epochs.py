@@ -19,6 +19,7 @@ from simulations.oracles.stored.rot import was_spoiled
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
+    from coordinator.ledger import Ledger
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.coordinator import CoordinatorLife
 
@@ -42,6 +43,8 @@ class EpochHistory:
         self.term = 0
         """Term of the newest leader whose first entry is applied."""
         self.incarnation = 1
+        self.leaps = False
+        """A ledger was made anew, so the next incarnation may have any higher number."""
         self.states: dict[int, str] = {}
         self.started: dict[int, StartedWith] = {}
         self.started_at: dict[int, int] = {}
@@ -118,8 +121,25 @@ class EpochHistory:
         for number in result.get("aborted", ()):  # a member was lost, or a rollback began
             self._epoch_changed(coordinator, int(number))
 
+    def recovered(self, ledger: Ledger, *, must_go_on: bool) -> None:
+        """`cleancut recover` has made this ledger. With `must_go_on`, all were members, and only the coordinators' data was lost.
+
+        Raises:
+            Violation: P12, I31.
+        """
+        cluster = self._cluster
+        if ledger.lineage.recovery_epoch != self.recoverable:
+            raise Violation("P12", f"it goes on from epoch {ledger.lineage.recovery_epoch}, and not {self.recoverable}")
+        if must_go_on and cluster.options.turns and ledger.state.incarnation != self.incarnation:
+            raise Violation("I31", "`cleancut recover` takes everybody back, although all logs are whole")
+        for number in [number for number, how in self.states.items() if how == "started"]:
+            self.states[number], self.ended_at[number] = "aborted", cluster.world.now
+        self.leaps = True
+        cluster.ghost.turns.may_go_back |= not must_go_on
+
     def _rolled_back(self, incarnation: int, epoch: int, cause: str) -> None:
-        if incarnation != self.incarnation + 1:
+        leaps, self.leaps = self.leaps, False
+        if incarnation <= self.incarnation or (incarnation != self.incarnation + 1 and not leaps):
             raise Violation("I10", f"incarnation {incarnation} begins after {self.incarnation}")
         self.incarnation = incarnation
         if incarnation > 2 and not self._cluster.ghost.rollbacks.has_begun(incarnation - 1):

@@ -126,11 +126,7 @@ def demand_commits(cluster: SimulatedCluster, count: int) -> None:
     def committed() -> bool:
         if history.commits - before < count:
             return False  # the condition is checked after each event
-        states = history.states
-        return (
-            sum(1 for number in range(newest + 1, max(states, default=0) + 1) if states.get(number) == "committed")
-            >= count
-        )
+        return sum(number > newest and state == "committed" for number, state in history.states.items()) >= count
 
     if not _comes(cluster, bound, committed):
         recent = [f"{number} {state}" for number, state in list(history.states.items())[-4:]]

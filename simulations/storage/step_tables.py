@@ -286,6 +286,7 @@ STATEMENTS: Final[dict[str, _Statement]] = {
         StepTables._name
     ),
     f"UPDATE cleancut_ledgers SET names = names || %(name)s::text WHERE {_OUR_LEDGER}": StepTables._stand_for,
+    database._LOSSES: lambda tables, values: [(next((each.gap for each in tables._ours(values)), None), False)],
     f"UPDATE cleancut_ledgers SET gap = '' WHERE {_OUR_LEDGER} AND gap = ANY(%(names)s)": StepTables._close_gap,
     database._GAP: StepTables._note_gap,
     f"SELECT {step_rows._COLUMNS} {step_rows._OURS} AND token = %(token)s": lambda tables, values: [

@@ -299,7 +299,8 @@ async def move_and_gap(rig):
     assert await host.effects.entry(entry(100).token) is None
     doubt = (await host.effects.claim(entry(103), fence)).doubt
     rig.beside.compare(rig.tables)
-    server.ledger_names(settled=[doubt[doubt.index("(") + 1 : -1]])
+    gap = doubt[doubt.index("(") + 1 : -1]
+    assert [server.losses(closed) for closed in (["another"], [gap], [])] == [(gap, False), ("", False), ("", False)]
     assert not hasattr(await host.effects.claim(entry(104), fence), "doubt")
     await host.log.close()
 

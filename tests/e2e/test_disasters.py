@@ -41,6 +41,14 @@ def cluster(start, cleancut, count):
     return coordinators
 
 
+def close_gap(cleancut):
+    """Returns its name."""
+    (alert,) = block_until(lambda: [each for each in cleancut("status")["alerts"]["listed"] if each["gap"]])
+    cleancut(f"effects close-gap {alert['gap']}")
+    block_until(lambda: not cleancut("status")["alerts"]["listed"])
+    return alert["gap"]
+
+
 def crash(*processes):
     for each in processes:
         each.crash()
@@ -55,7 +63,7 @@ def test_a_program_whose_ledger_is_old_or_lost_refuses_and_then_goes_on_with_all
     program.order("b")
     gold = cleancut("epoch trigger --name gold")["epoch"]
     cleancut(f"policy set {FEW}")
-    program.order("c")
+    drawn = program.order("c")["buyer/a"]
     assert cleancut("recover", code=6)["error"]["code"] == "in-use"
     program.crash()
     shutil.copy("old", "shop/coordinator/journal")
@@ -63,7 +71,7 @@ def test_a_program_whose_ledger_is_old_or_lost_refuses_and_then_goes_on_with_all
     assert cleancut("recover")["savepoints"] == {"gold": gold}
 
     program = start("shop")
-    has(program, "abc")
+    assert program.order("")["buyer/a"] == drawn, "no turn has run again"
     program.order("d")
     program.end()  # in order, so the agent is suspended
     shutil.rmtree("shop/coordinator")
@@ -164,6 +172,7 @@ def test_a_backup_copies_what_has_changed_and_comes_back_after_retention_has_rem
     assert "forgotten by retention" in str(told["warnings"])
     program = start("shop")
     has(program, "abcdef")
+    assert close_gap(cleancut) == told["gap"]
     cleancut("epoch trigger")
     cleancut("store gc")
     program.crash()
@@ -171,7 +180,12 @@ def test_a_backup_copies_what_has_changed_and_comes_back_after_retention_has_rem
     shutil.rmtree("shop")
     assert list(cleancut("recover --from copy")["savepoints"]) == ["gold"]
     program = start("shop")
-    assert orders(program, "g") == list("abg")
+    assert orders(program, "c") == list("ab"), "it was charged after the backup"
+    (step,) = cleancut("effects list --in-doubt")["effects"]
+    cleancut(f"effects settle {step['token']} --result null")
+    close_gap(cleancut)
+    assert orders(program, "g") == list("abcg")
+    assert lines("charges") == list("abcdefg")
     block_until(lambda: "g" in lines("receipts"))  # the sink's fence has seen later incarnations than the backup
     assert "is a copy" in program.end()
     cleancut("backup copy")
@@ -205,7 +219,9 @@ def test_a_slow_backup_keeps_its_epoch_and_a_cluster_that_runs_goes_back_to_it(s
     assert "forgotten by retention" in str(cleancut(f"epoch restore {saved} --check")["notes"])
     cleancut(f"epoch restore {saved} --yes")
     has(program, "abcde")
+    assert close_gap(cleancut).startswith("restore/")
     work("f")
+    assert lines("charges") == list("abcdef")
     cleancut("store check")
 
 

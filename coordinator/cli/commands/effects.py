@@ -119,6 +119,23 @@ def settle(session: Session, *, token: str, result: str | None, did_not_happen: 
     say(f"{field(row, 'name') or 'question'} of {field(row, 'agent')}: {what}")
 
 
+@effects.command(name="close-gap")
+@click.argument("name")
+@looks_at_cluster
+def close_gap(session: Session, *, name: str) -> None:
+    """Say that the steps of a lost time are checked. NAME stands in the alert `gap`.
+
+    While a gap is open, each step that the effect ledger does not know is resolved or in doubt. Afterwards it is done, so first see to it
+    that nobody sends an order of that time again. Steps that are in doubt already stay so, until each is settled.
+    """
+    document = session.client.call("POST", "gaps", "close", body={"gap": name})
+    if session.as_json:
+        print_json(document)
+    else:
+        say(f"gap {name} is closed{' already' if field(document, 'duplicate') else ''}")
+        note("steps that it has put in doubt stay so: `cleancut effects list --in-doubt`")
+
+
 def state_of(row: Any) -> str:  # noqa: ANN401 - JSON
     """How a step stands, in a word."""
     standing, state = field(row, "standing"), field(row, "state")

@@ -22,11 +22,21 @@ from coordinator.cli.own_data import coordinators_in, first_listening, folder_of
 from coordinator.cli.progress import epoch_progress
 from coordinator.cli.settings import Session, looks_at_cluster, parse_places
 from protocol.errors import ConfigError, ObjectMissing
-from protocol.system.folder import DESCRIPTION_NAME, LOCAL_NAME, SECRET_NAME, STORE_NAME, FolderLock, read_description
+from protocol.system.folder import (
+    DESCRIPTION_NAME,
+    LOCAL_NAME,
+    LOG_NAME,
+    SECRET_NAME,
+    STORE_NAME,
+    FolderLock,
+    local_root,
+    read_description,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from coordinator.ledger.recovery import Evidence
     from coordinator.runtime.disasters.backup_files import Index
     from coordinator.runtime.disasters.recovery import Recovered
     from protocol.ids import ClusterName
@@ -46,8 +56,10 @@ def recover(session: Session, *, backup: Path | None, config: Path | None) -> No
     """Make the coordinators' ledger anew from the store, with its savepoints, and go on from the newest whole epoch.
 
     This is for coordinators that have lost their data or have an older copy of it, and for a store that was lost or put back.
-    Stop the program, or all coordinators, and run it once. At the next start everybody goes back to that epoch, and the
-    participants handle the input in their logs again. Nothing is deleted, and what is left counts before a backup.
+    Stop the program, or all coordinators, and run it once. Participants go on from their logs of turns if these are whole. Otherwise
+    everybody goes back to that epoch, and handles the logged input again. Nothing is deleted, and what is left counts before a backup.
+
+    Unless it sees that no step is forgotten, it opens a gap: unknown steps are resolved or in doubt until `cleancut effects close-gap`.
 
     \b
     The coordinators' data is lost:
@@ -56,6 +68,7 @@ def recover(session: Session, *, backup: Path | None, config: Path | None) -> No
       cleancut recover --from /backup/shop --dir ./shop
     """  # noqa: D301 - click wants the character itself
     from coordinator.config import load_config
+    from coordinator.ledger.recovery import mark_gap
     from coordinator.runtime.disasters.backup_files import bring_back, files_of
     from coordinator.runtime.disasters.copies import copy_of
     from coordinator.runtime.disasters.recovery import make_anew
@@ -68,7 +81,7 @@ def recover(session: Session, *, backup: Path | None, config: Path | None) -> No
     if config is not None:
         configs = [settings := load_config(config, env=os.environ)]
         session = Session(given=dataclasses.replace(session.given, secret_file=settings.secret_file, folder=None))
-        cluster, url = settings.cluster, settings.store
+        cluster, url, folder = settings.cluster, settings.store, config.parent
         _demand_stopped((peer.http.host, peer.http.port) for peer in map(settings.member, settings.members))
     else:
         folder = folder_of_session(session)
@@ -80,16 +93,25 @@ def recover(session: Session, *, backup: Path | None, config: Path | None) -> No
         alone, configs = folder if described.get("embedded") else None, coordinators_in(folder, cluster)
     if (keys := session.keys) is None or not url:
         raise ConfigError("--dir", f"its {DESCRIPTION_NAME} must name the store and the secret")
-    if backup is not None:
-        _fill_store(session, backup, url, cluster, keys)
+    put_back = backup is not None and (_fill_store(session, backup, url, cluster, keys) or bool(_logs_among(brought)))
 
     store = session.open_store(url, cluster)
     with epoch_progress("reading") as progress:
         try:
-            made = make_anew(store, keys, cluster, own_ledgers(cluster, alone, configs), progress)
+            made = make_anew(
+                store,
+                keys,
+                cluster,
+                own_ledgers(cluster, alone, configs),
+                progress,
+                at=time.time_ns(),
+                put_back=put_back,
+            )
         except ObjectMissing as error:
             hint = "mount the store, or bring it back from a backup with --from"
             raise Failure(Exit.NOT_FOUND, f"nothing to go on from: {error.key}: {error.reason}", hint) from None
+    found = _evidence(made, local_root(folder / LOCAL_NAME, cluster), index, brought)
+    mark_gap(made.ledger.state, found, at=time.time_ns())
     if alone is not None:
         write_anew(alone, made.ledger)
     write_copy(store, keys, copy_of(made.ledger.state, recovered_at=0 if alone else time.time_ns()))
@@ -139,9 +161,10 @@ def _demand_stopped(addresses: Iterable[tuple[str, int]]) -> None:
         raise Failure(Exit.REFUSED, f"a coordinator runs at {address}", "stop all coordinators first", code="in-use")
 
 
-def _fill_store(session: Session, backup: Path, url: str, cluster: ClusterName, keys: ClusterKeys) -> None:
-    """Copy the backup's epochs into the store, and mend what is damaged there."""
+def _fill_store(session: Session, backup: Path, url: str, cluster: ClusterName, keys: ClusterKeys) -> bool:
+    """Copy the backup's epochs into the store, and mend what is damaged there. Returns whether it had lost its newest epoch."""
     from protocol.epochs.digests import EPOCHS_PREFIX, FORMAT_KEY
+    from protocol.offline.verify import newest_epoch
     from protocol.storage import connect
     from protocol.storage.urls import folder_of
 
@@ -151,14 +174,35 @@ def _fill_store(session: Session, backup: Path, url: str, cluster: ClusterName, 
     target = connect(url, cluster, writable=True)
     if not any(target.list(EPOCHS_PREFIX)):
         target.delete(FORMAT_KEY)  # a process that has started on the empty store has given it a new identity
-    copied = copy_epochs(source, open_target(session, source, url, cluster, repair=True), keys, repair=True)
+    target = open_target(session, source, url, cluster, repair=True)
+    newest = newest_epoch(target)
+    copied = copy_epochs(source, target, keys, repair=True)
     for number, why in copied.damaged.items():
         note(f"epoch {number} is damaged in the backup: {why}")
+    return newest is None or newest != newest_epoch(target)
+
+
+def _evidence(made: Recovered, local: Path, index: Index | None, brought: list[str]) -> Evidence:
+    """Only a folder that is at hand can show that it is no copy. One whose log has moved to a database shows nothing."""
+    from coordinator.ledger.recovery import Evidence
+    from protocol.system.original import is_original
+
+    folders = (local / name for name in made.ledger.state.participants)
+    return Evidence(
+        originals=[each.name for each in folders if (each / LOG_NAME).is_dir() and is_original(each)],
+        brought_back=_logs_among(brought),
+        backup="" if index is None else moment(index.taken_at),
+        promises_steps=index is not None and index.format == 1,
+        horizon=made.horizon,
+    )
+
+
+def _logs_among(brought: list[str]) -> list[str]:
+    return [Path(name).name for name in brought if Path(name).parts[0] == LOCAL_NAME]
 
 
 def _tell(session: Session, made: Recovered, index: Index | None, brought: list[str]) -> None:
-    state = made.ledger.state
-    logs = [Path(name).name for name in brought if Path(name).parts[0] == LOCAL_NAME]
+    state, epoch, logs = made.ledger.state, made.ledger.lineage.recovery_epoch, _logs_among(brought)
     warnings = [f"epoch {number} is damaged, and was passed over: {why}" for number, why in made.damaged.items()]
     if made.lost_epochs:
         warnings.append(f"lost with the store: {plural(len(made.lost_epochs), 'epoch')}, up to {made.lost_epochs[-1]}")
@@ -171,22 +215,28 @@ def _tell(session: Session, made: Recovered, index: Index | None, brought: list[
         )
     if made.horizon:
         warnings.append(
-            f"steps and outputs between epochs {state.base} and {made.horizon} are forgotten by retention: they may happen again"
+            f"outputs between epochs {epoch} and {made.horizon} are forgotten by retention: they may leave again"
         )
-    if index is not None and (logs or state.base <= index.epoch):
+    if index is not None and (logs or epoch <= index.epoch):
         theirs = f"the logs of {listed(logs)} are the backup's: later input is lost, and " if logs else ""
         warnings.append(
-            f"the backup is of {moment(index.taken_at)}; {theirs}steps and outputs since then may be done again"
-            + ("" if logs else " where an effect ledger or sink has forgotten them")
+            f"the backup is of {moment(index.taken_at)}; {theirs}outputs since then may leave again"
+            + ("" if logs else " where a sink has forgotten them")
+        )
+    if (gap := state.gaps.open) is not None:
+        fate = "are resolved or in doubt" if gap.holds else "are resolved, or done again if they have no resolver"
+        warnings.append(
+            f"{gap.why}. So steps that are not known {fate}, also those of new orders. "
+            f"When you have checked that time: cleancut effects close-gap {gap.name}"
         )
     savepoints = {name: each.epoch for name, each in sorted(state.savepoints.items())}
     if session.as_json:
-        document = {"cluster": state.cluster, "epoch": state.base, "savepoints": savepoints}
+        document = {"cluster": state.cluster, "epoch": epoch, "savepoints": savepoints, "gap": gap and gap.name}
         print_json({**document, "brought_back": brought, "warnings": warnings})
     else:
-        base = state.epochs.get(state.base)
+        base = state.epochs.get(epoch)
         place = "the start" if base is None else f"epoch {base.epoch} of {moment(base.started_at // 1_000_000)}"
-        say(f"{state.cluster} goes on from {place}")
+        say(f"{state.cluster} goes on from {place}" + ("" if state.leap is None else ", and from the logs of turns"))
         say(
             f"kept: {plural(len(made.ledger.retirement.kept()), 'epoch')}; savepoints: {', '.join(savepoints) or 'none'}"
         )

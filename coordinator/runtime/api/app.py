@@ -26,6 +26,7 @@ from coordinator.runtime.api.agents import add_agent_routes
 from coordinator.runtime.api.alerts import ClusterAlerts, add_alert_metrics
 from coordinator.runtime.api.dead_letters import add_dead_letter_routes
 from coordinator.runtime.api.elections import elections
+from coordinator.runtime.api.gaps import GapRequests
 from coordinator.runtime.api.group import add_group_routes
 from coordinator.runtime.api.health import (
     add_health_metrics,
@@ -436,6 +437,7 @@ def build_app(service: RunningCoordinator) -> web.Application:
     add_agent_routes(app, service, reader, asking)
     add_dead_letter_routes(app, service, asking)
     add_key_routes(app, keys)
+    app.router.add_post("/v1/gaps/close", GapRequests(service).close)
     add_rule_routes(app, service, reader)
     add_page(app)
     return app

@@ -111,7 +111,8 @@ class RestoreChecks:
             raise ApiError(409, "bad-map", problem, "`cleancut epoch state N` lists the agents of an epoch")
         if record.epoch < (horizon := service.ledger.state.horizon):
             gathered.notes.append(
-                f"steps and outputs between epochs {record.epoch} and {horizon} are forgotten by retention: they may happen again"
+                f"steps and outputs between epochs {record.epoch} and {horizon} are forgotten by retention: "
+                "outputs may leave again, and unknown steps are resolved or in doubt until the gap is closed"
             )
         manifest, saved = renamed_epoch(manifest, saved, renames)
         plan = restore_plan(

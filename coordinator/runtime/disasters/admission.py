@@ -59,7 +59,9 @@ class Admission:
             self.check(recovered.state)
             try:
                 if raft_folder.begin_with(config, copy):
-                    log.warning("begins with the ledger of `cleancut recover`, from epoch %d", recovered.state.base)
+                    log.warning(
+                        "begins with the ledger of `cleancut recover`, from epoch %d", recovered.lineage.recovery_epoch
+                    )
             except OSError as error:
                 raise ConfigError("data_dir", f"{config.data_dir} cannot take the recovered ledger: {error}") from None
         nothing = Ledger(config.cluster).state

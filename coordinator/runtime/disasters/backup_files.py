@@ -34,7 +34,8 @@ if TYPE_CHECKING:
     from collections.abc import Collection
 
 INDEX_NAME: Final = "backup.json"
-BACKUP_FORMAT: Final = 1
+BACKUP_FORMAT: Final = 2
+"""Format 1 has the same files. It was made with the promise that steps go on when its logs are back, and that is kept."""
 _ATTEMPTS: Final = 100
 _SQLITE_HEAD: Final = b"SQLite format 3\0"
 _BESIDE_SQLITE: Final = ("-wal", "-shm", "-journal")
@@ -64,8 +65,8 @@ def read_index(setting: str, backup: Path) -> Index | None:
         return None
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise ConfigError(setting, f"{backup / INDEX_NAME} is damaged: {error}") from None
-    if index.format != BACKUP_FORMAT:
-        raise ConfigError(setting, f"{backup} has format {index.format}; this build reads {BACKUP_FORMAT}")
+    if not 1 <= index.format <= BACKUP_FORMAT:
+        raise ConfigError(setting, f"{backup} has format {index.format}; this build reads up to {BACKUP_FORMAT}")
     return index
 
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from coordinator.ledger import Ledger
+from coordinator.ledger.lineage import Lineage
 from coordinator.ledger.records import COMMITTED
 from coordinator.ledger.recovery import numbers_of
 from protocol.epochs.ledger_copy import LedgerCopy, write_copy
@@ -36,9 +37,12 @@ EPOCHS_APART: Final = 256
 
 
 def copy_of(state: LedgerState, *, recovered_at: int = 0) -> LedgerCopy:
-    """A copy without what only tells how the epochs went."""
+    """A copy without what only tells how the epochs went. A recovered one keeps who has reported the newest."""
+    newest = Lineage(state).recovery_epoch
     epochs = {
-        number: replace(record, members={}, trimmed=True, phases={})
+        number: replace(
+            record, members=record.members if recovered_at and number == newest else {}, trimmed=True, phases={}
+        )
         for number, record in state.epochs.items()
         if record.state == COMMITTED
     }
@@ -91,7 +95,13 @@ class LedgerCopies:
     def _essence(self) -> object:
         """What a recovery needs, and finds in no manifest."""
         state = self._ledger.state
-        settings = (state.policy, state.retention_in_force, tuple(state.savepoints.items()), tuple(state.rules))
+        settings = (
+            state.policy,
+            state.retention_in_force,
+            tuple(state.savepoints.items()),
+            tuple(state.rules),
+            state.gaps,
+        )
         return state.term, state.incarnation, state.membership, settings, state.key_changes, state.epoch // EPOCHS_APART
 
     def _is_due(self) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from typing import TYPE_CHECKING, NamedTuple
 
 from coordinator.ledger import Ledger
@@ -98,7 +97,14 @@ def readmission(store: ObjectStore, keys: ClusterKeys, epoch: int, *, newest: in
 
 
 def make_anew(
-    store: ObjectStore, keys: ClusterKeys, cluster: ClusterName, own: Iterable[Ledger], progress: Progress
+    store: ObjectStore,
+    keys: ClusterKeys,
+    cluster: ClusterName,
+    own: Iterable[Ledger],
+    progress: Progress,
+    *,
+    at: int,
+    put_back: bool = False,
 ) -> Recovered:
     """The ledger with which the cluster goes on. Nothing is written.
 
@@ -108,6 +114,8 @@ def make_anew(
         cluster: Its name.
         own: The ledgers that its coordinators still have.
         progress: Called between epochs.
+        at: Wall clock, ns.
+        put_back: Epochs or logs have come back from a backup.
 
     Raises:
         ObjectMissing: The store has no epoch, although there was one.
@@ -159,7 +167,8 @@ def make_anew(
         incarnation=max([traces.numbers.incarnation, *(each.incarnation for each in stored.values())]),
         epoch=max([traces.numbers.epoch, *stored]),
     )
-    recover(state, stored, epoch=epoch, rows=rows, seen=seen, at=time.time_ns())
+    whole = not (put_back or result.damaged or result.lost_epochs)
+    recover(state, stored, epoch=epoch, rows=rows, seen=seen, at=at, logs_count=whole)
     ledger.load(ledger.dump())
     ledger.epochs.forget_old()
     return result

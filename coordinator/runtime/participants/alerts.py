@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from protocol.control.alerts import (
+    ASYNC_STANDBY,
     BLOCKED_LOOP,
     CANNOT_WAKE,
     DATABASE_AWAY,
@@ -16,6 +17,7 @@ from protocol.control.alerts import (
     DEADLOCK,
     DISK_FULL,
     FAILED_START,
+    GAP,
     INCOMPLETE_HISTORY,
     KINDS,
     LOST_INPUT,
@@ -40,7 +42,7 @@ if TYPE_CHECKING:
 
 LISTED_MAX: Final = 100
 """Alerts of one kind that the cluster's status names. It names as many participants whose alerts are not known."""
-KINDS_MAX: Final = 20
+KINDS_MAX: Final = 32
 """Kinds that are taken from one heartbeat."""
 
 
@@ -107,6 +109,16 @@ _WORDS: Final = {
         "their callers may hold replies that count no more: post each again with its token, and compare; "
         "the logs of {participant} and of the leader have all tokens",
     ),
+    GAP: Words(
+        "gap in what a participant knows of steps",
+        "gaps in what participants know of steps",
+        "check with the outside world what was done in that time, then `cleancut effects close-gap {gap}`",
+    ),
+    ASYNC_STANDBY: Words(
+        "participant's commits wait for no standby",
+        "participants' commits wait for no standby",
+        "a failover may lose what was acknowledged: set synchronous_standby_names, and synchronous_commit=on",
+    ),
     LOST_INPUT: Words(
         "participant may have lost input",
         "participants may have lost input",
@@ -159,7 +171,9 @@ def bounded(alerts: Alerts) -> Alerts:
     totals = {kind: count for kind, count in alerts.totals.items() if count > 0 and kind == one_line(kind, 40)}
     totals = dict(list(totals.items())[:KINDS_MAX])
     listed = Alerts().plus(
-        replace(one, agent=one_line(one.agent), sender=one_line(one.sender), peer=one_line(one.peer))
+        replace(
+            one, agent=one_line(one.agent), sender=one_line(one.sender), peer=one_line(one.peer), gap=one_line(one.gap)
+        )
         for one in alerts.listed[: KINDS_MAX * ALERTS_LISTED_MAX]
         if one.kind in totals
     )
@@ -168,15 +182,18 @@ def bounded(alerts: Alerts) -> Alerts:
 
 def alert(participant: str, found: Alert) -> dict[str, Any]:
     """Something that holds work up, and what to do about it."""
-    hint = words_of(found.kind).hint.format(participant=participant, agent=shlex.quote(found.agent), peer=found.peer)
+    hint = words_of(found.kind).hint.format(
+        participant=participant, agent=shlex.quote(found.agent), peer=found.peer, gap=shlex.quote(found.gap)
+    )
     return {
-        # disk-full, database-away, blocked-loop, unreachable-peer, rule-broken, rule-unknown, failed-start, cannot-wake, stopped, dead-letters, output-in-doubt, lost-input, undone-calls, deadlock, suspended, missing-agent, incomplete-history or retrying
+        # disk-full, database-away, blocked-loop, unreachable-peer, rule-broken, rule-unknown, failed-start, cannot-wake, stopped, dead-letters, output-in-doubt, gap, lost-input, undone-calls, deadlock, suspended, missing-agent, incomplete-history, async-standby or retrying
         "kind": found.kind,
         "participant": participant,  # that reports it
         "agent": found.agent or None,  # that it concerns; null: none
         "count": found.count,  # messages, or 1
         "sender": found.sender or None,  # of the first message to a missing agent
         "peer": found.peer or None,  # the participant that is not heard
+        "gap": found.gap or None,  # the name with which a gap is closed
         "detail": found.detail,  # the facts, in words
         "hint": hint,  # what to do
     }

@@ -17,7 +17,7 @@ has raised             The handler has caught an error of ``charge``, and has ac
 keyed otherwise        New code has given ``charge`` a key, and the journal has it without one.     `Recorded`
 left over              ``charge`` is new, and the turn has not come to ``pay``, which it has done.  `Park` or `Copy`
 name is taken          ``Refunds.create`` has a key that ``Charges.create`` has had.                `Move`
-cannot be known        The agent comes from a host whose effect ledger cannot be asked here.        `Do`, in doubt
+cannot be known        The agent's former effect ledger cannot be asked here, or a gap is open.     `Do`, in doubt
 new                    Nothing says that ``charge`` was begun.                                      `Do`
 =====================  ===========================================================================  ====================
 
@@ -50,6 +50,7 @@ from participant.agents.trail import owner_in
 from participant.effects.entries import Entry, State, intent_digest
 from participant.effects.ledger import Known
 from participant.effects.reach import shown
+from protocol.control.gaps import Gap
 from protocol.epochs.journal import FinishedStep, Position
 
 LEFT_OVER: Final = b"left over:"
@@ -81,6 +82,8 @@ class Facts(msgspec.Struct, kw_only=True):
     """An attempt of the turn has failed."""
     unheard: Collection[str] = ()
     """Effect ledgers that may know of the agent's steps, and cannot be asked here."""
+    gap: Gap | None = None
+    """A time of which all effect ledgers may have lost steps."""
     spelling: Spelling | None = None
     """None: the call does not have the message's id in it."""
     error: bytes | None = None
@@ -328,6 +331,11 @@ def _cannot_be_known(call: Call, facts: Facts) -> Verdict | None:
         return Do(facts.token, facts.unclear, for_a_person=True)
     if facts.unheard and not call.idempotent and facts.entry(facts.token) is None:
         return Do(facts.token, f"may have been done before: its agent was at {shown(facts.unheard)}")
+    if (gap := facts.gap) is not None and not call.idempotent and (gap.holds or call.resolve is not None):
+        # A step that had not happened may have been tried again in the lost time.
+        entry = facts.entry(facts.token)
+        if entry is None or (entry.state is State.RELEASED and entry.ended_at < gap.at):
+            return Do(facts.token, f"may have been done before: {gap.why} ({gap.name})")
     return None
 
 

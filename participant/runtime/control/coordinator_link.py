@@ -15,6 +15,7 @@ from protocol.control.messages import (
     Coordinators,
     EpochCommitted,
     EpochFailed,
+    GapsChanged,
     Ingest,
     Inspect,
     LeaseRenewed,
@@ -49,6 +50,7 @@ if TYPE_CHECKING:
     from participant.runtime.outside.input_log import InputLog
     from participant.runtime.outside.output_delivery import OutputDelivery
     from participant.runtime.program import Program
+    from participant.runtime.steps.gaps import GapWatch
     from participant.runtime.turn_log.log import TurnLog
     from protocol.control.messages import FromCoordinator, Heartbeat
     from protocol.errors import SnapshotError
@@ -74,6 +76,7 @@ class CoordinatorLink:
         departure: Departure,
         output_delivery: OutputDelivery,
         input_log: InputLog | None,
+        gaps: GapWatch | None,
         turn_log: TurnLog | None,
         events: EventStream,
         resources: Resources,
@@ -99,6 +102,7 @@ class CoordinatorLink:
                 for rule in program.rules
             }
         self._input_log = input_log
+        self._gaps = gaps
         self._turn_log = turn_log
         self._events = events
         self._control = resources.control
@@ -178,6 +182,10 @@ class CoordinatorLink:
         if isinstance(message, StandIn):
             if message.session == core.machine.session and not core.lifetime.ended.is_set():
                 self.stand_in(message)
+            return
+        if isinstance(message, Registered | GapsChanged) and self._gaps and message.term >= core.machine.term:
+            self._gaps.told(message.gaps)
+        if isinstance(message, GapsChanged):
             return
         if isinstance(message, AskRule | OutputsCleared):
             if (message.term, message.session) == (core.machine.term, core.machine.session):

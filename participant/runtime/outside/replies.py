@@ -29,11 +29,11 @@ from protocol.errors import SnapshotError
 from protocol.limits import ANSWERED_CALLS_MAX, FORGOTTEN_REPLY_NS, REPLIES_BYTES_MAX, REPLIES_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
     from participant.agents.agent import Agent
     from participant.agents.host import AgentHost
-    from participant.machine.events import EnterTopology
+    from participant.machine.events import Delivery, EnterTopology
     from participant.runtime.core import Core
     from participant.runtime.hosting.sleepers import Sleepers
     from participant.runtime.outside.input_gate import InputGate
@@ -106,6 +106,11 @@ class Replies(Part):
         self._logged: dict[bytes, tuple[int, int]] = {}
         """Calls whose end only the log of turns has: the newest cut before it, and a record that is written with it or later."""
         self.answered = AnsweredCalls()
+        self.after_recover = False
+        """See `Ancestry.replies_unknown`. Only then `delivered` need be called."""
+        self._again: dict[bytes, AnsweredCall] = {}
+        self._named = 0
+        """How many of `_again` are named."""
         self._stored = StoredReplies(core, sleepers, store)
         self._left: OrderedDict[bytes, _Left] = OrderedDict()
         self._left_bytes = 0
@@ -344,10 +349,34 @@ class Replies(Part):
     def entered(self, effect: EnterTopology) -> None:
         """See `Part`."""
         if effect.first:
-            self._cut = self._core.machine.newest_epoch
+            self._cut, ancestry = self._core.machine.newest_epoch, self._core.machine.ancestry
+            self.after_recover = ancestry is not None and ancestry.replies_unknown
+            self.added(self._core.roster.hosts)
         self._running = True
         self._waking.clear()
         self._wake(self._waiting)
+
+    def added(self, hosts: Sequence[AgentHost]) -> None:
+        """See `Part`."""
+        if self.after_recover:
+            self.delivered([each for host in hosts for each in host.unhandled()])
+
+    def delivered(self, deliveries: Iterable[Delivery]) -> None:
+        """Name the calls among these messages that were taken before `cleancut recover`, since they may have been answered."""
+        core, had = self._core, len(self._again)
+        for message, _ in deliveries:
+            is_old = message.source == OUTSIDE and message.is_call and message.taken_in < core.machine.incarnation
+            if is_old and len(self._again) < ANSWERED_CALLS_MAX:
+                call = AnsweredCall(core.id, 0, message.taken_in, 0, message.target, message.origin)
+                self._again.setdefault(message.id, call)
+        if self._named == had < len(self._again):
+            asyncio.get_running_loop().call_soon(self._name_undone)
+
+    def _name_undone(self) -> None:
+        calls, self._named = list(self._again.values())[self._named :], len(self._again)
+        self.answered.add_undone(calls, self._core.clock.now())
+        for line in undone_lines(calls):
+            log.warning("%s", line)
 
     def cut(self, epoch: int) -> None:
         """See `Part`."""
@@ -378,7 +407,7 @@ class Replies(Part):
 
     def halt(self) -> None:
         """See `Part`."""
-        self._running = False
+        self._running = self.after_recover = False
         self._halts += 1
         self._unsaved.clear()
         self._left.clear()

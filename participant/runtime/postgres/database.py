@@ -89,6 +89,7 @@ WITH noted AS (UPDATE cleancut_ledgers SET gap = %(gap)s WHERE {_OUR_LEDGER} AND
 unsure AS (DELETE FROM cleancut_steps WHERE state = 'released' AND ledger IN (SELECT jsonb_object_keys(fences) FROM noted))
 SELECT gap FROM noted UNION SELECT gap FROM cleancut_ledgers WHERE {_OUR_LEDGER} ORDER BY 1 DESC"""
 """A step that had not happened may have been claimed again in the lost commits."""
+_LOSSES: Final = f"SELECT (SELECT gap FROM cleancut_ledgers WHERE {_OUR_LEDGER}), EXISTS ({_LAGS})"
 
 
 class _Head(NamedTuple):
@@ -308,10 +309,18 @@ class Database:
         for (gap,) in self.run(_GAP, gap=f"postgresql/{secrets.token_hex(6)}")[:1]:
             log.warning(
                 "%s has lost commits in a failover or a restore, so steps that it does not know are resolved or in doubt. "
-                "When you have checked the steps of that time, start a participant with settled_ledgers=%r",
+                "When you have checked the steps of that time, close the gap: cleancut effects close-gap %s",
                 self.where,
-                (gap,),
+                gap,
             )
+
+    def losses(self, closed: Sequence[str]) -> tuple[str, bool]:
+        """The gap, unless it is among `closed`, which closes it; and whether a standby lags by design."""
+        gap, lags = self.run(_LOSSES)[0]
+        if gap in closed:
+            self.ledger_names(settled=[gap])
+            gap = ""
+        return gap or "", lags
 
     # --- the writer ---------------------------------------------------------------------------------------------------
 

@@ -5,11 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterable
+    from collections.abc import Callable, Coroutine, Iterable, Sequence
 
     from participant.effects.backend import EffectBackend
     from participant.effects.entries import Entry
     from participant.runtime.steps.view import LedgerView
+    from protocol.control.alerts import Alert
     from protocol.outputs.output import FencingToken
 
 
@@ -26,6 +27,10 @@ class BackendExtras:
         self.covers: Callable[[str], bool] = getattr(backend, "covers", lambda _ledger: True)
         self.follow: Callable[[Callable[[], bool]], None] = getattr(backend, "follow", lambda _has_begun: None)
         """Only the ledger in PostgreSQL needs to know whether the participant's incarnation has begun."""
+        self.close_gaps: Callable[[Sequence[str]], None] = getattr(backend, "close_gaps", lambda _names: None)
+        self.losses: Callable[[FencingToken], Coroutine[None, None, list[Alert]]] | None
+        self.losses = getattr(backend, "losses", None)
+        """Only the ledgers on servers have gaps of their own. This closes those that `close_gaps` has named, and tells the rest."""
         self.archived_view: Callable[[], LedgerView | None] = getattr(backend, "archived_view", _nothing)
         self.perhaps_undone: Callable[..., Coroutine[None, None, list[Entry]]] | None
         self.perhaps_undone = getattr(backend, "perhaps_undone", None)

@@ -40,6 +40,7 @@ from participant.effects.ledger import Claimed, Known
 from participant.runtime.replay.run import Begun, Run, run_of
 from participant.runtime.steps.inner import misses_calls
 from participant.runtime.steps.running import RunningStep
+from protocol.control.gaps import NO_GAPS
 from protocol.errors import LimitExceeded
 from protocol.limits import TURN_RESULTS_BYTES_MAX
 
@@ -96,6 +97,8 @@ class Dispatcher:
         self._caller = caller
         self._questions = questions
         self._cluster = cluster
+        self.gaps = NO_GAPS
+        """As the coordinators have told them."""
 
     async def lead(self, context: Context, calls: TurnSteps, run: Run, begun: Begun, call: Call) -> Any:  # noqa: ANN401 - the call's own type
         """Return what a step or a question returns, or raise what it raises."""
@@ -104,7 +107,7 @@ class Dispatcher:
         way, position = _Way(host, context, calls, run, begun, call), call.position
         call.turn_id, call.begun_by = context.turn_id, self._ledger.fence()
         may_be_held = run.cancellation or (context.within and context.cancelled)
-        if run.has_past or call.key or host.undone or host.unheard or may_be_held or host.beginning:
+        if run.has_past or call.key or host.undone or host.unheard or may_be_held or host.beginning or self.gaps.open:
             self._enter(way)
         else:
             way.token = call.place = self.token_at(host, context, position, 0)
@@ -158,7 +161,8 @@ class Dispatcher:
             agent=host.id,
             token_at=partial(self.token_at, host, way.context),
             beginning=host.beginning,
-            unheard=host.unheard,
+            unheard=[name for name in host.unheard if name not in self.gaps.closed],
+            gap=self.gaps.open,
         )
 
     @staticmethod

@@ -31,6 +31,7 @@ from participant.logs.segment import array_header
 from participant.runtime.postgres import step_rows
 from participant.runtime.postgres.step_rows import Change, Row, StepRows, columns_of
 from participant.runtime.steps.view import LedgerView
+from protocol.control.alerts import ASYNC_STANDBY, GAP, Alert
 from protocol.errors import FencedError, Unreachable
 from protocol.outputs.output import FenceState
 
@@ -93,6 +94,7 @@ class PostgresEffects:
         self._log = log.effects
         self._identity = identity
         self._settled = settled
+        self._closed: Sequence[str] = ()
         self._names = [""]
         self._untouched = self._late = False
         self._fence = FenceState()
@@ -129,7 +131,23 @@ class PostgresEffects:
 
     def is_a_copy(self) -> None:
         """See `EffectBackend`. The steps of all participants are in the same older database. Blocks."""
+        if self._closed:
+            self._database.ledger_names(settled=self._closed)  # the copy may have a gap that was closed since
         self._database.note_gap()
+
+    def close_gaps(self, names: Sequence[str]) -> None:
+        """See `BackendExtras`."""
+        self._closed = names
+
+    async def losses(self, _: FencingToken) -> list[Alert]:
+        """See `BackendExtras`."""
+        database = self._database
+        async with self._reading:
+            gap, lags = await asyncio.to_thread(database.losses, self._closed)
+        lost = f"{database.where} has lost commits in a failover or a restore"
+        found = [Alert(kind=GAP, gap=gap, detail=lost)] if gap else []
+        lagging = f"{database.where} has a standby for which commits do not wait"
+        return [*found, Alert(kind=ASYNC_STANDBY, detail=lagging)] if lags else found
 
     def follow(self, has_begun: Callable[[], bool]) -> None:
         """Take a function that says whether the participant's incarnation has begun."""

@@ -8,7 +8,7 @@ A process that has died cannot tell what it saw. So a failover makes a gap too, 
 number of replicas. A process that lives through it and misses nothing is not concerned by this gap until its next rollback.
 The gap closes when all participants have missed nothing.
 
-A gap has the name ``redis/<run>``. `ParticipantConfig.settled_ledgers` closes it for all participants.
+A gap has the name ``redis/<run>``. An operator's word closes it for all participants.
 """
 
 from __future__ import annotations
@@ -103,6 +103,8 @@ class History:
         self._shown = shown
         self._fixed = fixed
         self._settled = list(settled)
+        self.closed: Sequence[str] = ()
+        """More such names, which an operator has given to the coordinators."""
         self._file = file
         self._seen: dict[str, int] = {}
         """Run -> count. There are several while answers of two servers overtake each other."""
@@ -113,7 +115,7 @@ class History:
         """The counts that the ledger with this key must have, and the script's argument `client`."""
         seen = dict(self._seen) or self._read(key)
         client = {"seen": seen, "alive": bool(self._seen), "run": secrets.token_hex(6)}
-        return seen, msgspec.json.encode({**client, "fixed": self._fixed, "settled": self._settled})
+        return seen, msgspec.json.encode({**client, "fixed": self._fixed, "settled": [*self._settled, *self.closed]})
 
     def answered(self, key: str, compared: dict[str, int], run: str, count: int, gaps: str) -> None:
         """The server has compared these counts, and stands at this one now."""
@@ -123,9 +125,9 @@ class History:
         if gaps and gaps != self.gaps:
             log.warning(
                 "%s may have lost writes in a failover or a restore, so steps that it does not know can be in doubt. "
-                "When you have checked the steps of that time, start a participant with settled_ledgers=%r",
+                "When you have checked the steps of that time, close each gap with `cleancut effects close-gap`: %s",
                 self._shown,
-                tuple(gaps.split(", ")),
+                gaps,
             )
         self.gaps = gaps
 

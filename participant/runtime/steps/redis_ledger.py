@@ -36,6 +36,7 @@ from participant.effects.ledger import Claimed, Known
 from participant.effects.reach import SHARED, covered_by_shared
 from participant.runtime.steps import redis_history
 from participant.runtime.steps.redis_client import RedisClient
+from protocol.control.alerts import GAP, Alert
 from protocol.errors import FencedError, LimitExceeded, Refused, StoreError, printable
 from protocol.limits import EFFECTS_MAX, REDIS_RESULT_BYTES_MAX
 from protocol.outputs.output import FencingToken
@@ -259,6 +260,16 @@ class RedisEffects:
         """See `EffectBackend.open`."""
         self._open.clear()
         await self._run("open", fence)
+
+    def close_gaps(self, names: Sequence[str]) -> None:
+        """See `BackendExtras`."""
+        self._history.closed = [name for name in names if name.startswith("redis/")]
+
+    async def losses(self, fence: FencingToken) -> list[Alert]:
+        """See `BackendExtras`. Each operation compares the counters, and this one changes nothing else."""
+        await self._run("open", fence)
+        lost = f"{self.shown} may have lost writes in a failover or a restore"
+        return [Alert(kind=GAP, gap=name, detail=lost) for name in self._history.gaps.split(", ") if name]
 
     async def claim(self, entry: Entry, fence: FencingToken) -> Claimed | Known:
         """See `EffectBackend.claim`."""

@@ -147,6 +147,8 @@ class Turns:
         """Participant -> agents that its newest registration declares."""
         self._adopting: dict[str, None] = {}
         """Agents that are to have another host when the next incarnation begins."""
+        self.may_go_back = False
+        """`cleancut recover` had less than the whole ledger or store, or came in the middle of a change. That may cost a rollback."""
         self._begun_anew: dict[str, None] = {}
         """Participants that justify a rollback."""
         self._claimed: dict[str, GhostLife] = {}
@@ -479,6 +481,8 @@ class Turns:
         if disk.harmed:
             disk.harmed = False
             self.cluster.probes.hit("turns.harmed_disk")
+        elif self.may_go_back:
+            self.cluster.probes.hit("recover.log_given_up")
         elif begun and line is not None and not line.over and self._was_seen(line) and not self._base_is_gone(name):
             raise Violation(
                 "I31",
@@ -536,9 +540,10 @@ class Turns:
         stays_away &= not self.cluster.options.database  # another host goes on from its log
         unfinished = incarnation > 2 and not self._ghost.rollbacks.has_begun(incarnation - 1)
         founded = self.cluster.recorded is not None and not self._ghost.rollbacks.has_begun(incarnation - 1)
-        if not (self._begun_anew or unfinished or asked or stays_away or founded):
+        if not (self._begun_anew or unfinished or asked or stays_away or founded or self.may_go_back):
             raise Violation("I31", f"incarnation {incarnation} begins, and nobody had to begin anew: {cause}")
         self._begun_anew.clear()
+        self.may_go_back = False
         # Lines end with their incarnation.
         self._registered = {name: (session, session) for name, (session, _) in self._registered.items()}
 

@@ -12,6 +12,8 @@ import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from coordinator.ledger import Ledger
+from coordinator.ledger.lineage import Lineage
+from coordinator.ledger.recovery import numbers_of
 from coordinator.runtime.disasters.recovery import make_anew
 from coordinator.runtime.disasters.traces import read_traces
 from participant.agents.host import decode_envelope
@@ -309,19 +311,20 @@ class _Tools:
         # Only a ledger knows what an operator has given up.
         wanted = max((epoch for epoch in whole if not (own and epoch in history.given_up)), default=0)
         try:
-            state = make_anew(self._store, self._keys, cluster.name, own, _quiet).ledger.state
+            state = make_anew(self._store, self._keys, cluster.name, own, _quiet, at=cluster.wall("")).ledger.state
         except (ObjectCorrupt, ObjectMissing):
             if wanted:
                 raise
             return
-        _same("the epoch from which it goes on", state.base, wanted or "a refusal")
+        _same("the epoch from which it goes on", Lineage(state).recovery_epoch, wanted or "a refusal")
         used = {
             "incarnation": history.incarnation,
             "epoch": max(history.states),
             "session": max(cluster.ghost.lives),
             "term": history.term,
         }
-        _same("numbers that come again", [name for name in used if getattr(state, name) <= used[name]], [])
+        given = numbers_of(state)._replace(incarnation=state.next_incarnation - 1)
+        _same("numbers that come again", [name for name in used if getattr(given, name) <= used[name]], [])
         if not own:
             hosts = {member.id: tuple(sorted(member.agents)) for member in state.topology.members}
             _same("members", hosts, history.started[wanted].agents)

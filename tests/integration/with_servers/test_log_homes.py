@@ -448,13 +448,17 @@ async def test_a_failover_to_a_synchronous_standby_loses_nothing(
         await standby_is("async")
         in_database(at=both)
         assert "set synchronous_standby_names" in caplog.text
-        caplog.clear()
-        afterwards.callback(commits_wait_for, "")
-        commits_wait_for("*")
-        await standby_is("sync")
+        monkeypatch.setattr("participant.runtime.steps.gaps.LOOK_SECONDS", 0.1)
         async with Fleet("memory", tmp_path) as fleet:
             first = await fleet.make("a", Till(charges), log=both, durability="turn").__aenter__()
             await fleet.coordinator.wait_members("a")
+            await until(lambda: "async-standby" in alerts_of(first))
+            afterwards.callback(commits_wait_for, "")
+            commits_wait_for("*")
+            await standby_is("sync")
+            await until(lambda: "async-standby" not in alerts_of(first))
+            caplog.clear()
+            in_database(at=both)
             assert await buy(first, "before") == (1, 1)
             assert "set synchronous_standby_names" not in caplog.text
 

@@ -36,6 +36,7 @@ SLOW = {
     "restart-beside-one-that-has-left",
     "same-token-to-swapped-names",
     "sealed-participant-as-a-client",
+    "stand-in-after-recover-from-an-older-ledger",
     "turns-of-a-twin-whose-log-is-closed",
     "twin-finds-the-base-of-one-that-left",
     "twin-that-found-no-log",

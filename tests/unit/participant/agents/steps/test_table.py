@@ -35,6 +35,7 @@ from participant.agents.steps.table import (
 from participant.agents.trail import Traits, encode
 from participant.effects.entries import Entry, State
 from participant.effects.ledger import Known
+from protocol.control.gaps import Gap
 
 
 async def charge(cents): ...
@@ -275,6 +276,18 @@ def test_cannot_be_known():
     assert "p9" in verdict(call, unheard=["p9/0123"]).doubt
     assert verdict(call, entry(call, State.RELEASED), unheard=["p9/0123"]) == Do(call.place)
     assert verdict(step(idempotent=True), unheard=["p9/0123"]) == Do(call.place)
+
+
+def test_cannot_be_known_in_a_gap():
+    call, gap = step(), Gap(name="recover/7", why="a backup was put back", at=100)
+    assert "a backup was put back (recover/7)" in verdict(call, gap=gap).doubt
+    assert verdict(call, entry(call, State.RELEASED, ended_at=99), gap=gap).doubt, "it may have been tried again"
+    assert verdict(call, entry(call, State.RELEASED, ended_at=100), gap=gap) == Do(call.place)
+    assert verdict(call, entry(call), gap=gap) == Do(call.place), "the claim finds its end"
+    assert verdict(step(idempotent=True), gap=gap) == Do(call.place)
+    lenient = msgspec.structs.replace(gap, holds=False)
+    assert verdict(call, gap=lenient) == Do(call.place)
+    assert verdict(step(with_token, resolve=find), gap=lenient).doubt
 
 
 def test_new():

@@ -1,0 +1,71 @@
+"""The fault `recover`: all coordinators lose their data, and an operator runs `cleancut recover`.
+
+The store's copy of the ledger is `rate` milliseconds old. With `nth` 2 the store counts as put back, so everybody goes back, and the
+database has lost the finished steps of orders.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from coordinator.ledger import Ledger, recovery
+from coordinator.ledger.records import SEALED
+from coordinator.runtime.disasters.copies import copy_of
+from coordinator.runtime.disasters.recovery import make_anew
+from simulations.storage.desk import without_files_and_threads
+from simulations.world.event_queue import MS
+
+if TYPE_CHECKING:
+    from simulations.cluster.cluster import SimulatedCluster
+    from simulations.faults.injection import Injector
+    from simulations.options import Fault
+
+
+def recover(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
+    """See the module."""
+    world, random, log = cluster.world, cluster.fleet.random, cluster.log
+
+    def strike(copied: int) -> None:
+        if cluster.healing:
+            return
+        history = cluster.oracles.history
+        # A manifest on its way would come after the command has read the store, and operators stop the coordinators before.
+        if history.applied < len(log.entries) or SEALED in history.states.values() or not history.recoverable:
+            world.after(20 * MS, random, strike, copied if history.recoverable else len(log.entries))
+            return
+        _make_anew(cluster, fault, len(log.entries) if not fault.rate else copied)
+        injector.count(fault.kind)
+
+    world.after(fault.rate * MS, random, strike, len(log.entries))
+    return False
+
+
+def _make_anew(cluster: SimulatedCluster, fault: Fault, copied: int) -> None:
+    log, loses_steps = cluster.log, fault.nth == 2
+    at_rest = cluster.all_members() and log.leader is not None and not log.leader.ledger.state.topology.leaving
+    must_go_on = at_rest and copied == len(log.entries) and not loses_steps
+    for name in log.names:
+        cluster.crash_coordinator(name, fault.for_ns)
+    old, copy = Ledger(cluster.name), Ledger(cluster.name)
+    for entry in log.entries[:copied]:
+        old.apply(entry)
+    copy.load(copy_of(old.state).ledger)
+    at = cluster.wall("")
+    with without_files_and_threads():
+        made = make_anew(
+            cluster.store.meant, cluster.keys, cluster.name, [copy], lambda *_: None, at=at, put_back=loses_steps
+        )
+    state = made.ledger.state
+    recovery.mark_gap(state, recovery.Evidence(horizon=made.horizon), at=at)
+    # A pair, or a customer's second visit, may be paid by another turn next time. Only a key would let a resolver find that.
+    if loses_steps and cluster.options.workload == "orders":
+        for rows in cluster.fleet.server.tables.steps.rows.values():
+            done = [row for row in rows.values() if (row.kind, row.state) == ("step", "done")]
+            for token in [row.token for row in done if b"pair " not in row.data]:
+                del rows[token]
+                cluster.probes.hit("recover.step_lost")
+    log.term = state.term
+    for name in log.names:
+        cluster.keep_dump(name, (copy_of(state, recovered_at=at).ledger, len(log.entries)))
+    cluster.oracles.history.recovered(made.ledger, must_go_on=must_go_on)
+    cluster.probes.hit("recover.went_back" if state.leap is None else "recover.went_on")

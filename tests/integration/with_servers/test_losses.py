@@ -1,0 +1,191 @@
+"""A real coordinator loses its data, or PostgreSQL its last commits. What is whole goes on, and the rest is told."""
+
+import asyncio
+import json
+import os
+import shutil
+import signal
+from dataclasses import dataclass
+from functools import partial
+
+import pytest
+
+from coordinator.cli.root import run
+from participant import Agent, Context, DidNotHappen, handler
+from tests.integration.with_servers.test_log_homes import sql
+from tests.integration.with_servers.test_redis_failures import start, tell  # noqa: F401
+from tests.operator_world import shop
+from tests.waiting import until
+
+TABLES = ("logs", "records", "files", "ledgers", "steps")
+POLICY = {"durability": "turn", "kind": "manual", "recovery": "auto", "pause_ms": 0}
+
+
+@dataclass
+class Pay:
+    order: str
+    findable: bool = True
+
+
+class Till(Agent, kind="till"):
+    def __init__(self, name, book):
+        super().__init__(name)
+        self._book, self.open = book, asyncio.Event()
+        self.open.set()
+
+    async def charge(self, order: str, *, token: str) -> str:
+        self._book.append((order, token))
+        return token
+
+    async def find(self, token: str) -> str | DidNotHappen:
+        return token if token in dict(self._book).values() else DidNotHappen()
+
+    @handler
+    async def on_pay(self, ctx: Context, pay: Pay) -> str:
+        await self.open.wait()
+        await ctx.step(self.charge, pay.order, resolve=self.find if pay.findable else None)
+        return os.urandom(4).hex()
+
+
+class Rig:
+    def __init__(self, world, capsys, **home):
+        self.world, self.made, self.book, self._capsys, self._home = world, world.made, [], capsys, home
+
+    async def start(self):
+        self.till = Till("main", self.book)
+        self.host = await self.world.join("p1", self.till, **self._home)
+
+    async def pay(self, order, **more):
+        return await self.host.call("till/main", Pay(order, **more), token=order)
+
+    async def command(self, *words, code=0):
+        place = ("--coordinators", self.made.c1.http, "--secret-file", str(self.made.secret_file))
+        self._capsys.readouterr()
+        ended = await asyncio.to_thread(run, [*words, "--json", *(() if "--config" in words else place)])
+        said = self._capsys.readouterr()
+        assert ended == code, said
+        return json.loads(said.out)
+
+    async def lose_coordinator(self):
+        await self.made.c1.end(signal.SIGKILL)
+        await self.world.crash("p1")
+        shutil.rmtree(self.made.folder / "c1")
+
+    async def recover(self):
+        told = await self.command("recover", "--config", str(self.made.c1.config))
+        await self.made.c1.start()
+        await self.start()
+        return told
+
+    async def epoch(self):
+        async def taken():
+            return (await self.world.call("POST", "/v1/epochs", {"wait": True}))[1].get("state") == "committed"
+
+        await until(taken)
+
+    async def alerts(self, kind):
+        return [each for each in (await self.made.get("/v1/status"))["alerts"]["listed"] if each["kind"] == kind]
+
+    async def close_gap(self):
+        (alert,) = await until(partial(self.alerts, "gap"))
+        assert alert["gap"] in json.dumps(await self.command("doctor", code=1))
+        assert (await self.command("effects", "close-gap", "another", code=3))["error"]["code"] == "no-gap"
+        await self.command("effects", "close-gap", alert["gap"])
+
+        async def is_closed():
+            return not await self.alerts("gap")
+
+        await until(is_closed)
+        return alert["gap"]
+
+    @property
+    def charged(self):
+        return [order for order, _ in self.book]
+
+
+def dump(url):
+    """Returns what puts it back."""
+    sql(url, ";".join(f"CREATE TABLE old_{each} AS TABLE cleancut_{each}" for each in TABLES))
+    back = (f"TRUNCATE cleancut_{each} CASCADE; INSERT INTO cleancut_{each} TABLE old_{each}" for each in TABLES)
+    return partial(sql, url, ";".join(back))
+
+
+async def test_recover_undoes_nothing_that_the_database_has_and_repeats_no_step_that_it_lacks(
+    tmp_path, log_url, capsys
+):
+    async with shop(tmp_path, **POLICY) as world:
+        rig = Rig(world, capsys, log=log_url)
+        await rig.start()
+        await rig.epoch()
+        await rig.command("epoch", "pin", "latest", "gold")  # this waits for the store's copy of the ledger
+        kept = await rig.pay("kept")
+        put_back = dump(log_url)
+        await rig.pay("found")
+        await rig.pay("doubted", findable=False)
+        await rig.lose_coordinator()
+        put_back()
+
+        told = await rig.recover()
+        assert (await rig.pay("kept"), rig.host.incarnation) == (kept, 1)
+        await rig.pay("found")
+        await rig.pay("new")
+        doubted = asyncio.ensure_future(rig.pay("doubted", findable=False))
+        (step,) = await world.in_doubt()
+        assert await rig.close_gap() == told["gap"]
+        await rig.command("effects", "settle", step["token"], "--result", '"seen"')
+        await doubted
+        await rig.pay("after", findable=False)
+        assert rig.charged == ["kept", "found", "doubted", "new", "after"]
+        await rig.epoch()
+        assert not await rig.alerts("undone-calls")
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("home", ["folder", "database"])
+async def test_a_rollback_after_recover_names_the_calls_that_no_coordinator_knows_of(tmp_path, log_url, capsys, home):
+    async with shop(tmp_path, **POLICY) as world:
+        rig = Rig(world, capsys, **({"log": log_url} if home == "database" else {}))
+        await rig.start()
+        await rig.pay("saved")
+        rig.till.open.clear()
+        await rig.host.ingest("till/main", Pay("in-the-epoch"), token="in-the-epoch", call=True)
+        await rig.epoch()
+        rig.till.open.set()
+        replies = [await rig.pay(order) for order in ("in-the-epoch", "later")]
+        await rig.lose_coordinator()
+        (rig.made.folder / "store" / "shop" / "ledger.json").unlink()
+
+        assert bool((await rig.recover())["gap"]) == (home == "database"), "it sees the folder, which is no copy"
+        assert not {await rig.pay(order) for order in ("in-the-epoch", "later")} & {*replies}
+        await rig.pay("new")
+
+        async def are_named():
+            return [each["detail"] for each in await rig.alerts("undone-calls")] == ["tokens in-the-epoch, later"]
+
+        await until(are_named)
+        assert rig.charged == ["saved", "in-the-epoch", "later", "new"]
+
+
+@pytest.mark.thorough(but=["database"])
+@pytest.mark.parametrize("home", ["database", "redis", "folder"])
+async def test_a_gap_is_an_alert_before_any_step_waits_and_a_command_closes_it(tmp_path, request, capsys, home):
+    async with shop(tmp_path, **POLICY) as world:
+        settings, lose = {}, partial(shutil.rmtree, world.local)
+        if home == "database":
+            settings = {"log": request.getfixturevalue("log_url")}
+        if home == "redis":
+            server = request.getfixturevalue("start")()
+            settings, lose = {"effects": server.url}, partial(tell, server, "FLUSHALL")
+        rig = Rig(world, capsys, **settings)
+        await rig.start()
+        await rig.pay("first")
+        if home == "database":
+            lose = dump(settings["log"])
+        await rig.pay("second")
+        await rig.epoch()
+        await world.crash("p1")
+        lose()
+        await rig.start()
+        await rig.close_gap()
+        await rig.pay("third", findable=False)
+        assert rig.charged == ["first", "second", "third"]
