@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 LOCK_NAME: Final = "lock"
 IDENTITY_NAME: Final = "identity.json"
+_LATER: Final = " (written by a later version of Cleancut: go on with that one)"
+"""Ends the id in that file. Earlier versions quote the id when they refuse the folder."""
 
 
 class DataDir:
@@ -75,6 +77,7 @@ class DataDir:
             raise ConfigError("data_dir", f"{file} is damaged; was this folder made by a coordinator?") from None
         if isinstance(found, dict) and isinstance(found.get("format"), int):
             self._format = found.pop("format")
+            found["id"] = str(found.get("id")).removesuffix(_LATER)
         if self._format > DATA_FORMAT:
             raise ConfigError("data_dir", too_new(self.path, self._format))
         if found != mine:
@@ -88,8 +91,9 @@ class DataDir:
     def raise_format(self) -> None:
         """Keep earlier versions of Cleancut out of the folder. Raises `ConfigError`."""
         if self._format < DATA_FORMAT:
+            written = {**self._mine, "id": self._mine["id"] + _LATER, "format": DATA_FORMAT}
             try:
-                write_durably(self.path / IDENTITY_NAME, json.dumps({**self._mine, "format": DATA_FORMAT}).encode())
+                write_durably(self.path / IDENTITY_NAME, json.dumps(written).encode())
             except OSError as error:
                 raise _unusable(self.path, error) from None
             self._format = DATA_FORMAT

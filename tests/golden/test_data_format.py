@@ -82,7 +82,8 @@ def test_a_coordinators_folder_keeps_its_number_until_it_is_raised_and_refuses_a
     with DataDir(tmp_path, cluster="shop", coordinator="c1") as folder:
         assert json.loads(mark.read_text()) == mine
         folder.raise_format()
-    assert json.loads(mark.read_text()) == mine | {"format": DATA_FORMAT}
+    assert json.loads(mark.read_text())["format"] == DATA_FORMAT
+    assert "a later version" in json.loads(mark.read_text())["id"], "the releases refuse the folder with this text"
     mark.write_text(json.dumps(mine | {"format": DATA_FORMAT + 1}))
     with pytest.raises(ConfigError, match=f"has format {DATA_FORMAT + 1}"):
         DataDir(tmp_path, cluster="shop", coordinator="c1")
