@@ -450,6 +450,7 @@ class Driver:
             steps=steps,
             turn_log=turn_log,
             drained=self._drained,
+            left=lambda: self.retention.left(),
         )
         self.release = ShardRelease(
             core, program=program, scheduler=scheduler, departure=self.departure, turn_log=turn_log
@@ -525,7 +526,12 @@ class Driver:
         scheduler, steps, turn_log, gate = self.scheduler, self.steps, self.turn_log, self.input
         inspection = Inspection(program, resources, steps, allow_cloudpickle=config.allow_cloudpickle)
         self.retention = Retention(
-            core, output_delivery=self.output_delivery, steps=steps, turn_log=turn_log, expire_keys=config.expire_keys
+            core,
+            output_delivery=self.output_delivery,
+            steps=steps,
+            turn_log=turn_log,
+            shared_log=resources.shared_log,
+            expire_keys=config.expire_keys,
         )
         self.membership = Membership(
             core,

@@ -5,10 +5,13 @@ from pathlib import Path
 
 import pytest
 
+from participant.runtime.postgres import gone_logs
+from participant.runtime.postgres.folder import DatabaseFolder
 from participant.runtime.steps import postgres_ledger
 from simulations.faults.hosts import FLEET_KINDS
 from simulations.options import decode_run
 from simulations.run import run
+from simulations.storage import tables
 from simulations.sweeps.seeds import drawn
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
@@ -43,3 +46,26 @@ def test_a_run_fails_if_the_end_of_a_step_that_nobody_has_settled_ends_a_host(mo
     outcome = run(decode_run(file.read_bytes()))
     assert outcome.invariant == "I31"
     assert "nobody has settled it" in outcome.text
+
+
+def test_logs_of_hosts_that_have_gone_are_deleted_and_a_run_fails_if_others_are(monkeypatch):
+    deleted, delete = [], tables._OF_CLUSTERS[gone_logs._DELETE]
+
+    def noting_too_early(self, life, take_over=DatabaseFolder.take_over):
+        take_over(self, life)
+        self.note_left(life, 0)
+
+    def collecting(seed):
+        what = drawn(seed, workload="fleet")
+        what.options.collects = True
+        return run(what)
+
+    monkeypatch.setitem(tables._OF_CLUSTERS, gone_logs._DELETE, lambda *given: deleted.append(1) or delete(*given))
+    for seed in range(12):
+        outcome = collecting(seed)
+        assert outcome.ok, f"seed {seed}: {outcome.text}"
+        if deleted:
+            break
+    assert deleted
+    monkeypatch.setattr(DatabaseFolder, "take_over", noting_too_early)
+    assert not all(collecting(each).ok for each in range(seed, seed + 6))

@@ -1,18 +1,27 @@
-"""A participant's side of retention: tells the leader which epochs it still needs, and forgets steps that none can bring back."""
+"""A participant's side of retention: tells the leader which epochs it still needs, and forgets steps and logs that none can bring back."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+import asyncio
+import logging
+from typing import TYPE_CHECKING, Final, cast
 
+from participant.logs.parts import Life
 from participant.runtime.base.part import Part
+from protocol.errors import FencedError, StoreError
 
 if TYPE_CHECKING:
     from participant.runtime.core import Core
+    from participant.runtime.disk.folder import LocalFolder
     from participant.runtime.outside.output_delivery import OutputDelivery
+    from participant.runtime.postgres.folder import DatabaseFolder
     from participant.runtime.steps.runner import StepRunner
     from participant.runtime.turn_log.log import TurnLog
     from protocol.control.messages import EpochCommitted
     from protocol.ids import Epoch
+    from protocol.restore.ancestry import Ancestry
+
+log = logging.getLogger("cleancut.participant.log")
 
 EXPIRY_PAUSE_NS: Final = 5_000_000_000
 """To find old entries takes a look at all of them, so it is not done for each epoch."""
@@ -28,6 +37,7 @@ class Retention(Part):
         output_delivery: OutputDelivery,
         steps: StepRunner | None,
         turn_log: TurnLog | None,
+        shared_log: LocalFolder | None,
         expire_keys: bool,
     ) -> None:
         self._core = core
@@ -41,6 +51,10 @@ class Retention(Part):
         """Open epoch -> the committed one whose chunks it names."""
         self._expired_before = 0
         self._expires_at = 0
+        self._shared_log = cast("DatabaseFolder | None", shared_log)
+        self._deleting: asyncio.Task[None] | None = None
+        self._first_at_rest = 0
+        """The first epoch that was cut after the agents had been suspended; 0: none."""
 
     @property
     def base(self) -> int:
@@ -56,6 +70,8 @@ class Retention(Part):
     def cut(self, epoch: Epoch) -> None:
         """See `Part`."""
         self._open[epoch] = self._committed
+        if self._core.machine.suspending:
+            self._first_at_rest = self._first_at_rest or epoch
 
     def committed(self, epoch: Epoch) -> None:
         """See `Part`."""
@@ -69,7 +85,7 @@ class Retention(Part):
     def halt(self) -> None:
         """See `Part`."""
         self._open.clear()
-        self._began = self._committed = 0
+        self._began = self._committed = self._first_at_rest = 0
 
     def told(self, message: EpochCommitted) -> None:
         """The machine has had this message. It counts if the agents that run now were in its epoch."""
@@ -78,6 +94,27 @@ class Retention(Part):
         if message.epoch != self._committed or ancestry is None:
             return
         self._output_delivery.expiry.advance(horizon, ancestry)
-        if self._steps is not None and horizon and horizon > self._expired_before and now >= self._expires_at:
+        if horizon and horizon > self._expired_before and now >= self._expires_at:
             self._expired_before, self._expires_at = horizon, now + EXPIRY_PAUSE_NS
-            self._steps.expire(horizon, keys=self._expire_keys)
+            if self._steps is not None:
+                self._steps.expire(horizon, keys=self._expire_keys)
+            if self._shared_log is not None and (self._deleting is None or self._deleting.done()):
+                deleting = _delete_gone_logs(self._shared_log, horizon, ancestry)
+                self._deleting = self._core.tasks.spawn(deleting, name="delete the logs of hosts that have gone")
+
+    async def left(self) -> None:
+        """The agents are handed over. If an epoch is known to have all input, say that the log may go when that is retired."""
+        machine = self._core.machine
+        if self._shared_log is not None and 0 < self._first_at_rest <= self._committed:
+            life = Life(machine.incarnation, machine.session)
+            try:
+                await asyncio.to_thread(self._shared_log.note_left, life, machine.newest_epoch)
+            except (StoreError, FencedError) as error:
+                log.warning("%s has left, and its rows will stay in the database: %s", self._core.id, error)
+
+
+async def _delete_gone_logs(folder: DatabaseFolder, horizon: int, ancestry: Ancestry) -> None:
+    try:
+        await asyncio.to_thread(folder.delete_gone_logs, horizon, ancestry)
+    except StoreError as error:
+        log.warning("the rows of hosts that have gone stay until more epochs are retired: %s", error)

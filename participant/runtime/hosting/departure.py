@@ -58,6 +58,7 @@ class Departure:
         steps: StepRunner | None,
         turn_log: TurnLog | None,
         drained: Callable[[], Awaitable[None]],
+        left: Callable[[], Awaitable[None]],
     ) -> None:
         self._core = core
         self._program = program
@@ -69,6 +70,7 @@ class Departure:
         self._turn_log = turn_log
         self._drained = drained
         """Waits until no message is left to handle, and all outputs have reached their sinks."""
+        self._left = left
         self._news = asyncio.Event()
         self._one_caller = asyncio.Lock()
         self.waits = False
@@ -254,4 +256,7 @@ class Departure:
     async def _end(self) -> None:
         if self._turn_log is not None:
             await self._turn_log.left()
+        # The log of a participant without agents may have input that no host has taken yet.
+        if not self._program.agentless:
+            await self._left()
         self._core.end(None)

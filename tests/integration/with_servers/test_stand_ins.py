@@ -13,6 +13,8 @@ import pytest
 from participant import Agent, Context, DidNotHappen, Participant, handler, migration, value
 from participant.machine import lease
 from participant.runtime import stand_in
+from participant.runtime.control import retention
+from participant.runtime.disk.processes import FolderProcesses
 from participant.runtime.turn_log.log import TurnLog
 from participant.sinks.memory import MemorySink
 from protocol.control.messages import Register, decode_from_coordinator, encode_control
@@ -20,6 +22,7 @@ from protocol.errors import FencedError, SnapshotError
 from protocol.keys import ClusterKeys
 from protocol.separate_keys import secret_file
 from tests.integration.coordinators import CLUSTER, Cluster, Line
+from tests.integration.with_servers.test_log_homes import sql
 from tests.waiting import until
 
 LEASE_NS = 600_000_000
@@ -340,3 +343,41 @@ async def test_no_key_stands_in_on_the_order_of_another_host(tmp_path, log_url, 
             asked = Register(cluster=CLUSTER, participant="a", durability="turn", boot_id="1", stands_in="c")
             await socket.send_bytes(encode_control(asked))
             assert decode_from_coordinator(await socket.receive_bytes()).code == "fenced"
+
+
+async def test_the_rows_of_hosts_that_have_gone_are_deleted_and_their_ids_may_come_back(
+    tmp_path, log_url, in_database, monkeypatch
+):
+    monkeypatch.setattr(retention, "EXPIRY_PAUSE_NS", 0)
+    rows = " UNION ".join(
+        f"SELECT log FROM cleancut_{table} WHERE log <> 'shop/'" for table in ("logs", "records", "files")
+    )
+
+    async def logs_after_a_collection():
+        await order(c, "guest/busy", os.urandom(4).hex())  # idle epochs keep the one whose snapshots they repeat
+        for path, body in (("/v1/epochs", {"wait": True}), ("/v1/store/gc", {}), ("/v1/epochs", {"wait": True})):
+            await shop.made.call("POST", path, body)
+        return {name.removeprefix("shop/") for (name,) in sql(log_url, rows)}
+
+    async def only_c_is_left():
+        return await logs_after_a_collection() == {"c"}
+
+    async with open_shop(tmp_path, log_url) as shop:
+        a, b = await shop.start("a", "main"), await shop.start("b")
+        first = await order(a, "desk/main", "first")
+        assert (await shop.made.call("POST", "/v1/epochs", {"wait": True}))[0] == 201
+        c = await shop.start("c")
+        await a.leave()
+        await vanish(b)
+        await shop.has_left("a", "b")
+        assert (await order(c, "desk/main", "second"))[0] == 98
+        assert await logs_after_a_collection() == {"a", "b", "c"}, "a restore of a kept epoch needs their input"
+        await shop.made.call("PUT", "/v1/policy", {"keep_last": 1, "keep_hourly": 0, "keep_daily": 0})
+        await until(only_c_is_left)
+
+        FolderProcesses(in_database("a"), "a start that is refused").begin()
+        a = await shop.start("a")
+        assert (await order(a, "desk/main", "third"))[0] == first[0] - 2
+        status = await shop.made.get("/v1/status")
+        assert (status["incarnation"], status["alerts"]["totals"]["lost-input"]) == (1, 0)
+        assert sql(log_url, "SELECT gap FROM cleancut_ledgers") == [("",)]
