@@ -78,6 +78,7 @@ def test_two_demos_side_by_side_commit_epochs_survive_every_kill_and_conserve_mo
         assert 0 < parts == pytest.approx(seconds["total"], abs=0.1)
 
 
+@pytest.mark.thorough
 def test_a_demo_that_charges_without_a_step_finds_its_duplicates_and_fails(tmp_path):
     """What the demo says when all is well is worth something only if it says otherwise when it is not."""
     code, document, errors = run_demo(

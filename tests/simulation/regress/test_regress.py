@@ -16,6 +16,7 @@ SLOW = {
     "base-of-a-peer-that-the-log-does-not-know",
     "disk-that-fails-at-the-join",
     "disks-that-fail-in-the-healed-world",
+    "epoch-behind-the-next-one",
     "first-visit-that-becomes-the-second",
     "folder-lost-in-a-failed-fsync",
     "forgotten-agent-whose-outputs-wait",
