@@ -123,9 +123,7 @@ class FolderCheck(Part):
             effects.came_late()
         home = "log in the database" if self._in_database else "folder"
         before, lacks = machine.process_before, found.lacks(machine.known)
-        # The rows of a host that has left in order are deleted. Since then only starts that were refused may have listed themselves.
-        was_deleted = self._in_database and not found.session and not machine.was_lost
-        missed = late and not was_deleted and processes is not None and processes.missed(before)
+        missed = late and processes is not None and processes.missed(before)
         was_here = processes is not None and processes.has(before)
         # A copy from before the last process had joined has no owner, but it has the name of that one's ledger.
         if not (missed or (lacks and (found.session or was_here))):

@@ -363,7 +363,7 @@ async def test_the_rows_of_hosts_that_have_gone_are_deleted_and_their_ids_may_co
         return await logs_after_a_collection() == {"c"}
 
     async with open_shop(tmp_path, log_url) as shop:
-        a, b = await shop.start("a", "main"), await shop.start("b")
+        a, b = await shop.start("a", "main"), await shop.start("b", "other")
         first = await order(a, "desk/main", "first")
         assert (await shop.made.call("POST", "/v1/epochs", {"wait": True}))[0] == 201
         c = await shop.start("c")
@@ -375,9 +375,9 @@ async def test_the_rows_of_hosts_that_have_gone_are_deleted_and_their_ids_may_co
         await shop.made.call("PUT", "/v1/policy", {"keep_last": 1, "keep_hourly": 0, "keep_daily": 0})
         await until(only_c_is_left)
 
-        FolderProcesses(in_database("a"), "a start that is refused").begin()
-        a = await shop.start("a")
-        assert (await order(a, "desk/main", "third"))[0] == first[0] - 2
+        FolderProcesses(in_database("b"), "a start that is refused").begin()
+        b = await shop.start("b", "other")
+        assert (await order(b, "desk/main", "third"))[0] == first[0] - 2
         status = await shop.made.get("/v1/status")
         assert (status["incarnation"], status["alerts"]["totals"]["lost-input"]) == (1, 0)
         assert sql(log_url, "SELECT gap FROM cleancut_ledgers") == [("",)]
