@@ -488,7 +488,7 @@ async def test_who_may_not_go_on_with_what_it_was_given_is_as_its_program_began(
 async def test_who_can_not_make_what_it_was_given_comes_back_as_it_began_and_its_log_is_kept(
     tmp_path: Path, takes: Any
 ) -> None:
-    """All go back to an epoch then."""
+    """The coordinator of tests gives it a session, so that a test may restore. A real one refuses it."""
     async with World(tmp_path) as world:
         await given(world)
         await world.kill("b")
@@ -498,4 +498,6 @@ async def test_who_can_not_make_what_it_was_given_comes_back_as_it_began_and_its
         assert (participant._driver.membership.turns_recovered, participant._driver.machine.resumption) == (0, None)
         await until(lambda: bool(participant.session))
         assert world.coordinator.lost == ("b",)
-        assert (world.local["b"] / "b" / "turns.damaged-1").is_dir()
+        assert "book/a" in participant._driver.turn_log.unfit.why
+        assert not (world.local["b"] / "b" / "turns.damaged-1").exists()
+        assert world.base_on_disk("b").incarnation == 2
