@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 LOGGERS: Final = (
+    "cleancut",
     *(
         f"cleancut.{name}"
         for name in ("participant", "client", "testing", "disk", "files", "a2a", "adapters", "langgraph")

@@ -11,6 +11,7 @@ from participant import Agent, Participant
 from participant.runtime.disk import original
 from participant.runtime.disk.original import Original
 from protocol.system.folder import ORIGINAL_NAME
+from protocol.system.original import _SLACK_NS
 from tests.waiting import block_until
 
 
@@ -33,7 +34,7 @@ def shop(tmp_path, caplog, monkeypatch):
 def let_time_pass(folder):
     """Until the file system's clock is beyond the slack."""
     clock, stamped = folder.parent / "clock", next(folder.rglob(ORIGINAL_NAME)).stat().st_ctime_ns
-    block_until(lambda: clock.touch() or clock.stat().st_ctime_ns > stamped + 2 * original._SLACK_NS)
+    block_until(lambda: clock.touch() or clock.stat().st_ctime_ns > stamped + 2 * _SLACK_NS)
 
 
 @pytest.mark.parametrize(
