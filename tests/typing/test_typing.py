@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -9,9 +11,10 @@ EXAMPLES = sorted(path for path in Path(__file__).parent.glob("*.py") if not pat
 
 @pytest.mark.timeout(180)
 def test_the_examples_of_the_public_api_type_check_and_their_mistakes_do_not(tmp_path):
-    from mypy import api
-
+    """In a process of its own: mypy raises the limit of recursion, and later tests rely on the usual one."""
     root = Path(__file__).parents[2]
     arguments = ["--config-file", str(root / "pyproject.toml"), "--cache-dir", str(root / ".mypy_cache")]
-    report, errors, status = api.run([*arguments, *map(str, EXAMPLES)])
-    assert status == 0, report + errors
+    done = subprocess.run(
+        [sys.executable, "-m", "mypy", *arguments, *EXAMPLES], capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
