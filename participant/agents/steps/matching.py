@@ -72,6 +72,7 @@ class Matcher:
                 self._keyed[made.position] = traits.owner
             else:
                 self._add(made, equal, (*equal, traits.lane), (kind, name, traits.lane))
+            self._add(made, (kind, traits.lane))
 
     def at_once(self, call: Call) -> bool:
         """Give a call its place if no other lane could have a better right to it. Returns whether it has one."""
@@ -107,6 +108,11 @@ class Matcher:
         """Steps to which this run must come before it does a new one."""
         steps = (made for made in self.left.values() if made.position[0] == "step" and not made.traits.repeatable)
         return filter(counts, steps)
+
+    def former_names(self, call: Call) -> Iterator[Position]:
+        """The steps of a call's lane that are left over, and that it may be under a new name."""
+        steps = self._all((str(call.kind), call.lane))
+        return (made.position for made in steps if is_twin(made, call) or was_renamed(made, call))
 
     def may_come(self, made: Made, known: Iterable[Made]) -> bool:
         """Whether this code may still come to a step that is left over. `known` are the calls of all runs."""

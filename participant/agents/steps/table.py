@@ -55,6 +55,8 @@ from protocol.epochs.journal import FinishedStep, Position
 
 LEFT_OVER: Final = b"left over:"
 """In `Entry.accepted`, it lets a turn pass over that step. With a digest behind it, that new step takes its result."""
+COPYING: Final = b"copies a result."
+"""The `Entry.claim_id` of a `Copy`. The claim has the result, so a crash before its end leaves nothing to be done."""
 
 
 class Spelling(msgspec.Struct, frozen=True):
@@ -239,6 +241,8 @@ def _claimed_before(call: Call, facts: Facts) -> Verdict | None:
         return Park(_diverged(facts.agent, call, entry.token, why))
     if entry.ended:
         return None
+    if entry.claim_id == COPYING:
+        return Copy(entry.token, entry.result)
     if entry.reason:
         return Park(_unclear(facts.agent, call, entry))
     asks_first = call.resolve is not None and not call.idempotent

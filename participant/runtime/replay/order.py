@@ -369,6 +369,9 @@ class Order:
         if not (self._ready or self.unplaced or self.stalled):
             return False  # nothing is held back, so the turn may take its time
         coming = [self.calls[sight.of] for sight in missing if sight.of in self.calls]
+        if self.stalled and any(wait.parks for wait in coming):
+            # The next sight is that of a renamed step, so the other lanes can come no further before it is decided.
+            return self._when_stuck(trail, partial(self._unstall, condition=False))
         coming = [wait for wait in coming if not wait.parks]
         if any(self.insists or wait.rank is not None for wait in coming):
             return False

@@ -26,7 +26,7 @@ from participant.agents.trail import LIMIT, Made, Trail, Traits
 from participant.effects.entries import Kind, State, in_step, step_around
 from participant.runtime.replay import mishaps
 from participant.runtime.replay.attempt import Attempt
-from participant.runtime.replay.begun import Begun as Begun  # noqa: PLC0414
+from participant.runtime.replay.begun import Begun
 from participant.runtime.replay.cancellation import Cancellation
 from participant.runtime.replay.earlier import Earlier, read_earlier
 from participant.runtime.replay.order import Order
@@ -124,6 +124,7 @@ class Run:
         """Of a handler's run: what earlier runs have done inside its steps. The journal may never get these."""
         self._unread: list[Begun] = []
         self._keyed: defaultdict[Position, int] = defaultdict(int)
+        self._followed: set[Position] = set()
         self._heard: dict[int, None] = {}
         """Each value that `Traits.heard` has had in this run."""
         self._swallowed = 0
@@ -430,8 +431,19 @@ class Run:
         if ended is not None and (ended[1] == call.intent or call.diverged == "replay"):
             begun.rank = ended[0]
         self.note(call)
+        # A cancellation that is new ends the turn at a renamed step, so that nobody has to decide about it.
+        if (ahead := self.trail.ahead) and begun.of not in ahead and (self.cancellation is None or MARK in ahead):
+            self._follow_former_name(begun, call)
         if begun.placed is not None and not begun.placed.done():
             begun.placed.set_result(None)
+
+    def _follow_former_name(self, begun: Begun, call: Call) -> None:
+        """A renamed step ends at the old one's place in the trail, so that later races end as before. The table says how."""
+        for old in self.matcher.former_names(call):
+            if old in self.trail.ahead and old not in self.earlier.failed and old not in self._followed:
+                begun.of = old
+                self._followed.add(old)
+                return
 
     def note(self, call: Call) -> None:
         """Write into the trail that the run has come to a step or question."""

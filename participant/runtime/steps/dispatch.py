@@ -19,6 +19,7 @@ from participant.agents.steps.arguments import spelled_with_repr
 from participant.agents.steps.errors import decode_error
 from participant.agents.steps.rules import AskCall, Call, StepCall, TurnSteps, ask_call, outcome_of, step_call
 from participant.agents.steps.table import (
+    COPYING,
     Ask,
     Copy,
     Do,
@@ -37,7 +38,8 @@ from participant.agents.steps.table import (
 )
 from participant.effects.entries import Kind, State, effect_token, in_step, intent_digest, round_token
 from participant.effects.ledger import Claimed, Known
-from participant.runtime.replay.run import Begun, Run, run_of
+from participant.runtime.replay.begun import Begun
+from participant.runtime.replay.run import Run, run_of
 from participant.runtime.steps.inner import misses_calls
 from participant.runtime.steps.running import RunningStep
 from protocol.control.gaps import NO_GAPS
@@ -208,7 +210,7 @@ class Dispatcher:
             number, end = round_of(journal, made.position), journal.get(made.position)
             token = run.tokens.get(made.position) or self.token_at(host, context, made.position, number)
             entry = await self._entry(token)
-            if entry is None and end is not None and end.state == State.DONE.value:
+            if (entry is None or entry.claim_id == COPYING) and end is not None and end.state == State.DONE.value:
                 # It was done at another participant. A decision about it needs an entry here.
                 fields = {name: getattr(end, name) for name in ("name", "ordinal", "key", "intent", "shown")}
                 like = self._ledger.new_entry(host.id, context, call, token)
@@ -328,7 +330,7 @@ class Dispatcher:
         return token
 
     async def _put(self, entry: Entry, result: bytes) -> Entry:
-        ledger = self._ledger
+        ledger, entry = self._ledger, msgspec.structs.replace(entry, claim_id=COPYING, result=result)
         found = await ledger.ask(lambda: ledger.backend.claim(entry, ledger.fence()))
         if isinstance(found, Claimed):
             found = await ledger.ask(

@@ -16,6 +16,7 @@ from participant.agents.steps.rules import (
     step_call,
 )
 from participant.agents.steps.table import (
+    COPYING,
     LEFT_OVER,
     Ask,
     Copy,
@@ -297,3 +298,9 @@ def test_new():
 def test_an_entry_that_nobody_has_read_is_not_taken_as_absent():
     call = step()
     assert decide(call, Facts(agent="till/a", token=call.place, unheard=["p9/0123"])) == Need(call.place)
+
+
+def test_a_copy_that_a_crash_has_cut_off_is_finished_and_the_step_is_not_done():
+    call = step(resolve=find)
+    claim = msgspec.structs.replace(entry(call, State.CLAIMED), claim_id=COPYING, result=b"receipt")
+    assert verdict(call, claimed=Known(claim)) == Copy(call.place, b"receipt")
