@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     # isort: off
     from cleancut import a2a as a2a, adapters as adapters, sinks as sinks, stores as stores, testing as testing
     from cleancut.adapters import (
+        Attachment as Attachment,
         History as History,
         Line as Line,
         Say as Say,
@@ -40,7 +41,7 @@ else:
     __getattr__, __dir__, __all__ = lazy_exports(
         __name__,
         {
-            "cleancut.adapters": ("History", "Line", "Say", "as_tool", "once", "record_model_calls"),
+            "cleancut.adapters": ("Attachment", "History", "Line", "Say", "as_tool", "once", "record_model_calls"),
             "cleancut.simulation": ("Cut", "Simulated", "simulate"),
             "participant": _participant.__all__,
             "participant.state": ("KeyedState",),

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
         StepFailed as StepFailed,
         StepUndecided as StepUndecided,
     )
-    from participant.agents.streaming import Missed as Missed, Restarted as Restarted
+    from participant.agents.streaming import Missed as Missed, Restarted as Restarted, Words as Words
     from participant.agents.usage import report_usage as report_usage
     from participant.runtime.outside.listener import Stream as Stream
     from participant.config import ParticipantConfig as ParticipantConfig
@@ -129,7 +129,7 @@ else:
                 "StepFailed",
                 "StepUndecided",
             ),
-            "participant.agents.streaming": ("Missed", "Restarted"),
+            "participant.agents.streaming": ("Missed", "Restarted", "Words"),
             "participant.config": ("ParticipantConfig",),
             "participant.effects.backend": ("EffectBackend",),
             "participant.effects.entries": ("State",),

@@ -12,7 +12,17 @@ from protocol.lazy import lazy_exports
 
 if TYPE_CHECKING:
     # isort: off
-    from cleancut.adapters.messages import History as History, Line as Line, Say as Say
+    from cleancut.adapters.conversation import Conversation as Conversation
+    from cleancut.adapters.transcript import (
+        NOT_MADE as NOT_MADE,
+        Answer as Answer,
+        Call as Call,
+        Transcript as Transcript,
+        calling as calling,
+        current_transcript as current_transcript,
+        showing as showing,
+    )
+    from cleancut.adapters.messages import Attachment as Attachment, History as History, Line as Line, Say as Say
     from cleancut.adapters.models import (
         model_step as model_step,
         model_step_blocking as model_step_blocking,
@@ -38,7 +48,17 @@ else:
     __getattr__, __dir__, __all__ = lazy_exports(
         __name__,
         {
-            "cleancut.adapters.messages": ("History", "Line", "Say"),
+            "cleancut.adapters.conversation": ("Conversation",),
+            "cleancut.adapters.transcript": (
+                "NOT_MADE",
+                "Answer",
+                "Call",
+                "Transcript",
+                "calling",
+                "current_transcript",
+                "showing",
+            ),
+            "cleancut.adapters.messages": ("Attachment", "History", "Line", "Say"),
             "cleancut.adapters.models": ("model_step", "model_step_blocking", "refusal"),
             "cleancut.adapters.recording.clients": ("record_model_calls",),
             "cleancut.adapters.tools": (

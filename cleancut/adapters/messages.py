@@ -1,19 +1,108 @@
 """The messages that a conversation takes, whichever framework is behind it."""
 
+# ruff: noqa: ANN401 - a part of a message in the form of any framework
+
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Literal
+import base64
+import mimetypes
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+_MEDIA = {"image": "image/*", "audio": "audio/*", "video": "video/*"}
+"""For a part whose form says only that it is a picture, a sound or a film."""
 
 
 @dataclass(frozen=True)
+class Attachment:
+    """A picture, a document or another file in a `Say`. `of` makes one of bytes."""
+
+    url: str = ""
+    """Where the model's provider fetches it, or a ``data:`` URL."""
+    media_type: str = ""
+    """Such as ``application/pdf``. By default it is taken from the URL or the name."""
+    name: str = ""
+    file_id: str = ""
+    """In place of `url`, for a file that was uploaded to the provider."""
+    detail: str = ""
+    """Of a picture, for providers that take ``low`` or ``high``."""
+
+    def __post_init__(self) -> None:
+        if bool(self.url) == bool(self.file_id):
+            raise ValueError("an attachment needs either a url or a file_id; Attachment.of makes one of bytes")
+        if not self.media_type:
+            object.__setattr__(self, "media_type", _guessed(self.url, self.name))
+
+    @classmethod
+    def of(cls, data: bytes, media_type: str, name: str = "") -> Attachment:
+        """A file that travels with the message."""
+        return cls(f"data:{media_type};base64,{base64.b64encode(data).decode()}", media_type, name)
+
+
+def _guessed(url: str, name: str) -> str:
+    return mimetypes.guess_type(url[:2000].partition("?")[0])[0] or mimetypes.guess_type(name)[0] or ""
+
+
+def _part(given: Any) -> str | Attachment:
+    """Reads the forms of OpenAI, Anthropic, LangChain and pydantic-ai. They differ mostly in names and in nesting."""
+    if isinstance(given, str | Attachment):
+        return given
+    flat = dict(given if isinstance(given, Mapping) else getattr(given, "__dict__", {}))
+    sort = str(flat.get("type") or flat.get("kind") or type(given).__name__)
+    for inner in ("image_url", "file", "input_audio", "source"):
+        flat |= flat.pop(inner) if isinstance(flat.get(inner), Mapping) else {}
+
+    def first(*names: str) -> Any:
+        return next(filter(None, map(flat.get, names)), "")
+
+    if "text" in sort and isinstance(text := flat.get("text", flat.get("content")), str):
+        return text
+    url, name = first("url", "image_url", "file_url"), first("filename", "name")
+    media = first("media_type", "mime_type", "_media_type") or (first("format") and f"audio/{first('format')}")
+    media = media or _guessed(url, name) or next((each for word, each in _MEDIA.items() if word in sort), "")
+    if data := first("data", "base64", "file_data"):
+        data = data if isinstance(data, str) else base64.b64encode(data).decode()
+        url, media = (
+            (data, _guessed(data, name)) if data.startswith("data:") else (f"data:{media};base64,{data}", media)
+        )
+    if not url and not first("file_id"):
+        raise TypeError(f"Say cannot take a part of the sort {sort}: give it texts, and an Attachment for each file")
+    detail = first("detail") or (flat.get("vendor_metadata") or {}).get("detail", "")
+    return Attachment(url, media, name, first("file_id"), detail)
+
+
+@dataclass(frozen=True, init=False)
 class Say:
     """The user's next message. A bare `str` is sent as this, too. The reply is the agent's last text, or its typed output.
 
-    The turn streams the model's words as `str`, and may stream a `Line` for each tool call and its result.
+    The turn streams the model's words as `Words`, and may stream a `Line` for each tool call and its result.
+
+    Args:
+        text: Or a list of texts and files, each an `Attachment` or in the form of its framework.
+        parts: More of these, which follow the text.
+
+    Raises:
+        TypeError: A part is neither a text nor a file.
     """
 
     text: str
+    parts: tuple[str | Attachment, ...] = field(default=(), kw_only=True)
+
+    def __init__(self, text: str | Sequence[Any], parts: Sequence[Any] = ()) -> None:
+        if isinstance(text, list | tuple):
+            given = [*map(_part, text), *parts]
+            text, parts = (given[0], given[1:]) if given and isinstance(given[0], str) else ("", given)
+        object.__setattr__(self, "text", text)
+        object.__setattr__(self, "parts", tuple(map(_part, parts)))
+
+    def __repr__(self) -> str:
+        return f"{type(self).__qualname__}(text={self.text!r}{f', parts={self.parts!r}' if self.parts else ''})"
+
+    @property
+    def content(self) -> list[str | Attachment]:
+        """The text, if there is one, and the parts."""
+        return [self.text, *self.parts] if self.text or not self.parts else [*self.parts]
 
 
 @dataclass(frozen=True)
@@ -28,6 +117,6 @@ class Line:
     role: Literal["user", "assistant", "call", "result"]
     """``call``: the model calls a tool. ``result``: what the tool has returned."""
     text: str
-    """Of a call: its arguments as JSON."""
+    """Of a call: its arguments as JSON. A file of the user's stands there as ``[name]``."""
     tool: str = ""
     """The tool's name, for a call and a result."""

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from contextvars import ContextVar
 from itertools import islice
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol, Self
 
 import msgspec
 
@@ -28,14 +28,32 @@ _ITEM_COST: Final = 200
 """Bytes of memory that an item needs beside its value."""
 _TURNS_MAX: Final = 4_096
 _TYPES_MAX: Final = 1_024
+WORDS: Final = "words of "
+"""With the speaker behind it, this is the name of the type of `Words`."""
 _LOST: Final = "the agent has been restored or moved"
 
 
 class Restarted(Plain, frozen=True):
-    """In a stream: forget all items so far, because a turn or a step runs again. Those that still stand come again."""
+    """In a stream: forget all items so far, because a turn or a step runs again. Those that still stand come again.
+
+    A step that streams this takes its own items back.
+    """
 
     reason: str = ""
     """For people."""
+
+
+class Words(str):  # noqa: SLOT000 - a text cannot have further slots
+    """In a stream: a text that says whose it is. Over HTTP, and with ``item=``, it is a plain text."""
+
+    speaker: str
+    """Such as the name of an agent of a framework, or the path of a graph's node."""
+
+    def __new__(cls, text: str, speaker: str = "") -> Self:
+        """Make the words."""
+        words = super().__new__(cls, text)
+        words.speaker = speaker
+        return words
 
 
 class Missed(Plain, frozen=True):
@@ -59,7 +77,7 @@ class Record(msgspec.Struct, array_like=True, frozen=True, gc=False):
     value: bytes
     """Empty: the item was too large."""
     by: str = ""
-    """For people: what runs again."""
+    """For people: why items are void."""
 
 
 class Event(NamedTuple):
@@ -147,6 +165,8 @@ def encode_item(item: object, agent: str) -> tuple[str, bytes]:
     Raises:
         Unsavable: It would not come back as it is.
     """
+    if isinstance(item, Words):
+        return WORDS + item.speaker, encode_item(str(item), agent)[1]
     try:
         name, value = encode_answer(item, Any, agent)
     except Unsavable as error:
@@ -199,7 +219,7 @@ class Buffer:
         if record.run != heard.run:
             heard.former = [*heard.former[-7:], heard.run]
             heard.run, heard.number = record.run, 0
-            self._void(record.turn, (), record.by or "a turn")
+            self._void(record.turn, (), record.by or "a turn runs again")
         if record.number <= heard.number:
             return
         if lost := record.number - heard.number - 1:
@@ -225,7 +245,7 @@ class Buffer:
         if len(kept) < len(self._kept) or self._dropped:
             self._kept, self.size = kept, sum(map(_cost, kept))
             self._restarts += 1
-            self._edition, self._reason = f"{self._name}.{self._restarts}", f"{by} runs again"
+            self._edition, self._reason = f"{self._name}.{self._restarts}", by
 
     def empty(self) -> None:
         """Free the memory. The numbers stay, so a listener learns what it has missed."""

@@ -16,7 +16,7 @@ from participant.agents.agent import Agent, Handler
 from participant.agents.calls.answer_types import as_defined_now, encode_answer, returned_by, schema_of, type_named
 from participant.agents.calls.errors import Rejected
 from participant.agents.context import too_long
-from participant.agents.message_types import class_of, subclasses_of
+from participant.agents.message_types import class_of, named, subclasses_of
 from participant.agents.steps.errors import decode_error, encode_error
 from protocol.calls import ANSWER_TYPE, CANCELLED, SIGNAL, Answer, encode
 from protocol.envelope import OUTSIDE, Envelope
@@ -142,7 +142,7 @@ def _type_of(name: str, kind: str, request: type, module: str, _definitions: int
         entry.function
         for cls in classes
         for handled, entry in cls.__cleancut_handlers__.items()
-        if issubclass(request, class_of(handled))
+        if issubclass(request, class_of(handled)) or (request is str and named(handled)[0] == "Say")
     ]
     modules = (*(each.__module__ for each in handlers), request.__module__, module)
     return type_named(name, map(returned_by, handlers), modules)

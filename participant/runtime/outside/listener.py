@@ -10,7 +10,7 @@ from typing import Any, Final
 from participant.agents.calls.answer_types import as_defined_now, schema_of
 from participant.agents.calls.answers import value_of
 from participant.agents.calls.errors import CallTimeout
-from participant.agents.streaming import STREAMED_TYPES, Event, Missed, Restarted
+from participant.agents.streaming import STREAMED_TYPES, WORDS, Event, Missed, Restarted, Words
 from participant.state.warn_once import warn_once
 from protocol.calls import Answer
 from protocol.errors import LocalProtocolError, UndecodableMessage
@@ -116,6 +116,8 @@ class Stream:
         if event.name != ITEM:
             return {RESTARTED: Restarted, MISSED: Missed}[event.name](**event.data)
         name, value = event.data
+        if name.startswith(WORDS) and self._item in (None, Words):
+            return Words(schema_of(str).read(value), name.removeprefix(WORDS))
         answer, wanted = Answer(b"", type=name, value=value), self._item or as_defined_now(STREAMED_TYPES.get(name))
         try:
             return value_of(answer, self._agent, wanted=wanted, request=self._request, module="__main__")

@@ -25,6 +25,7 @@ from participant.agents.streaming import (
     Buffer,
     Event,
     Record,
+    Restarted,
     TurnSource,
     encode_item,
     without_buffer,
@@ -103,24 +104,27 @@ class Streams(Part):
                 "bytes. Its listeners get Missed in its place; stream it in pieces"
             )
         step = source = STEP_SOURCE.get()
+        by = ""
+        if isinstance(item, Restarted) and step is not None:
+            name, value, by, source = "", b"", item.reason, None
         while source is not None:
             if source.over or source.unheard:
                 return  # a thread has outlived its step's time limit, or the turn has given the step up
             source = source.outer
         if threading.get_ident() == self._thread:
-            self._publish(context, step, name, value)
+            self._publish(context, step, name, value, by)
         elif step is not None or (thread := this_thread()) is None or not thread.cancelled:
             with suppress(RuntimeError):  # the loop is closed
-                self._loop.call_soon_threadsafe(self._publish, context, step, name, value, context=self._outside)
+                self._loop.call_soon_threadsafe(self._publish, context, step, name, value, by, context=self._outside)
 
     def turn_begins(self, context: Context) -> None:
         """See `Streamer`."""
         if context.turn_id in self.turns:
-            self._publish(context, None, "", b"", f"the turn of {context.self_id}")
+            self._publish(context, None, "", b"", f"the turn of {context.self_id} runs again")
 
     def step_again(self, context: Context, before: StepSource, name: str) -> None:
         """See `Streamer`."""
-        self._publish(context, before, "", b"", f"step {name} of {context.self_id}")
+        self._publish(context, before, "", b"", f"step {name} of {context.self_id} runs again")
 
     def _publish(self, context: Context, step: StepSource | None, name: str, value: bytes, by: str = "") -> None:
         context = top_of(context)

@@ -1,0 +1,179 @@
+"""The transcript that all adapters share, its closing, and the messages of a conversation."""
+
+import asyncio
+
+import msgspec
+import pytest
+
+from cleancut import (
+    Attachment,
+    CallCancelled,
+    Context,
+    History,
+    Line,
+    Rejected,
+    Restarted,
+    Say,
+    Words,
+    handler,
+    keyed,
+    value,
+)
+from cleancut.adapters import NOT_MADE, UNKNOWN, Conversation, Transcript, calling, current_transcript, showing
+from cleancut.testing import Cluster
+from tests.waiting import until
+
+PNG = "data:image/png;base64,iVBORw0KGgo="
+
+
+async def speak(text, then=""):
+    with showing("clerk") as show:
+        show(text)
+        if then == "break":
+            await asyncio.sleep(0.01)
+            raise ConnectionError
+        if then == "hang":
+            await asyncio.Event().wait()
+
+
+class Desk(Conversation, kind="desk"):
+    """Does what the words of the message say."""
+
+    memory = value(list[str], default=[])
+
+    @handler
+    async def on_say(self, ctx: Context, say: Say) -> None:
+        async def remember(answers):
+            for answer in answers or ():
+                self.memory += [answer.text, *(call.result for call in answer.calls)]
+
+        async with self.exchange(ctx, say, remember) as written:
+            words = say.text.split()
+            for word in words[words.index("commit") + 1 :] if ctx.committed else words:
+                if word == "pay":
+                    written.answered("", [("1", "pay", "{}"), ("2", "mail", "{}")])
+                    with calling("1", "pay", "{}") as call:
+                        call.result = "paid"
+                elif word == "commit":
+                    self.keep(ctx, written)
+                    await ctx.commit()
+                elif word == "reject":
+                    raise Rejected("no", status=400)
+                elif word == "fail":
+                    raise KeyError(word)
+                elif word in {"break", "hang", "speak"}:
+                    try:
+                        await ctx.step(speak, f"I {word}", word, repeatable=True)
+                    except ConnectionError:
+                        continue
+                    written.answered(f"I {word}")
+
+
+class Keyed(Desk, kind="keyed"):
+    lines = keyed(int, Line)
+
+
+async def history(cluster, agent="desk/ann"):
+    return [line.text for line in await cluster.call(agent, History())]
+
+
+@pytest.mark.parametrize("agent", ["desk/ann", "keyed/ann"])
+async def test_a_rejection_keeps_a_payment_and_leaves_out_a_message_that_has_led_to_nothing(agent):
+    async with Cluster(hosts=[Desk, Keyed]) as cluster:
+        for text in ("reject", "commit reject", "pay reject"):
+            with pytest.raises(Rejected) as error:
+                await cluster.call(agent, text)
+            assert error.value.status == 400
+        await cluster.call(agent, "speak")
+        assert await history(cluster, agent) == ["pay reject", "{}", "{}", "paid", NOT_MADE, "speak", "I speak"]
+        assert cluster[agent].memory == ["", "paid", NOT_MADE]
+
+
+async def test_a_stop_keeps_the_words_that_were_shown_but_not_those_that_were_taken_back():
+    async with Cluster(hosts=[Desk]) as cluster:
+        items = []
+
+        async def listen():
+            async for item in cluster.stream("desk/ann", "break hang"):
+                items.append(item)  # noqa: PERF401 - the loop raises
+
+        listener = asyncio.create_task(listen())
+        await until(lambda: "I hang" in items)
+        await cluster.cancel("desk/ann")
+        with pytest.raises(CallCancelled):
+            await listener
+        assert [type(item) for item in items] == [Words, Restarted, Words]
+        assert items[-1].speaker == "clerk"
+        assert await history(cluster) == ["break hang", "I hang"]
+        assert [(type(item), item) async for item in cluster.stream("desk/ann", "speak", item=str)] == [
+            (str, "I speak")
+        ]
+
+
+async def test_the_next_message_closes_what_a_dead_letter_has_left_open():
+    async with Cluster(hosts=[Desk]) as cluster:
+        await cluster.send("desk/ann", "speak pay commit fail")
+        await cluster.idle()
+        assert await history(cluster) == ["speak pay commit fail", "I speak", "{}", "{}", "paid"]
+        await cluster.advance("1h")
+        await cluster.call("desk/ann", "hello")
+        assert (await history(cluster))[4:] == ["paid", NOT_MADE, "hello"]
+        assert cluster["desk/ann"].memory == ["", "paid", NOT_MADE]
+
+
+def test_a_call_that_is_not_known_names_what_was_done_inside_it():
+    with calling("1", "delegate", "{}") as outer:
+        current_transcript().answered("", [("1", "pay", '{"sum":5}'), ("2", "mail", "{}")])
+        with calling("1", "pay", "") as inner:
+            inner.result = "paid"
+    outer.begun = False
+    assert outer.outcome() == f'{UNKNOWN}\nInside it, these calls were made:\npay({{"sum":5}}): paid'
+
+
+def test_only_the_model_gets_a_shorter_result_and_only_if_it_has_not_read_it():
+    written = Transcript()
+    for _ in range(2):
+        written.answered("", [("0", "fetch", "{}")])
+        written.ended("0", "x" * 9000)
+    read, unread = (answer.calls[0] for answer in written.closed())
+    assert (len(read.result), read.reworded, len(unread.result) < 2100, unread.reworded) == (9000, False, True, True)
+    assert len(written.lines(closed=True)[-1].text) == 9000
+
+
+@pytest.mark.parametrize(
+    "part",
+    [
+        Attachment.of(b"\x89PNG\r\n\x1a\n", "image/png"),
+        {"type": "input_image", "image_url": PNG},
+        {"type": "image_url", "image_url": {"url": PNG}},
+        {"type": "file", "file": {"file_data": PNG}},
+        {"type": "image", "base64": "iVBORw0KGgo=", "mime_type": "image/png"},
+        {"type": "image", "source": {"type": "base64", "media_type": "image/png", "data": "iVBORw0KGgo="}},
+    ],
+)
+def test_a_message_takes_a_file_in_the_form_of_each_framework(part):
+    assert Say([{"type": "text", "text": "Look."}, part]) == Say("Look.", [Attachment(PNG, "image/png")])
+
+
+async def test_files_travel_with_their_message():
+    with pytest.raises(TypeError, match="sort int"):
+        Say(["Look.", 7])
+    async with Cluster(hosts=[Desk]) as cluster:
+        await cluster.call(
+            "desk/ann", Say([Attachment(PNG), "and", Attachment("https://example.com/a?b", name="a.pdf")])
+        )
+        assert await history(cluster) == ["[image/png] and [a.pdf]"]
+
+
+class Triage(Conversation, kind="triage"):
+    class Verdict(msgspec.Struct):
+        urgent: bool
+
+    @handler
+    def on_say(self, ctx: Context, say: Say) -> Verdict:
+        return self.Verdict(urgent=True)
+
+
+async def test_a_bare_text_gets_a_typed_reply():
+    async with Cluster(hosts=[Triage]) as cluster:
+        assert await cluster.call("triage/ann", "The roof leaks.") == Triage.Verdict(urgent=True)
