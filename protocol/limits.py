@@ -92,6 +92,8 @@ REASON_CHARS_MAX: Final = 2_000
 """Length of the reason that is saved with a dead letter or a stopped agent."""
 DECISION_SECONDS: Final = 6.0
 """So long a retry, drop or resume waits to be durable. The coordinators wait longer for its answer."""
+ASKED_PAUSE_SECONDS_MAX: Final = 3_600
+"""Of a pause for which a server asks with ``Retry-After``. One wrong header must not hold a message for days."""
 STEP_SECONDS: Final = 900
 """Time limit of a step that sets none. Clients of language models give up after ten minutes, so theirs comes first."""
 STEP_THREADS_MAX: Final = 256

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
         current_transcript as current_transcript,
         showing as showing,
     )
+    from cleancut.adapters.edge import verdict as verdict
     from cleancut.adapters.messages import Attachment as Attachment, History as History, Line as Line, Say as Say
     from cleancut.adapters.models import (
         model_step as model_step,
@@ -58,6 +59,7 @@ else:
                 "current_transcript",
                 "showing",
             ),
+            "cleancut.adapters.edge": ("verdict",),
             "cleancut.adapters.messages": ("Attachment", "History", "Line", "Say"),
             "cleancut.adapters.models": ("model_step", "model_step_blocking", "refusal"),
             "cleancut.adapters.recording.clients": ("record_model_calls",),

@@ -10,16 +10,23 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
+from cleancut.adapters.failures import Failure, failure_of
+from cleancut.adapters.keys import hide_keys
 from cleancut.adapters.turns import Work, awaited
 from participant import Backoff, Codec, Context, Rejected, Retry, current
+from participant.agents.failures.pauses import asked_pause_ns, errors_in
+from participant.state.fields import TURN_CONTEXT
+from protocol.errors import SnapshotError
 
 T = TypeVar("T")
 
 RETRY: Final = Retry(attempts=4, backoff=Backoff(first=0.25))
 """Within the turn. A longer outage is left to the agent's failure policy."""
 _CAUSES_MAX: Final = 8
-_BROKEN: Final = frozenset({"OSError", "TransportError", "APIConnectionError", "ClientConnectionError", "ClientPayloadError"})  # fmt: skip
-"""Classes of Python, httpx, the models' clients and aiohttp. They are known by name, so none has to be imported."""
+_NOTE: Final = "cleancut_model_failure"
+"""An attribute of an error that has left a model's step. It is recorded with the error, whose response is not."""
+_WAIT_IN_TURN_NS: Final = 60_000_000_000
+"""A turn holds its agent. So a longer pause is left to the failure policy, which lets other messages go on."""
 
 
 def with_causes(error: BaseException | None) -> Iterator[BaseException]:
@@ -31,55 +38,78 @@ def with_causes(error: BaseException | None) -> Iterator[BaseException]:
         error = error.exceptions[0] if isinstance(error, BaseExceptionGroup) else error.__cause__
 
 
-def _status(error: BaseException) -> int:
-    """The HTTP status behind the error of any client; 0: there is none."""
-    holders = (holder for each in with_causes(error) for holder in (each, getattr(each, "response", None)))
-    found = (getattr(holder, name, None) for holder in holders for name in ("status_code", "status"))
-    return next((each for each in found if isinstance(each, int) and 400 <= each < 600), 0)
+def noted_failure(error: BaseException) -> Failure | None:
+    """What a model's step has read in this error; None: it has not left such a step."""
+    return Failure(*note) if (note := vars(error).get(_NOTE)) else None
 
 
-def passes(status: int) -> bool:
-    """Whether a request that has failed with this status may succeed later."""
-    return status in {408, 429} or status >= 500
+def rejection_for(error: BaseException, failure: Failure) -> Rejected | None:
+    """What a caller is told of a model's failure; None: the request is to be made again."""
+    unattended = isinstance(turn := TURN_CONTEXT.get(), Context) and not turn.is_call
+    if failure.sort in {"outage", "unknown"} or (failure.sort == "account" and unattended):
+        return None
+    # The text of a group only counts its members.
+    said = next((each for each in errors_in(error) if not isinstance(each, BaseExceptionGroup)), error)
+    how = f" with status {failure.status}" if failure.status else ""
+    return Rejected(
+        f"the model has refused the request{how}: {said}", status=failure.status, error=type(error).__name__
+    )
 
 
 def refusal(error: BaseException) -> Rejected | None:
-    """What to raise in place of a client's error that no retry can mend: any 4xx but 408 and 429. It has ``status``."""
-    status = _status(error)
-    if not status or passes(status):
-        return None
-    return Rejected(f"the model has refused the request with status {status}: {error}", status=status)
+    """What to raise in place of a client's error that no retry can mend. It has ``status``. Keys are taken out of both.
+
+    That is any 4xx but 408, 409, 424 and 429. A wrong key or an empty balance counts only if a caller waits.
+    """
+    hide_keys(error)
+    return rejection_for(error, noted_failure(error) or failure_of(error))
 
 
 class _Request(Work):
     """A step tries again after any error. But one that is no outage, such as a bug, must not be paid for again."""
 
-    def __init__(self, run: Callable[[], Any], retry: Retry) -> None:
+    def __init__(self, run: Callable[[], Any], name: str, codec: Codec | None, retry: Retry | None) -> None:
         super().__init__(run)
-        self.retry = msgspec.structs.replace(retry)
-        """A copy for this step alone, which looks at it after each error."""
+        # A copy for this step alone, which looks at it after each error.
+        self._retry = retry and msgspec.structs.replace(retry)
+        limit = {} if retry else {"timeout": None}
+        self.settings: dict[str, Any] = dict(name=name, repeatable=True, codec=codec, retry=self._retry, **limit)
 
     @contextmanager
-    def _judged(self) -> Iterator[None]:
+    def _read(self) -> Iterator[None]:
         try:
             yield
-        except Rejected:
+        except (Rejected, SnapshotError):
             raise
         except Exception as error:
-            if (refused := refusal(error)) is not None:
-                raise refused from error
-            classes = {cls.__name__ for each in with_causes(error) for cls in type(each).__mro__}
-            if not _status(error) and not classes & _BROKEN:
-                msgspec.structs.force_setattr(self.retry, "attempts", 1)
+            failure = failure_of(error)
+            hide_keys(error)
+            vars(error)[_NOTE] = list(failure)
+            if self._retry is not None:
+                if (refused := rejection_for(error, failure)) is not None:
+                    raise refused from error
+                if failure.sort != "outage" or asked_pause_ns(error) > _WAIT_IN_TURN_NS:
+                    msgspec.structs.force_setattr(self._retry, "attempts", 1)
             raise
 
     def blocking(self, *_: object) -> Any:
-        with self._judged():
+        with self._read():
             return self._run()
 
     async def awaiting(self, *_: object) -> Any:
-        with self._judged():
+        with self._read():
             return await self._run()
+
+    @contextmanager
+    def own_errors(self) -> Iterator[None]:
+        """Goes around the step. Its record may be a refusal, if it was made with retries."""
+        try:
+            yield
+        except Rejected as rejected:
+            if self._retry is not None or (own := rejected.__cause__) is None or "status" not in vars(rejected):
+                raise
+            vars(own)[_NOTE] = ["refusal", vars(rejected)["status"]]
+            raise own from own.__cause__
 
 
 def _about(ctx: Context, about: object) -> object:
@@ -93,7 +123,7 @@ async def model_step(
     about: object = None,
     name: str = "model",
     codec: Codec | None = None,
-    retry: Retry = RETRY,
+    retry: Retry | None = RETRY,
 ) -> T:
     """Make a request to a model as a `repeatable` step of the current turn.
 
@@ -106,16 +136,16 @@ async def model_step(
             found if the request has moved to another lane.
         name: Of the step.
         codec: For an answer that cannot be saved as it is.
-        retry: For 408, 429, 5xx and broken connections. After the last attempt the client's error is raised.
+        retry: For outages, with no pause shorter than the server asks for. After the last attempt the client's error is
+            raised. None is for adapters: one attempt, no time limit, and always the client's own error. `verdict`
+            judges that if it leaves the run.
 
     Raises:
-        Rejected: The model has answered with another 4xx, which is in ``status``. Let it through to the caller.
+        Rejected: As by `refusal`. Let it through to the caller.
     """
-    ctx, work = current(), _Request(request, retry)
-    made = awaited(
-        ctx.step, work.awaiting, _about(ctx, about), name=name, repeatable=True, codec=codec, retry=work.retry
-    )
-    return cast("T", await made)
+    ctx, work = current(), _Request(request, name, codec, retry)
+    with work.own_errors():
+        return cast("T", await awaited(ctx.step, work.awaiting, _about(ctx, about), **work.settings))
 
 
 def model_step_blocking(
@@ -124,11 +154,9 @@ def model_step_blocking(
     about: object = None,
     name: str = "model",
     codec: Codec | None = None,
-    retry: Retry = RETRY,
+    retry: Retry | None = RETRY,
 ) -> T:
     """`model_step` for a thread and a plain function."""
-    ctx, work = current(), _Request(request, retry)
-    made = ctx.blocking.step(
-        work.blocking, _about(ctx, about), name=name, repeatable=True, codec=codec, retry=work.retry
-    )
-    return cast("T", made)
+    ctx, work = current(), _Request(request, name, codec, retry)
+    with work.own_errors():
+        return cast("T", ctx.blocking.step(work.blocking, _about(ctx, about), **work.settings))

@@ -43,7 +43,7 @@ class BlockingContext:
         self.source = turn.source
         self.input_token = turn.input_token
         self.origin, self.headers = turn.origin, turn.headers
-        self.planned = turn.planned
+        self.planned, self.is_call = turn.planned, turn.is_call
         # These only add to lists of the turn, which nobody reads before its end.
         self.send = self._alone(turn.send)
         self.after = self._alone(turn.after)

@@ -382,6 +382,11 @@ class Context:
         return self._message.origin
 
     @property
+    def is_call(self) -> bool:
+        """Whether the message is a call, from outside or from an agent, so that somebody gets the reply or the rejection."""
+        return self._message.is_call
+
+    @property
     def planned(self) -> datetime | None:
         """The time, in UTC, for which a schedule or `at` has planned this message; None for any other message.
 

@@ -11,6 +11,7 @@ from typing import Final, Literal, TypeAlias, assert_never
 
 import msgspec
 
+from participant.agents.failures.pauses import asked_pause_ns
 from protocol.envelope import Envelope
 from protocol.epochs.journal import FinishedStep
 from protocol.errors import NoHost, describe
@@ -175,7 +176,8 @@ def decide(
         return RetryAfter(at=now + PATIENT.backoff.wait_ns(attempt), attempt=attempt, reason=reason)
     if isinstance(policy, Retry):
         if attempt < policy.attempts:
-            return RetryAfter(at=now + policy.backoff.wait_ns(attempt), attempt=attempt, reason=reason)
+            pause = max(policy.backoff.wait_ns(attempt), asked_pause_ns(error))
+            return RetryAfter(at=now + pause, attempt=attempt, reason=reason)
         policy = policy.then
     match policy:
         case DeadLetter():

@@ -1,0 +1,85 @@
+"""Takes API keys out of a client's error, before anything records, logs or passes it on."""
+
+# ruff: noqa: ANN401 - the errors and requests of any client
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+from urllib.parse import unquote
+
+HIDDEN: Final = "[hidden]"
+_NAME: Final = r"[\w-]*(?:key|token|secret|password|signature|credential|authorization)|sig|code"
+_IN_URL: Final = re.compile(rf"(?i)[?&](?:{_NAME})=([^&#\s'\"]+)|://[^/\s:@]*:([^/\s@]+)@")
+_LOOKS_LIKE_ONE: Final = re.compile(
+    r"\b(?:sk-|AIza)[\w*-]{16,}|(?<![\w*-])(?:[\w-]+\*{4,}[\w-]*|\*{4,}[\w-]+)|(?<=Bearer )[\w.~+/=-]{12,}"
+    r"|(?<=Illegal header value b['\"])[^'\"]+"
+)
+"""Whole keys, those that a server quotes with stars in the middle, and one with a line's end, which h11 quotes."""
+_KEY_CHARS_MIN: Final = 12
+"""A shorter value is a dummy, such as "none", and may be a word of any text."""
+_ERRORS_MAX: Final = 64
+_DEPTH_MAX: Final = 8
+
+
+def keys_of(request: Any) -> set[str]:
+    """The secrets in the address and the headers of a request of httpx, requests or aiohttp."""
+    values = [each for found in _IN_URL.finditer(str(request.url)) for each in filter(None, found.groups())]
+    values += map(unquote, [*values])
+    values += [str(value).strip().rpartition(" ")[2] for name, value in request.headers.items() if _is_key(name)]
+    return {each for each in values if len(each) >= _KEY_CHARS_MIN}
+
+
+def _is_key(name: str) -> bool:
+    return re.fullmatch(_NAME, name, re.IGNORECASE) is not None
+
+
+def without_keys(text: str, keys: set[str]) -> str:
+    """The text without these keys, and without what looks like one."""
+    for key in sorted(keys, key=len, reverse=True):
+        text = text.replace(key, HIDDEN)
+    text = _IN_URL.sub(lambda found: HIDDEN.join(found[0].rsplit(found[1] or found[2], 1)), text)
+    return _LOOKS_LIKE_ONE.sub(HIDDEN, text)
+
+
+def hide_keys(error: BaseException) -> None:
+    """Change an error and all that a traceback shows with it. Each keeps its class, its request and its response."""
+    errors, keys = [error], set[str]()
+    for each in errors:
+        inner = (each.__cause__, each.__context__, *(each.exceptions if isinstance(each, BaseExceptionGroup) else ()))
+        errors += [one for one in inner if one is not None and all(one is not known for known in errors)]
+        del errors[_ERRORS_MAX:]
+        for name in ("request", "request_info"):
+            with suppress(Exception):  # most errors have none, and those of httpx raise then
+                keys |= keys_of(getattr(each, name))
+    for each in reversed(errors):
+        with suppress(Exception):  # an error may have any code of its own
+            _hide(each, lambda text: without_keys(text, keys))
+
+
+def _hide(error: BaseException, clean: Callable[[str], str]) -> None:
+    object.__setattr__(error, "args", _cleaned(error.args, clean))
+    vars(error).update({name: _cleaned(value, clean) for name, value in vars(error).items()})
+    if (text := clean(str(error))) != str(error):
+        # Its text comes from an object. Records pass over a class that has ``_stands_in``, and take its base.
+        cls = type(error)
+        names = {"__module__": cls.__module__, "__qualname__": cls.__qualname__, "_stands_in": True, "__slots__": ()}
+        error.__class__ = type(cls.__name__, (cls,), {**names, "__str__": lambda _: text, "__repr__": lambda _: text})
+
+
+def _cleaned(value: Any, clean: Callable[[str], str], depth: int = _DEPTH_MAX) -> Any:
+    if type(value) is str:
+        return clean(value)
+    if type(value) is bytes:
+        return clean(value.decode("latin-1")).encode("latin-1")
+    if depth and type(value) in {list, tuple}:
+        return type(value)(_cleaned(each, clean, depth - 1) for each in value)
+    if depth and type(value) is dict:
+        return {name: _cleaned(each, clean, depth - 1) for name, each in value.items()}
+    if type(value).__name__ == "RequestInfo":  # aiohttp's errors print its address, and their `repr` its headers
+        url, headers = type(value.url)(clean(str(value.url))), value.headers.copy()
+        headers.update(dict.fromkeys(filter(_is_key, headers), HIDDEN))
+        return value._replace(url=url, real_url=url, headers=type(value.headers)(headers))
+    return value
