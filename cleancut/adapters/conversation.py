@@ -9,11 +9,14 @@ from contextlib import asynccontextmanager
 from typing import Any, NoReturn, TypeAlias
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from cleancut.adapters.messages import History, Line, Say
 from cleancut.adapters.transcript import Answer, Transcript, writing_into
-from participant import Agent, Context, Rejected, handler, value
+from participant import Agent, Context, DeadLetter, Rejected, Retry, handler, value
 from participant.agents.steps.errors import decode_error, encode_error
+from participant.agents.steps.rules import Parking
+from protocol.errors import FencedError, NoHost
 
 Remember: TypeAlias = Callable[[list[Answer] | None], Awaitable[None]]
 """Brings the framework's memory into line with `Transcript.closed`. None: the message is to be left out."""
@@ -49,6 +52,9 @@ class Conversation(Agent):
     async def exchange(self, ctx: Context, said: Say | None, remember: Remember) -> AsyncIterator[Transcript]:
         """Keep the transcript of one message. If the block is stopped or raises `Rejected`, close it, and commit.
 
+        After any other error the message is tried again. If a tool has acted, later messages wait for that, and the last
+        attempt closes the transcript before the message becomes a dead letter.
+
         Args:
             ctx: Of the handler.
             said: The user's message, if there is one.
@@ -56,6 +62,7 @@ class Conversation(Agent):
                 `keep`, and has become a dead letter.
         """
         message, before = ctx.message_id.hex(), self.unfinished
+        vars(self).pop("failure", None)
         if self.failure_of_tool[:1] == [message]:
             raise Rejected(self.failure_of_tool[2], tool=self.failure_of_tool[1])
         if before and before.message == message and before.rejection:
@@ -82,6 +89,13 @@ class Conversation(Agent):
                 self.unfinished = _Unfinished(message, rejection=encode_error(rejection))
                 await ctx.commit()
             raise
+        except (Parking, FencedError, NoHost):
+            raise
+        except Exception:
+            kept = self.unfinished and self.unfinished.transcript
+            if written.done() != (kept.done() if kept else []):
+                await self._hold_on(ctx, written, remember)
+            raise
         self._add(written.lines())
         self.unfinished = None
 
@@ -89,6 +103,16 @@ class Conversation(Agent):
         """Put the open transcript into the state. Call it before each commit inside `exchange`."""
         self._add(written.take_settled())
         self.unfinished = _Unfinished(ctx.message_id.hex(), copy.deepcopy(written))
+
+    async def _hold_on(self, ctx: Context, written: Transcript, remember: Remember) -> None:
+        """The attempt has failed after calls that only its records know of. No other message may come to the model without them."""
+        policy = self.failure
+        if isinstance(policy, Retry) and ctx.attempt < policy.attempts:
+            vars(self)["failure"] = replace(policy, order="agent")
+        elif isinstance(policy.then if isinstance(policy, Retry) else policy, DeadLetter):
+            await self._close(written, remember)
+            await ctx.commit()
+            vars(self)["failure"] = DeadLetter()  # the commit has given the message its attempts anew
 
     async def _close(self, written: Transcript, remember: Remember, *, stopped: bool = False) -> None:
         stays = stopped or written.led_to_something

@@ -13,9 +13,9 @@ A `Transcript` is no state, so steps and threads may write into it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
-from contextvars import ContextVar
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from contextvars import ContextVar, copy_context
 from typing import Final
 
 from msgspec import Struct
@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from cleancut.adapters.messages import Attachment, Line, Say
 from cleancut.adapters.tools import UNKNOWN
+from cleancut.adapters.turns import setting
 from participant import NotDone, Restarted, Words, current
 
 NOT_MADE: Final = "The call was not made, because the turn ended before it."
@@ -180,15 +181,9 @@ def current_transcript() -> Transcript:
     return _CURRENT.get() or Transcript()
 
 
-@contextmanager
-def writing_into(target: Transcript) -> Iterator[None]:
+def writing_into(target: Transcript) -> AbstractContextManager[None]:
     """Make it the one that `current_transcript` gives."""
-    before = _CURRENT.set(target)
-    try:
-        yield
-    finally:
-        with suppress(ValueError):  # the collector ends an abandoned turn in another context
-            _CURRENT.reset(before)
+    return setting(_CURRENT, target)
 
 
 @contextmanager
@@ -206,26 +201,48 @@ def calling(call_id: str, tool: str, arguments: str) -> Iterator[Call]:
         raise
 
 
+def aside() -> AbstractContextManager[None]:
+    """Put this around a run that is no part of the conversation, such as a summary. Its calls count for an open call, if any."""
+    answers = [each for each in current_transcript().entries if isinstance(each, Answer)][-1:]
+    if (call := next((call for each in answers for call in each.calls if call.result is None), None)) is None:
+        return writing_into(Transcript())
+    call.inner = call.inner or Transcript()
+    return writing_into(call.inner)
+
+
+class Shown:
+    """The words of one request to a model. Call it with each piece."""
+
+    def __init__(self, speaker: str) -> None:
+        self._ctx, self._step, self._speaker = current(), copy_context(), speaker
+        self.noted = _Shown()
+
+    def __call__(self, words: str) -> None:
+        """Stream them as `Words` of the speaker."""
+        if words:
+            self.noted.pieces.append(words)
+            self._ctx.stream(Words(words, self._speaker))
+
+    def take_back(self) -> None:
+        """Listeners get `Restarted`. This also works after the step, as for an answer that the program does not accept."""
+        if self.noted.pieces:
+            self.noted.pieces.clear()
+            self._step.run(self._ctx.stream, Restarted(f"an answer of {self._speaker or self._ctx.self_id} is void"))
+
+
 @contextmanager
-def showing(speaker: str) -> Iterator[Callable[[str], None]]:
-    """Put this around a request, inside its step. It gives a function that streams words as `Words` of this speaker.
+def showing(speaker: str) -> Iterator[Shown]:
+    """Put this around a request, inside its step, and show its words with what it gives.
 
     If the request fails, its words are taken back, so listeners get `Restarted` before those of a retry or a fallback.
     """
-    ctx, written, shown = current(), current_transcript(), _Shown()
-    written.shown.append(shown)
-
-    def show(words: str) -> None:
-        if words:
-            shown.pieces.append(words)
-            ctx.stream(Words(words, speaker))
-
+    ctx, shown = current(), Shown(speaker)
+    current_transcript().shown.append(shown.noted)
     try:
-        yield show
+        yield shown
     except (Exception, asyncio.CancelledError):
-        if shown.pieces and not ctx.cancelled:
-            shown.pieces.clear()
-            ctx.stream(Restarted(f"a request of {speaker or ctx.self_id} has failed"))
+        if not ctx.cancelled:
+            shown.take_back()
         raise
     finally:
-        shown.whole = True
+        shown.noted.whole = True

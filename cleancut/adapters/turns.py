@@ -5,11 +5,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import Any, cast
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from typing import Any, TypeVar, cast
 
 from participant import BlockingContext, Context, current
 from participant.state.fields import TURN_CONTEXT
+
+T = TypeVar("T")
 
 
 def in_turn() -> Context | None:
@@ -29,6 +33,17 @@ async def awaited(method: Callable[..., Any], /, *arguments: Any, **settings: An
     if isinstance(getattr(method, "__self__", None), BlockingContext):
         return await asyncio.to_thread(method, *arguments, **settings)
     return await method(*arguments, **settings)
+
+
+@contextmanager
+def setting(variable: ContextVar[T], to: T) -> Iterator[None]:
+    """Give a context variable this value in the block."""
+    before = variable.set(to)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # the collector ends an abandoned turn in another context
+            variable.reset(before)
 
 
 class Work:

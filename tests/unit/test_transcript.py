@@ -8,6 +8,7 @@ import pytest
 from cleancut import (
     Attachment,
     CallCancelled,
+    CallFailed,
     Context,
     History,
     Line,
@@ -118,6 +119,18 @@ async def test_the_next_message_closes_what_a_dead_letter_has_left_open():
         await cluster.advance("1h")
         await cluster.call("desk/ann", "hello")
         assert (await history(cluster))[4:] == ["paid", NOT_MADE, "hello"]
+        assert cluster["desk/ann"].memory == ["", "paid", NOT_MADE]
+
+
+async def test_no_message_comes_to_the_model_without_a_payment_whose_turn_fails():
+    async with Cluster(hosts=[Desk]) as cluster:
+        failing = asyncio.create_task(cluster.call("desk/ann", "pay fail", timeout=None))
+        await cluster.advance("1s")
+        await cluster.send("desk/ann", "hello")
+        await cluster.advance("11m")
+        with pytest.raises(CallFailed):
+            await failing
+        assert await history(cluster) == ["pay fail", "{}", "{}", "paid", NOT_MADE, "hello"]
         assert cluster["desk/ann"].memory == ["", "paid", NOT_MADE]
 
 
