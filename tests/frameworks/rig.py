@@ -27,11 +27,13 @@ import importlib
 import inspect
 import json
 import os
+import pkgutil
 import re
 import secrets
 import signal
 import subprocess
 import sys
+import threading
 import traceback
 from collections import Counter
 from pathlib import Path
@@ -46,6 +48,7 @@ from tests.waiting import block_until
 
 ROOT = Path(__file__).parents[2]
 LOOKS_AT_REST = 12
+_ASKING = threading.Lock()
 
 
 def follow_plan(call):
@@ -161,6 +164,11 @@ class Rig:
         self._processes.append(Process(_parent(self.python, module), order, stem))
         return self._processes[-1]
 
+    def ask(self, program, *arguments):
+        """Call a function in the process that forks, so that all later starts find what it has made."""
+        module, _, function = program.partition(":")
+        return _ask(_parent(self.python, module), "call", function, arguments, self.environment)
+
     def run(self, program, *arguments):
         """Run a program to its end, and return its result."""
         return self.start(program, *arguments).result()
@@ -193,8 +201,11 @@ class Rig:
             self.kill(main, *others)
         raise AssertionError(f"new calls after 100 kills: {self.model_calls('cut')}")
 
-    def kill(self, *processes):
-        """Kill -9, once the processes only wait: an answer that is on its way to the disk would rightly be paid twice."""
+    def kill(self, *processes, show=True):
+        """Kill -9, once the processes only wait: an answer that is on its way to the disk would rightly be paid twice.
+
+        It returns the calls that it has cut off.
+        """
         looks, before = 0, None
 
         def at_rest():
@@ -206,10 +217,12 @@ class Rig:
             return looks >= LOOKS_AT_REST
 
         block_until(at_rest, "the processes come to rest")
+        held = self.held
         for process in processes:
-            process.kill()
+            process.kill(show)
         self.kills += 1
         block_until(lambda: not self.held, "the held calls are cut")
+        return held
 
 
 class Process:
@@ -238,11 +251,11 @@ class Process:
         assert self._status == 0, f"the program has ended with {self._status}:\n{self.output}"
         return json.loads(self._stem.with_suffix(".json").read_text())
 
-    def kill(self):
+    def kill(self, show=True):
         if not self.ended():
             os.kill(self.pid, signal.SIGKILL)
             block_until(self.ended, "the killed program ends")
-            print(self.output, end="")  # pytest shows it if the test fails
+            print(self.output * show, end="")  # pytest shows it if the test fails
 
     def sleeps(self):
         """Whether no thread runs, waits for a core or waits for the disk. So a busy machine makes no process look idle."""
@@ -265,10 +278,15 @@ def _parent(python, module):
 
 
 def _ask(parent, *order):
-    print(json.dumps(order), file=parent.stdin, flush=True)
-    answer = parent.stdout.readline()
+    with _ASKING:
+        print(json.dumps(order), file=parent.stdin, flush=True)
+        answer = parent.stdout.readline()
     assert answer, f"{parent.args[-1]} cannot be imported: see the captured stderr"
     return json.loads(answer)
+
+
+def _find(module, function):
+    return pkgutil.resolve_name(function) if ":" in function else getattr(module, function)
 
 
 def _child(module, function, arguments, environment, stem, log):
@@ -277,7 +295,7 @@ def _child(module, function, arguments, environment, stem, log):
         os.dup2(log, 1)
         os.dup2(log, 2)
         os.environ.update(environment)
-        result = getattr(module, function)(*arguments)
+        result = _find(module, function)(*arguments)
         if inspect.iscoroutine(result):
             result = asyncio.run(result)
         Path(f"{stem}.json").write_text(json.dumps(result, default=vars))
@@ -312,6 +330,9 @@ def _serve(name):
                 _child(module, *order, log)
             os.close(log)
             running.add(answer)
+        elif what == "call":
+            os.environ.update(order[2])
+            answer = _find(module, order[0])(*order[1])
         else:
             ended, status = os.waitpid(order[0], os.WNOHANG)
             running.discard(ended)

@@ -1,0 +1,471 @@
+"""Programs for `compare`: deepagents, langgraph-supervisor, langgraph-swarm, each middleware of LangChain, and plain graphs."""
+
+import asyncio
+import functools
+import json
+import operator
+import os
+from pathlib import Path
+from typing import Annotated
+
+from deepagents import create_deep_agent
+from deepagents.backends import LocalShellBackend
+from deepagents.middleware.summarization import SummarizationMiddleware as DeepSummaries
+from langchain.agents import create_agent
+from langchain.agents import middleware as m
+from langchain_core.decisions import BaseDecisionModel, ClassifierResponse
+from langchain_core.messages import AIMessage
+from langchain_core.tools import StructuredTool, tool
+from langchain_openai import ChatOpenAI
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.types import Command, RetryPolicy, Send, interrupt
+from langgraph_supervisor import create_supervisor
+from langgraph_swarm import create_handoff_tool, create_swarm
+from pydantic import BaseModel
+
+from cleancut.langgraph import Run, kind
+from tests.frameworks.compare import BREAK, OVERFLOW, Talk, gate, note, program, warm
+from tests.frameworks.rig import act_blocking
+
+os.environ["LANGSMITH_TRACING"] = "false"
+RUNS_INSIDE = {"task", "delegate"}
+"""Tools that only run a graph. They are killed in that graph's calls."""
+
+
+class GraphTalk(Talk):
+    """A text that is no `str` is the graph's input, and needs ``reply=`` if the output has messages."""
+
+    def alone(self):
+        graph = self.agent.copy({"checkpointer": InMemorySaver()})
+        config = self.options.get("config", {})
+        config = {**config, "configurable": {**config.get("configurable", {}), "thread_id": "ann"}}
+        run = functools.partial(graph.ainvoke, config=config, context=self.options.get("context"))
+
+        async def say(text):
+            made = self.options.get("input", lambda text: {"messages": [("user", text)]})
+            output = await run(made(text) if isinstance(text, str) else text)
+            while isinstance(output, dict) and (asked := output.get("__interrupt__")):
+                output = await run(Command(resume={each.id: self.ask(each.value) for each in asked}))
+            return self.options.get("reply", last_words)(output) if isinstance(text, str) else output
+
+        return say
+
+    def kind(self):
+        return kind("talk", self.agent, **self.options)
+
+    def message(self, text):
+        return super().message(text) if isinstance(text, str) else Run(text)
+
+
+def last_words(output):
+    return output.get("structured_response") or str(output["messages"][-1].text)
+
+
+def _watch_tools():
+    """The tools of packages cannot call `act`. So each is killed at its start, and is counted at its end."""
+    run, arun = StructuredTool._run, StructuredTool._arun
+
+    def begin(self, given):
+        arguments = {name: each for name, each in given.items() if name in self.args}
+        if self.name not in RUNS_INSIDE:
+            gate(self.name, arguments)
+        return [self.name, arguments]
+
+    @functools.wraps(run)
+    def watched(self, *args, **given):
+        call, result = begin(self, given), run(self, *args, **given)
+        note("tool calls", call)
+        return result
+
+    @functools.wraps(arun)
+    async def awatched(self, *args, **given):
+        if not self.coroutine:
+            return await arun(self, *args, **given)
+        call, result = await asyncio.to_thread(begin, self, given), await arun(self, *args, **given)
+        note("tool calls", call)
+        return result
+
+    StructuredTool._run, StructuredTool._arun = watched, awatched
+
+
+_watch_tools()
+
+
+def warm_up():
+    warm(deep_sub_agent)
+
+
+def model(name="m", **settings):
+    return ChatOpenAI(model=name, max_retries=0, **settings)
+
+
+@tool
+async def buy(what: str) -> str:
+    """Buy something."""
+    return f"bought {what}"
+
+
+@tool
+def pay(whom: str) -> str:
+    """Pay somebody."""
+    return f"paid {whom}"
+
+
+@tool
+def flaky(what: str) -> str:
+    """Fails at first."""
+    if not (done := act_blocking(f"flaky {what}")).endswith("again"):
+        raise TimeoutError("the shop is slow")
+    return done
+
+
+def agent(*middleware, tools=(buy, pay), **settings):
+    return create_agent(model(), tools, middleware=middleware, **settings)
+
+
+def decide(*kinds):
+    """A person for `HumanInTheLoopMiddleware`, with a decision for each tool."""
+    decisions = {
+        "approve": {},
+        "reject": {"message": "It is too dear."},
+        "edit": {"edited_action": {"name": "buy", "args": {"what": "water"}}},
+    }
+    return lambda question: {
+        "decisions": [{"type": each, **decisions[each]} for each in kinds[: len(question["action_requests"])]]
+    }
+
+
+# --- deepagents ------------------------------------------------------------------------------------------------------------
+
+IN_STATE = ("write_file", "edit_file", "read_file", "ls", "grep", "glob", "write_todos")
+
+
+def with_files(output):
+    return last_words(output), {name: each["content"] for name, each in output.get("files", {}).items()}
+
+
+def write(path, content="tea"):
+    return "write_file", {"file_path": path, "content": content}
+
+
+def task(text, who="general-purpose"):
+    return "task", {"description": text, "subagent_type": who}
+
+
+@program
+def deep_default_back_end():
+    edit = "edit_file", {"file_path": "/a.txt", "old_string": "tea", "new_string": "milk"}
+    plans = {
+        "write": [[write("/a.txt"), write("/b.txt")], [edit]],
+        "read": [[("read_file", {"file_path": "/a.txt"}), ("ls", {"path": "/"})]],
+    }
+    return GraphTalk(create_deep_agent(model()), "write", "read", plans=plans, repeated=IN_STATE, reply=with_files)
+
+
+@program
+def deep_shell_back_end():
+    plans = {"work": [[write("/a.txt")], [("execute", {"command": "echo milk >>a.txt; cat a.txt"})]]}
+    return GraphTalk(create_deep_agent(model(), backend=LocalShellBackend(Path.cwd())), "work", plans=plans)
+
+
+@program
+def deep_sub_agent():
+    plans = {"delegate": [[task("note it")]], "note it": [[write("/a.txt"), ("buy", {"what": "tea"})]]}
+    graph = create_deep_agent(model(), [buy])
+    return GraphTalk(graph, "delegate", plans=plans, repeated=IN_STATE, reply=with_files)
+
+
+@program
+def deep_sub_agents_side_by_side():
+    buyer = {"name": "buyer", "description": "Buys.", "runnable": agent()}
+    plans = {"delegate": [[task("DO buy(tea)", "buyer"), task("DO buy(milk)", "buyer")]]}
+    return GraphTalk(create_deep_agent(model(), subagents=[buyer]), "delegate", plans=plans)
+
+
+@program
+def deep_approval():
+    graph = create_deep_agent(model(), [buy, pay], interrupt_on={"buy": True, "pay": True})
+    return GraphTalk(graph, "DO buy(tea) pay(ann)", person=decide("edit", "reject"))
+
+
+@program
+def deep_approval_in_a_sub_agent():
+    graph = create_deep_agent(model(), [buy, pay], interrupt_on={"pay": True})
+    plans = {"delegate": [[task("DO buy(tea) | pay(ann)")]]}
+    return GraphTalk(graph, "delegate", plans=plans, person=decide("approve"))
+
+
+@program
+def deep_summary():
+    from deepagents.backends import StateBackend
+
+    summaries = DeepSummaries(model("summary"), backend=StateBackend(), trigger=("messages", 4), keep=("messages", 1))
+    graph = create_deep_agent(model(), middleware=[summaries])
+    return GraphTalk(graph, "one", "two", "three", script=summary, reply=with_files)
+
+
+@program
+def deep_summary_after_a_full_context_window():
+    def script(call):
+        if "tools" not in call.body:
+            return "They have talked."
+        return OVERFLOW if len(call.messages) > 7 else None
+
+    graph = create_deep_agent(model(profile={"max_input_tokens": 100_000}))
+    texts = [f"{number} " + "word " * 5000 for number in range(4)]
+    return GraphTalk(graph, *texts, script=script)
+
+
+@program
+def deep_large_result():
+    @tool
+    def fetch(what: str) -> str:
+        """Gives more than a model should read."""
+        return f"{what}\n" * 30_000
+
+    def reply(output):
+        return last_words(output), [len(each["content"]) for each in output["files"].values()]
+
+    return GraphTalk(create_deep_agent(model(), [fetch]), "DO fetch(tea)", reply=reply)
+
+
+def summary(call):
+    return "They have talked." if call.body["model"] == "summary" else None
+
+
+# --- teams -----------------------------------------------------------------------------------------------------------------
+
+
+@program
+def supervisor():
+    graph = create_supervisor([agent(name="buyer"), agent(name="payer")], model=model()).compile()
+    plans = {"shop": [[("transfer_to_buyer", {})], [("buy", {"what": "tea"})]]}
+    return GraphTalk(graph, "shop", "thanks", plans=plans, repeated=["transfer_to_buyer"])
+
+
+@program
+def swarm():
+    ann = agent(tools=[create_handoff_tool(agent_name="bob")], name="ann", system_prompt="You are Ann.")
+    bob = agent(tools=[buy], name="bob", system_prompt="You are Bob.")
+    graph = create_swarm([ann, bob], default_active_agent="ann").compile()
+    return GraphTalk(graph, "DO transfer_to_bob() | buy(tea)", "thanks", repeated=["transfer_to_bob"])
+
+
+# --- the middleware of LangChain -------------------------------------------------------------------------------------------
+
+
+class Decider(BaseDecisionModel):
+    """A decision model with a plain client, as those of the providers are. The stand-in does not speak their API."""
+
+    model: str = "decider"
+
+    @property
+    def _provider(self):
+        return "stand-in"
+
+    def _classify(self, state, questions):
+        asked = [{"role": "user", "content": json.dumps(state.get("tool_call", {}).get("args") if isinstance(state, dict) else "")}]  # fmt: skip
+        said = model().root_client.chat.completions.create(model=self.model, messages=asked).choices[0].message.content
+        return ClassifierResponse(model=self.model, answers=dict.fromkeys(questions, json.loads(said)))
+
+
+def deciding(answer):
+    return lambda call: json.dumps(answer(call)) if call.body["model"] == "decider" else None
+
+
+@program
+def auto_mode():
+    script = deciding(lambda call: {"type": "noul", "noul": float("eve" in call.said)})
+    return GraphTalk(
+        agent(m.AutoModeMiddleware(tools=[pay], classifier=Decider())), "DO pay(ann) pay(eve)", script=script
+    )
+
+
+@program
+def model_router():
+    choices = {name: m.ModelChoice(model(name), name) for name in ("fast", "wise")}
+    router = m.ModelRouterMiddleware(choices=choices, instructions="Choose.", classifier=Decider())
+    choice = {"type": "choice", "choice": "wise", "probabilities": {"wise": 1, "fast": 0}, "confidence": 1}
+    return GraphTalk(agent(router), "hello", script=deciding(lambda _: choice))
+
+
+@program
+def context_editing():
+    editing = m.ContextEditingMiddleware(edits=[m.ClearToolUsesEdit(trigger=1, keep=1)])
+    return GraphTalk(agent(editing), "DO buy(tea) | pay(ann)")
+
+
+@program
+def file_search():
+    Path("list.txt").write_text("tea\nmilk\n")
+    search = m.FilesystemFileSearchMiddleware(root_path=str(Path.cwd()), use_ripgrep=False)
+    return GraphTalk(agent(search), "DO glob_search(*.txt) grep_search(milk)")
+
+
+@program
+def human_in_the_loop():
+    graph = agent(m.HumanInTheLoopMiddleware({"buy": True, "pay": True}))
+    return GraphTalk(graph, "DO buy(tea) pay(ann)", person=decide("approve", "reject"))
+
+
+@program
+def tool_emulator():
+    return GraphTalk(agent(m.LLMToolEmulator(tools=["buy"], model=model("emulator"))), "DO buy(tea)")
+
+
+@program
+def tool_selector():
+    def script(call):
+        return '{"tools": ["buy"]}' if call.body["model"] == "selector" else None
+
+    return GraphTalk(agent(m.LLMToolSelectorMiddleware(model=model("selector"))), "DO buy(tea)", script=script)
+
+
+@program
+def model_call_limit():
+    return GraphTalk(agent(m.ModelCallLimitMiddleware(run_limit=1, thread_limit=2)), "DO buy(tea)", "two", "three")
+
+
+@program
+def model_call_limit_as_an_error():
+    graph = agent(m.ModelCallLimitMiddleware(run_limit=1, exit_behavior="error"))
+    return GraphTalk(graph, "DO buy(tea)", fails="ModelCallLimitExceededError")
+
+
+@program
+def model_fallback():
+    answers = {"m": 503, "second": BREAK}
+    graph = agent(m.ModelFallbackMiddleware(model("second"), model("third")))
+    return GraphTalk(graph, "hello", script=lambda call: answers.get(call.body["model"]))
+
+
+@program
+def model_refusal():
+    @m.wrap_model_call
+    async def refusing(request, handler):
+        """The stand-in sends no refusals."""
+        response = await handler(request)
+        if response.result[0].text == "No.":
+            response.result[0] = AIMessage([{"type": "refusal", "refusal": "No."}])
+        return response
+
+    graph = agent(m.ModelRefusalMiddleware(), refusing)
+    return GraphTalk(graph, "hello", "steal", plans={"steal": ["No."]}, fails="ModelRefusalError")
+
+
+@program
+def model_retry():
+    graph = agent(m.ModelRetryMiddleware(max_retries=1, initial_delay=0))
+    plans = {"once": [lambda call: "At last." if call.before else 429], "always": [500]}
+    return GraphTalk(graph, "once", "always", plans=plans)
+
+
+@program
+def pii():
+    graph = agent(m.PIIMiddleware("email", apply_to_tool_results=True), m.PIIMiddleware("ip", strategy="block"))
+    plans = {"I am": [[("pay", {"whom": "bob@example.com"})]]}
+    return GraphTalk(graph, "I am ann@example.com", "at 127.0.0.1", plans=plans, fails="PIIDetectionError")
+
+
+@program
+def provider_tool_search():
+    search = m.ProviderToolSearchMiddleware(searchable_tools=["buy"])
+    return GraphTalk(create_agent(model("gpt-5.5", use_responses_api=True), [buy], middleware=[search]), "DO buy(tea)")
+
+
+@program
+def shell_tool():
+    plans = {"work": [[("shell", {"command": "echo tea >>a.txt"})], [("shell", {"command": "cat a.txt"})]]}
+    return GraphTalk(agent(m.ShellToolMiddleware(Path.cwd())), "work", plans=plans)
+
+
+@program
+def summarization():
+    summaries = m.SummarizationMiddleware(model("summary"), trigger=("messages", 3), keep=("messages", 1))
+    return GraphTalk(agent(summaries), "one", "two", "three", script=summary)
+
+
+@program
+def todo_list():
+    plans = {"plan": [[("write_todos", {"todos": [{"content": "Buy tea", "status": "pending"}]})]]}
+    graph = agent(m.TodoListMiddleware())
+    return GraphTalk(graph, "plan", plans=plans, repeated=["write_todos"], reply=lambda output: output["todos"])
+
+
+@program
+def tool_call_limit():
+    return GraphTalk(agent(m.ToolCallLimitMiddleware(tool_name="buy", thread_limit=1)), "DO buy(tea) buy(milk)")
+
+
+@program
+def tool_error():
+    graph = agent(m.ToolErrorMiddleware(lambda error, _: f"{type(error).__name__}: {error}"), tools=[flaky])
+    return GraphTalk(graph, "DO flaky(tea)")
+
+
+@program
+def tool_retry():
+    graph = agent(m.ToolRetryMiddleware(retry_on=(TimeoutError,), initial_delay=0), tools=[flaky])
+    return GraphTalk(graph, "DO flaky(tea)")
+
+
+@program
+def tool_search():
+    graph = agent(m.ToolSearchMiddleware(searchable_tools=["buy", "pay"]))
+    return GraphTalk(graph, "DO tool_search(buy) | buy(tea)", repeated=["tool_search"])
+
+
+# --- plain graphs ----------------------------------------------------------------------------------------------------------
+
+
+class Notes(MessagesState):
+    notes: Annotated[list, operator.add]
+
+
+class Order(BaseModel):
+    count: int
+
+
+@program
+def structured_output_that_is_wrong_at_first():
+    from langchain.agents.structured_output import ToolStrategy
+
+    plans = {"order": [[("Order", {"count": "many"})], [("Order", {"count": 2})]]}
+    return GraphTalk(agent(response_format=ToolStrategy(Order)), "order", plans=plans)
+
+
+@program
+def graph_in_a_tool_with_a_question():
+    @tool
+    def refund(what: str) -> str:
+        """Pay back, if a person agrees."""
+        return f"refunded {what}" if interrupt(f"refund {what}?") else "refused"
+
+    inner = agent(tools=[refund])
+
+    @tool
+    def delegate(what: str) -> str:
+        """Ask the clerk."""
+        return last_words(inner.invoke({"messages": [f"DO refund({what})"]}))
+
+    return GraphTalk(agent(tools=[delegate]), "DO delegate(tea)")
+
+
+@program
+def nodes_side_by_side_with_a_retry_policy():
+    llm = model()
+
+    async def read(topic: dict):
+        return {"notes": [(await llm.ainvoke(topic["name"])).content]}
+
+    builder = StateGraph(Notes).add_node(read, retry_policy=RetryPolicy(initial_interval=0, jitter=False, retry_on=Exception))  # fmt: skip
+    builder.add_conditional_edges(START, lambda _: [Send("read", {"name": each}) for each in ("news", "prices")])
+    plans = {"prices": [lambda call: "High." if call.before else 503]}
+    return GraphTalk(builder.compile(), {"notes": ["first"]}, plans=plans)
+
+
+@program
+def recursion_limit():
+    graph, config = agent(), {"recursion_limit": 3}
+    return GraphTalk(graph, "DO buy(tea) | pay(ann) | buy(milk)", config=config, fails="GraphRecursionError")

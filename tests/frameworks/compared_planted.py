@@ -1,0 +1,72 @@
+"""Programs for `compare` without a framework, whose adapter has one fault each."""
+
+import asyncio
+import json
+import os
+import urllib.request
+from pathlib import Path
+
+from cleancut import Agent, Context, Rejected, Say, handler
+from tests.frameworks.compare import Talk, warm
+from tests.frameworks.rig import act
+
+
+async def ask(text: str) -> str:
+    body = json.dumps({"model": "m", "messages": [{"role": "user", "content": text}]}).encode()
+    with await asyncio.to_thread(urllib.request.urlopen, f"{os.environ['OPENAI_BASE_URL']}/chat/completions", body) as answer:  # fmt: skip
+        return json.load(answer)["choices"][0]["message"]["content"]
+
+
+async def buy(what: str) -> str:
+    return await act(f"buy {what}")
+
+
+class Planted(Talk):
+    """Its `agent` is the name of the fault."""
+
+    def alone(self):
+        async def say(text):
+            if text == "fail":
+                raise KeyError(text)
+            said, bought = await ask(text), await buy("tea")
+            await asyncio.to_thread(Path("note").write_text, "tea")
+            return said, bought, self.ask("Sure?")
+
+        return say
+
+    def kind(self):
+        fault = self.agent
+
+        class Kind(Agent, kind="talk"):
+            @handler
+            async def on_say(self, ctx: Context, say: Say) -> list:
+                if say.text == "fail":
+                    raise Rejected("ValueError" if fault == "all" else "KeyError")
+                text = say.text + "!" * (fault == "all")
+                said = await (ask(text) if fault == "unrecorded" else ctx.step(ask, text, repeatable=True))
+                what = "gin" if fault == "all" else "tea"
+                bought = await ctx.step(buy, what, repeatable=fault == "unrecorded")
+                await asyncio.to_thread(Path("note").write_text, what)
+                return [said, bought, await ctx.ask("Really?" if fault == "all" else "Sure?", answer=bool)]
+
+        return Kind
+
+
+def warm_up():
+    warm(lambda: Planted("", "fail"))
+
+
+def none():
+    return Planted("", "hello", "fail", fails="KeyError")
+
+
+def all_without_a_kill():
+    return Planted("all", "hello", "fail", fails="KeyError")
+
+
+def unrecorded():
+    return Planted("unrecorded", "hello")
+
+
+def needless_doubt():
+    return Planted("", "hello", repeated=["buy"])

@@ -1,0 +1,27 @@
+"""`compare` sees the differences that are planted for it."""
+
+import pytest
+
+from tests.frameworks.compare import Comparison, same_form
+
+PLANTED = {
+    "none": [],
+    "all_without_a_kill": [
+        *(f"under Cleancut: {book}: 1 missing and 1 new" for book in ("requests", "tool calls", "questions", "files")),
+        *(f"under Cleancut: answers: to message {number}" for number in (0, 1)),
+    ],
+    "unrecorded": ["with kills: requests: 1 repeated", "with kills: doubts: buy was cut off, and nobody was asked"],
+    "needless_doubt": ["with kills: doubts: buy waits for a person"],
+}
+
+
+@pytest.mark.parametrize("name", PLANTED)
+def test_it_sees_each_planted_difference_and_no_other(rig, name):
+    found = Comparison(rig, "tests.frameworks.compared_planted", name).differences()
+    assert [each[: len(start)] for each, start in zip(found, PLANTED[name], strict=True)] == PLANTED[name]
+    assert rig.kills == {"all_without_a_kill": 0, "unrecorded": 3}.get(name, 2)
+
+
+def test_ids_may_be_drawn_anew_but_a_result_must_stay_with_its_call():
+    a, b, c = (f"call_{each * 16}" for each in "abc")
+    assert same_form([a, b, a]) == same_form([c, a, c]) != same_form([a, b, b])
