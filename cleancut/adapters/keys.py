@@ -4,9 +4,11 @@
 
 from __future__ import annotations
 
+import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from operator import attrgetter
 from typing import Any, Final
 from urllib.parse import unquote
 
@@ -44,16 +46,18 @@ def without_keys(text: str, keys: set[str]) -> str:
     return _LOOKS_LIKE_ONE.sub(HIDDEN, text)
 
 
-def hide_keys(error: BaseException) -> None:
+def hide_keys(error: BaseException, known: Iterable[str] = ()) -> None:
     """Change an error and all that a traceback shows with it. Each keeps its class, its request and its response."""
-    errors, keys = [error], set[str]()
+    # Some errors do not have their request.
+    given = (value.strip() for name, value in os.environ.items() if name.endswith("_API_KEY"))
+    errors, keys = [error], {*known, *(each for each in given if len(each) >= _KEY_CHARS_MIN)}
     for each in errors:
         inner = (each.__cause__, each.__context__, *(each.exceptions if isinstance(each, BaseExceptionGroup) else ()))
-        errors += [one for one in inner if one is not None and all(one is not known for known in errors)]
+        errors += [one for one in inner if one is not None and all(one is not seen for seen in errors)]
         del errors[_ERRORS_MAX:]
-        for name in ("request", "request_info"):
+        for name in ("request", "request_info", "response.request", "response.request_info"):
             with suppress(Exception):  # most errors have none, and those of httpx raise then
-                keys |= keys_of(getattr(each, name))
+                keys |= keys_of(attrgetter(name)(each))
     for each in reversed(errors):
         with suppress(Exception):  # an error may have any code of its own
             _hide(each, lambda text: without_keys(text, keys))
@@ -78,8 +82,11 @@ def _cleaned(value: Any, clean: Callable[[str], str], depth: int = _DEPTH_MAX) -
         return type(value)(_cleaned(each, clean, depth - 1) for each in value)
     if depth and type(value) is dict:
         return {name: _cleaned(each, clean, depth - 1) for name, each in value.items()}
-    if type(value).__name__ == "RequestInfo":  # aiohttp's errors print its address, and their `repr` its headers
-        url, headers = type(value.url)(clean(str(value.url))), value.headers.copy()
-        headers.update(dict.fromkeys(filter(_is_key, headers), HIDDEN))
-        return value._replace(url=url, real_url=url, headers=type(value.headers)(headers))
-    return value
+    return info_without_keys(value) if type(value).__name__ == "RequestInfo" else value
+
+
+def info_without_keys(info: Any) -> Any:
+    """A ``RequestInfo`` of aiohttp, whose errors print its address, and in their ``repr`` its headers."""
+    url, headers = type(info.url)(without_keys(str(info.url), set()), encoded=True), info.headers.copy()
+    headers.update(dict.fromkeys(filter(_is_key, headers), HIDDEN))
+    return info._replace(url=url, real_url=url, headers=type(info.headers)(headers))

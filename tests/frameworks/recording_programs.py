@@ -3,15 +3,19 @@
 import asyncio
 import datetime
 import json
+import logging
 import os
 import random
 import time
+import urllib.request
 import uuid
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 import aiohttp
 import httpx
-from anthropic import Anthropic, AsyncAnthropic
+from aiohttp import web
+from anthropic import Anthropic, AsyncAnthropic, AsyncAnthropicBedrock
 from openai import AsyncOpenAI, OpenAI
 
 from cleancut import (
@@ -297,3 +301,70 @@ def all_formats(folder, stream):
     assert [(each.function.name, each.function.arguments) for each in chat.tool_calls] == calls
     assert [(each.name, each.arguments) for each in response.output[1:]] == calls
     assert [(each.name, each.input) for each in message.content[1:]] == [("buy", {"what": "tea"}), ("pay", {})]
+
+
+async def with_gateway(folder, answer, turn, attempts):
+    app = web.Application()
+    app.router.add_post("/{path:.*}", answer)
+    await (runner := web.AppRunner(app, access_log=None)).setup()
+    await web.TCPSite(runner, "127.0.0.1", 0).start()
+    try:
+        return await run(folder, lambda ctx: turn(ctx, f"http://127.0.0.1:{runner.addresses[0][1]}"), attempts)
+    finally:
+        await runner.cleanup()
+
+
+async def failures_that_quote_the_key(folder):
+    """Each attempt ends with the error of another client. Returns the seconds between the first two requests."""
+    key, times = "dummy-must-not-be-shown", []
+    error = {"error": {"message": f"{key} is wrong"}}
+
+    async def answer(request):
+        times.append(time.monotonic())
+        if len(times) == 4:
+            events = f'data: {{"choices": []}}\n\ndata: {json.dumps({"id": "1", **error})}\n\n'
+            return web.Response(text=events, content_type="text/event-stream")
+        if len(times) == 5:
+            return web.Response(text="data: [DONE]\n\n", content_type="text/event-stream")
+        return web.json_response(error, status=429, headers={"retry-after-ms": "300" if len(times) == 1 else "1"})
+
+    async def turn(ctx, url):
+        path = f"{url}/models/m:generateContent?key={key}"
+        if ctx.attempt == 1:
+            async with httpx.AsyncClient(verify=False) as client:
+                (await client.post(path, json={})).raise_for_status()
+        if ctx.attempt == 2:
+            async with aiohttp.ClientSession(raise_for_status=True) as session:
+                await session.post(path, json={})
+        async with AsyncOpenAI(base_url=url, api_key=key, max_retries=0) as openai:
+            _ = [each async for each in await openai.chat.completions.create(**asking("go"), stream=True)]
+        return [times[1] - times[0], ctx.attempt]
+
+    logging.getLogger("cleancut").setLevel(logging.INFO)
+    logging.getLogger("cleancut").addHandler(logging.StreamHandler())
+    return await with_gateway(folder, answer, turn, attempts=5)
+
+
+async def at_other_paths(folder):
+    asked = []
+
+    async def answer(request):
+        asked.append(request.path)
+        return web.json_response({"type": "message", "content": []})
+
+    def by_urllib(url):
+        urllib.request.urlopen(url, json.dumps(asking("go")).encode()).close()
+
+    async def turn(ctx, url):
+        async with AsyncAnthropicBedrock(base_url=url, api_key="none", aws_region="us-east-1") as bedrock:
+            await bedrock.messages.create(**asking("go"), max_tokens=9)
+        async with httpx.AsyncClient(verify=False) as client:
+            await client.post(f"{url}/gateway?key={KEY}", json=asking("go"))
+            await client.post(f"{url}/orders", json={"order": 7})
+        await asyncio.to_thread(by_urllib, f"{url}/urllib")
+        await ctx.step(by_urllib, f"{url}/step", repeatable=True)
+        if ctx.attempt == 1:
+            raise RuntimeError("once more")
+
+    await with_gateway(folder, answer, turn, attempts=2)
+    return Counter(asked)

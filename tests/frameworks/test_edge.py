@@ -14,7 +14,7 @@ import pytest
 from aiohttp import web
 
 from cleancut import Agent, Backoff, Context, Participant, Rejected, Retry, Say, current, handler
-from cleancut.adapters import model_step, model_step_blocking, verdict
+from cleancut.adapters import model_step, model_step_blocking, refusal, verdict
 from cleancut.adapters.failures import failure_of
 from participant.agents.failures.pauses import asked_pause_ns
 
@@ -131,6 +131,13 @@ async def test_an_error_says_whether_it_passes_and_when(server, client, answer, 
     with pytest.raises(Exception) as caught:  # noqa: PT011 - each client has its own
         await getattr(server, client)()
     assert (failure_of(caught.value).sort, asked_pause_ns(caught.value)) == (sort, seconds * 1e9)
+
+
+def test_a_key_is_found_behind_the_response_or_in_the_environment(monkeypatch):
+    monkeypatch.setenv("OTHER_API_KEY", "dummy-of-the-environment")
+    raised = Exception(f"{KEY}, dummy-of-the-environment")
+    raised.response = httpx.Response(401, request=httpx.Request("POST", "/", headers={"x-goog-api-key": KEY}))
+    assert str(refusal(raised)).endswith("401: [hidden], [hidden]")
 
 
 def test_botocore_has_its_status_and_headers_in_a_dict():

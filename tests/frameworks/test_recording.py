@@ -1,6 +1,7 @@
 """`record_model_calls` and `once`, with the real clients of OpenAI and Anthropic."""
 
 import json
+import re
 from datetime import UTC, date, datetime
 
 import pytest
@@ -96,6 +97,21 @@ def test_failures_are_not_recorded_so_a_later_attempt_gets_past_them(rig):
     rig.model.release(broken=True)
     assert process.result() == ["one", "two", 4]
     assert b"half " not in stored(rig)
+
+
+def test_a_failure_comes_without_its_key_and_the_next_attempt_waits_as_the_server_asks(rig):
+    process = rig.start(AT + "failures_that_quote_the_key")
+    waited, attempt = process.result()
+    assert (waited >= 0.3, attempt) == (True, 5)
+    for text in (process.output, stored(rig).decode("latin-1")):
+        assert "must-not-be-shown" not in text
+        assert "[hidden] is wrong" in text
+
+
+def test_bedrock_is_recorded_and_the_log_names_a_request_to_a_model_that_is_not(rig):
+    process = rig.start(AT + "at_other_paths")
+    assert process.result() == {"/model/m/invoke": 1, "/step": 1, "/gateway": 2, "/orders": 2, "/urllib": 2}
+    assert re.findall(r"127.0.0.1(\S+) looks like one to a model", process.output) == ["/gateway", "/urllib"]
 
 
 @pytest.mark.parametrize("client", ["httpx", "aiohttp", "blocking"])

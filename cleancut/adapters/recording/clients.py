@@ -14,13 +14,15 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import aclosing, closing
 from datetime import UTC, datetime, timedelta
-from http.client import responses
+from http.client import HTTPConnection, responses
 from importlib.util import find_spec
 from types import SimpleNamespace
 from typing import Any, Final
+from urllib.parse import urlsplit
 
+from cleancut.adapters.keys import info_without_keys, keys_of, without_keys
 from cleancut.adapters.recording.exchange import Answer, Exchange, Head, Item
-from cleancut.adapters.recording.requests import Request, model_request
+from cleancut.adapters.recording.requests import Request, looks_like_a_models, model_request
 from cleancut.adapters.turns import awaited, in_turn
 from participant import Context
 from participant.agents.steps.rules import IN_STEP, INNER
@@ -29,6 +31,7 @@ from participant.state.warn_once import warn_once
 from protocol import LocalProtocolError
 
 _paths: Final[list[re.Pattern[str]]] = []
+_recording: Final = threading.Event()
 _NEVER_FULL: Final = 1 << 40
 
 
@@ -40,27 +43,48 @@ def record_model_calls(*, paths: str | None = None) -> None:
     neither is any header or query of a request. Requests inside a step are left alone.
 
     Args:
-        paths: A regular expression for further paths at which a POST asks a model. Those of OpenAI, Anthropic, Google and
-            Ollama are known.
+        paths: A regular expression for further paths at which a POST asks a model. Those of OpenAI, Anthropic, Google,
+            Bedrock and Ollama are known. The log names a request that looks like a model's and is not recorded.
     """
     if paths is not None:
         _paths[:] = [re.compile("|".join([*(each.pattern for each in _paths), f"(?:{paths})"]))]
-    _install()
+    _recording.set()
+    watch_model_calls()
 
 
 @functools.cache
-def _install() -> None:
+def watch_model_calls() -> None:
+    """From now on, the log warns of a turn's request that looks like a model's and is not recorded. For adapters."""
     for name, patch in (("httpx", _patch_httpx), ("httpx2", _patch_httpx), ("aiohttp", _patch_aiohttp)):
         if find_spec(name) is not None:
             patch(importlib.import_module(name))
+    _patch_http_client()
 
 
-def _recorded(url: object, body: bytes) -> tuple[Context, Request] | None:
-    """The turn and the request, if a POST is to be a step."""
-    now = datetime.now(UTC).astimezone()
+def _in_step() -> bool:
     # A step that holds its sends stands for a part of a handler, as a graph's node does.
-    in_step = IN_STEP.get() and getattr(INNER.get(), "held", None) is None
-    if in_step or (request := model_request(str(url), body, next(iter(_paths), None), now)) is None:
+    return bool(IN_STEP.get()) and getattr(INNER.get(), "held", None) is None
+
+
+def _not_recorded(url: str, body: bytes, way_out: str) -> None:
+    address = urlsplit(url)
+    if TURN_CONTEXT.get() is not None and looks_like_a_models(address.path, body):
+        warn_once(
+            f"a request to {address.hostname}{without_keys(address.path, set())} looks like one to a model, and is not "
+            f"recorded, so a turn that runs again pays for it again. {way_out}"
+        )
+
+
+def _recorded(sent: Any, body: bytes | None) -> tuple[Context, Request, set[str]] | None:
+    """The turn, the request and its keys, if a POST is to be a step. `body` is None if it comes in pieces."""
+    url, request = str(sent.url), None
+    if body is None:
+        _not_recorded(url, b"", "Its body comes in pieces: send it whole, or make the request in a model_step")
+    elif not _recording.is_set():
+        _not_recorded(url, body, "Call cleancut.record_model_calls() at the start of the program")
+    elif (request := model_request(url, body, next(iter(_paths), None), datetime.now(UTC).astimezone())) is None:
+        _not_recorded(url, body, "Name its path with record_model_calls(paths=...)")
+    if request is None:
         return None
     turn: Any = TURN_CONTEXT.get()
     # A task that a turn has left behind on purpose goes on. One of a turn that was undone is stopped by `in_turn`.
@@ -71,7 +95,7 @@ def _recorded(url: object, body: bytes) -> tuple[Context, Request] | None:
         )
         return None
     ctx = in_turn()
-    return None if ctx is None else (ctx, request)
+    return None if ctx is None else (ctx, request, keys_of(sent))
 
 
 def _checked(item: Item) -> Any:
@@ -81,10 +105,14 @@ def _checked(item: Item) -> Any:
 
 
 def _in_task(
-    ctx: Context, request: Request, fetch: Callable[[Exchange], Awaitable[None]], put: Callable[[Item], object]
+    ctx: Context,
+    request: Request,
+    keys: set[str],
+    fetch: Callable[[Exchange], Awaitable[None]],
+    put: Callable[[Item], object],
 ) -> asyncio.Task[None]:
     """Take the step beside the client, which reads the stream meanwhile."""
-    exchange, loop = Exchange(ctx, request, put), asyncio.get_running_loop()
+    exchange, loop = Exchange(ctx, request, keys, put), asyncio.get_running_loop()
 
     async def ask() -> None:
         with exchange.asking():
@@ -127,7 +155,7 @@ async def _close(step: asyncio.Task[None]) -> None:
 
 
 def _in_thread(
-    ctx: Context, request: Request, fetch: Callable[[Exchange], None], put: Callable[[Item], object]
+    ctx: Context, request: Request, keys: set[str], fetch: Callable[[Exchange], None], put: Callable[[Item], object]
 ) -> threading.Thread:
     """`_in_task` for a blocking client."""
     turn: Any = TURN_CONTEXT.get()
@@ -135,7 +163,7 @@ def _in_thread(
         why = "a blocking client asks a model on the event loop: run the framework with `await asyncio.to_thread(...)`"
         warn_once(why)  # clients report any error as a broken connection
         raise LocalProtocolError(f"agent {ctx.self_id}: {why}")
-    exchange = Exchange(ctx, request, put)
+    exchange = Exchange(ctx, request, keys, put)
 
     def model(digest: str) -> Answer | None:
         with exchange.asking():
@@ -160,12 +188,16 @@ def _in_thread(
 def _patch_httpx(httpx: Any) -> None:
     send, send_async = httpx.Client.send, httpx.AsyncClient.send
 
-    def recorded(request: Any) -> tuple[Context, Request] | None:
+    def recorded(request: Any) -> tuple[Context, Request, set[str]] | None:
+        if request.method != "POST" or _in_step():
+            return None
         # JSON is there whole. An upload is not, and is not read here.
-        whole = request.method == "POST" and isinstance(request.stream, httpx.ByteStream)
-        return _recorded(request.url, request.read()) if whole else None
+        return _recorded(request, request.read() if isinstance(request.stream, httpx.ByteStream) else None)
 
     def response_of(request: Any, head: Head, body: object) -> Any:
+        if head.status >= 300:  # The client's error quotes the address.
+            url = without_keys(str(request.url), set())
+            request = httpx.Request("POST", url, headers=request.headers, content=request.content)
         response = httpx.Response(head.status, headers=head.headers, stream=body, request=request)
         response.elapsed = timedelta()
         return response
@@ -243,8 +275,10 @@ def _patch_aiohttp(aiohttp: Any) -> None:
             await super().wait_for_close()
 
     async def middleware(request: Any, handler: Any) -> Any:
-        whole = request.method == "POST" and isinstance(request.body, aiohttp.BytesPayload)
-        if not whole or (found := _recorded(request.url, await request.body.as_bytes())) is None:
+        if request.method != "POST" or _in_step():
+            return await handler(request)
+        body = await request.body.as_bytes() if isinstance(request.body, aiohttp.BytesPayload) else None
+        if (found := _recorded(request, body)) is None:
             return await handler(request)
 
         async def fetch(exchange: Exchange) -> None:
@@ -267,8 +301,8 @@ def _patch_aiohttp(aiohttp: Any) -> None:
         step = _in_task(*found, fetch, put)
         status, headers = await _next(heads.get(), step)
         response = Response(
-            "POST", request.url, writer=None, continue100=None, timer=None, request_info=request.request_info, traces=[],
-            loop=loop, session=request.session, stream_writer=SimpleNamespace(output_size=0),
+            "POST", request.url, writer=None, continue100=None, timer=None, traces=[], loop=loop,
+            request_info=info_without_keys(request.request_info), session=request.session, stream_writer=SimpleNamespace(output_size=0),
         )  # fmt: skip
         response.status, response.reason, response.version = status, responses.get(status, ""), request.version
         response._headers = CIMultiDictProxy(CIMultiDict(headers))
@@ -282,3 +316,24 @@ def _patch_aiohttp(aiohttp: Any) -> None:
         return await send(session, *arguments, middlewares=(middleware, *(theirs or ())), **options)
 
     aiohttp.ClientSession._request = awaiting
+
+
+def _patch_http_client() -> None:
+    """Clients on requests, botocore, urllib3 and urllib all send through this. They are only watched."""
+    send = HTTPConnection.send
+
+    @functools.wraps(send)
+    def watched(connection: Any, data: Any) -> None:
+        if isinstance(data, bytes) and TURN_CONTEXT.get() is not None and not _in_step():
+            # The body comes with the head, or next.
+            path, body = vars(connection).pop("cleancut_path", None), data
+            if data.startswith(b"POST /"):
+                path = connection.cleancut_path = data.split(b" ", 2)[1].decode("latin-1")
+                body = data.partition(b"\r\n\r\n")[2]
+            if path is not None:
+                host = f"[{connection.host}]" if ":" in connection.host else connection.host
+                way_out = "Its client is on requests, botocore or urllib: make the request in a model_step"
+                _not_recorded(f"//{host}{path}", body, way_out)
+        send(connection, data)
+
+    HTTPConnection.send = watched  # type: ignore[assignment]

@@ -6,7 +6,7 @@ Rules:
     * An id that has changed may be a random one, or that of another order. So such an answer counts only if its request
       is the only one of its shape, in all runs, and goes on from the same tool call or else comes from the same lane.
       Otherwise the model is asked again. The log says which of the two has happened.
-    * A failure is not kept, since a later run must be able to get past it, and its text may quote a key.
+    * Only a whole answer is kept, since a later run must be able to get past a failure. The client gets that without keys.
     * A stream reaches the client as it comes, but its last event only when the answer is recorded.
 """
 
@@ -20,7 +20,8 @@ from typing import Any, Final, NamedTuple, TypeAlias, cast
 
 import msgspec
 
-from cleancut.adapters.recording import shown
+from cleancut.adapters.keys import hide_keys, without_keys
+from cleancut.adapters.recording import answers, shown
 from cleancut.adapters.recording.requests import Request, only_today_differs
 from participant import Context, report_usage
 from participant.agents.history import show_results
@@ -30,18 +31,7 @@ from participant.state.warn_once import warn_once
 
 _NAME: Final = "model request "
 _LANE: Final = "model requests"
-_HEADERS: Final = re.compile(r"^content-type$|^location$|request-id|retry|ratelimit", re.IGNORECASE)
-_STREAMS: Final = re.compile(r"event-?stream|ndjson")
-_LAST: Final = re.compile(
-    rb'data: ?\[DONE\]|"(response\.(completed|incomplete)|message_stop)"|"finishReason"|"done": ?true'
-)
-_FAILED: Final = re.compile(rb'^(event: ?(error|response\.failed)\b|(data: ?)?\{\s*"error": ?[{"])', re.MULTILINE)
-"""An outage that comes after the status 200."""
-_TOKENS: Final = {
-    "input_tokens": re.compile(rb'"(?:prompt_tokens|input_tokens|promptTokenCount|prompt_eval_count)": ?(\d{1,12})'),
-    "output_tokens": re.compile(rb'"(?:completion_tokens|output_tokens|candidatesTokenCount|eval_count)": ?(\d{1,12})'),
-}
-"""As the models' APIs name them. In a stream the figures grow."""
+_HEADERS: Final = re.compile(r"^content-type$|^date$|^location$|request-id|retry|ratelimit", re.IGNORECASE)
 _OVERLAP: Final = 32
 """Bytes. The mark of the last event may lie in two chunks."""
 
@@ -79,11 +69,12 @@ class Exchange:
     Args:
         ctx: Of the turn.
         request: What is asked.
+        keys: The secrets of the request.
         put: Hands the client its next item.
     """
 
-    def __init__(self, ctx: Context, request: Request, put: Callable[[Item], object]) -> None:
-        self._ctx, self._request, self._put = ctx, request, put
+    def __init__(self, ctx: Context, request: Request, keys: set[str], put: Callable[[Item], object]) -> None:
+        self._ctx, self._request, self._keys, self._put = ctx, request, keys, put
         self._turn = cast("Any", TURN_CONTEXT.get())
         self._name, self._from = _NAME + request.shape, request.call or self._turn.current_lane().name
         with ctx.lane(_LANE):
@@ -117,12 +108,16 @@ class Exchange:
         try:
             yield
         except Exception as error:  # noqa: BLE001 - the client gets it
+            hide_keys(error, self._keys)
             self._error = error
 
     def begin(self, status: int, headers: Mapping[str, str]) -> None:
         """The head has come."""
-        self._head = Head(status, {name.lower(): value for name, value in headers.items() if _HEADERS.search(name)})
-        self._live = status == 200 and bool(_STREAMS.search(self._head.headers.get("content-type", "")))
+        kept = {name.lower(): value for name, value in headers.items() if _HEADERS.search(name)}
+        if "location" in kept:
+            kept["location"] = without_keys(kept["location"], self._keys)
+        self._head = Head(status, kept)
+        self._live = status == 200 and bool(answers.STREAMS.search(self._head.headers.get("content-type", "")))
         if self._live:
             self._send(self._head, b"")
 
@@ -131,20 +126,28 @@ class Exchange:
         if self.given_up:
             raise ConnectionAbortedError
         self._body += chunk
-        self._live = self._live and not _LAST.search(self._body, max(0, self._sent - _OVERLAP))
+        self._live = self._live and not answers.NEAR_END.search(self._body, max(0, self._sent - _OVERLAP))
         if self._live and self._head is not None:
             self._send(self._head, self._body)
 
     def result(self) -> Answer | None:
         """What the step records; None: a failure."""
-        if self._error or self._head is None or self._head.status >= 300 or _FAILED.search(self._body):
+        if self._head is None:
             return None
-        used: dict[str, Any] = {
-            name: max(map(int, each.findall(self._body)), default=0) for name, each in _TOKENS.items()
-        }
-        report_usage(**used)
-        exact, timeless, _, dates, _ = self._request
-        return Answer(exact, timeless, dates, self._from, *self._head, bytes(self._body))
+        body = bytes(self._body)
+        reading = answers.read(self._head.headers.get("content-type", ""), body)
+        report_usage(input_tokens=reading.input_tokens, output_tokens=reading.output_tokens)
+        if self._error is None and self._head.status < 300:
+            if reading.whole:
+                exact, timeless, _, dates, _ = self._request
+                return Answer(exact, timeless, dates, self._from, *self._head, body)
+            warn_once(
+                "a model has answered with the status 200, but with an error or only a part of its answer. That is not "
+                "recorded, so a turn that runs again asks anew"
+            )
+        rest = slice(max(0, self._sent), None)
+        self._body[rest] = without_keys(body[rest].decode("latin-1"), self._keys).encode("latin-1")
+        return None
 
     # --- from the step --------------------------------------------------------------------------------------------------
 
@@ -162,6 +165,9 @@ class Exchange:
         return True
 
     def _is_mine(self, answer: Answer) -> bool:
+        # Earlier versions have recorded some failures as answers.
+        if not answers.read(answer.headers.get("content-type", ""), answer.body).whole:
+            return False
         if answer.exact == self._request.exact or answer.timeless == self._request.timeless:
             return True
         earlier = self._turn.run.matcher.earlier.values()

@@ -12,11 +12,16 @@ from urllib.parse import urlsplit
 from blake3 import blake3
 
 _MODEL: Final = re.compile(
-    r"(/chat/completions|:(stream)?(generateContent|rawPredict)|:embedContent|:batchEmbedContents)$",
+    r"(/chat/completions|:(stream)?(generateContent|rawPredict)|:embedContent|:batchEmbedContents"
+    r"|/model/.+/(invoke|invoke-with-response-stream|converse|converse-stream))$",
     re.IGNORECASE,
 )
-_PERHAPS_MODEL: Final = re.compile(r"/(messages|responses|completions|embeddings|chat|generate|embed)$")
+_PERHAPS_MODEL: Final = re.compile(
+    r"/(messages|responses(/compact)?|interactions|completions|embeddings|chat|generate|embed)$"
+)
 """Other services have such paths, too, and sending a text message twice does harm. So the body must name a model."""
+_COSTS_NOTHING: Final = re.compile(r"(count_tokens|countTokens|input_tokens|tokenize)$")
+_ASKS: Final = frozenset({"messages", "input", "inputs", "prompt", "contents", "query"})
 
 _LISTS: Final = ("messages", "input", "content")
 _DIGIT: Final = re.compile(r"[0-9]")
@@ -79,6 +84,23 @@ def model_request(url: str, body: bytes, more: re.Pattern[str] | None, now: date
         parts[1::2],
         _last_call(document),
     )
+
+
+def looks_like_a_models(path: str, body: bytes) -> bool:
+    """Whether a POST seems to ask a model, at whatever path. `body` is empty if it cannot be seen."""
+    if _MODEL.search(path):
+        return True
+    if _COSTS_NOTHING.search(path) or not body.lstrip().startswith(b"{"):
+        return False
+    try:
+        document = json.loads(body)
+    except (ValueError, RecursionError):
+        return False
+    match document:
+        case {"messages": [{"role": _}, *_]} | {"contents": [{"parts": _}, *_]} | {"input": [{"role": _}, *_]}:
+            return True
+        case _:
+            return isinstance(document.get("model"), str) and not _ASKS.isdisjoint(document)
 
 
 def _with_sorted_results(part: dict[str, object]) -> dict[str, object]:

@@ -4,13 +4,13 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from typing import Any, Final
 
 import msgspec
 
-_EVENT: Final = re.compile(rb"^(?:data: ?)?(\{.*\})\r?$", re.MULTILINE)
+from cleancut.adapters.recording import answers
+
 _WORDS: Final = frozenset({"content", "text", "response", "arguments", "partial_json"})
 
 
@@ -19,10 +19,8 @@ def answer(recorded: Any) -> Any:
 
     The events of a stream are put together, since a secret may lie in several of them.
     """
-    try:
-        events = [msgspec.json.decode(recorded["body"])]
-    except msgspec.DecodeError:
-        events = [msgspec.json.decode(each) for each in _EVENT.findall(recorded["body"])]
+    found = answers.events(recorded["headers"].get("content-type", ""), recorded["body"]) or []
+    events = [each for each in found if each is not answers.DONE]
     match events[-1]:
         case {"output": list(output)} | {"response": {"output": list(output)}} if output:
             events = [output]  # the Responses API repeats the request, and the last event repeats the others
