@@ -13,7 +13,7 @@ import msgspec
 from cleancut.adapters.failures import Failure, failure_of
 from cleancut.adapters.keys import hide_keys
 from cleancut.adapters.turns import Work, awaited
-from participant import Backoff, Codec, Context, Rejected, Retry, current
+from participant import Backoff, Codec, Context, Rejected, Restarted, Retry, current
 from participant.agents.failures.pauses import asked_pause_ns, errors_in
 from participant.state.fields import TURN_CONTEXT
 from protocol.errors import SnapshotError
@@ -70,6 +70,7 @@ class _Request(Work):
 
     def __init__(self, run: Callable[[], Any], name: str, codec: Codec | None, retry: Retry | None) -> None:
         super().__init__(run)
+        self._given, self._attempts = retry, 0
         # A copy for this step alone, which looks at it after each error.
         self._retry = retry and msgspec.structs.replace(retry)
         limit = {} if retry else {"timeout": None}
@@ -85,12 +86,19 @@ class _Request(Work):
             failure = failure_of(error)
             hide_keys(error)
             vars(error)[_NOTE] = list(failure)
-            if self._retry is not None:
+            cast("Context", TURN_CONTEXT.get()).stream(Restarted(reason="a request to a model has failed"))
+            if self._given is not None:
                 if (refused := rejection_for(error, failure)) is not None:
                     raise refused from error
-                if failure.sort != "outage" or asked_pause_ns(error) > _WAIT_IN_TURN_NS:
-                    msgspec.structs.force_setattr(self._retry, "attempts", 1)
+                self._plan(self._given, failure, asked_pause_ns(error))
             raise
+
+    def _plan(self, given: Retry, failure: Failure, asked_ns: int) -> None:
+        self._attempts += 1
+        pause = max(given.backoff.wait_ns(self._attempts), asked_ns) / 1e9
+        msgspec.structs.force_setattr(cast("Retry", self._retry), "backoff", Backoff(first=pause, maximum=pause))
+        if failure.sort != "outage" or asked_ns > _WAIT_IN_TURN_NS:
+            msgspec.structs.force_setattr(cast("Retry", self._retry), "attempts", 1)
 
     def blocking(self, *_: object) -> Any:
         with self._read():

@@ -13,7 +13,7 @@ import openai
 import pytest
 from aiohttp import web
 
-from cleancut import Agent, Backoff, Context, Participant, Rejected, Retry, Say, current, handler
+from cleancut import Agent, Backoff, Context, Participant, Rejected, Restarted, Retry, Say, current, handler
 from cleancut.adapters import model_step, model_step_blocking, refusal, verdict
 from cleancut.adapters.failures import failure_of
 from participant.agents.failures.pauses import asked_pause_ns
@@ -180,7 +180,7 @@ async def test_a_recorded_refusal_comes_to_a_run_as_the_clients_error(tmp_path, 
     assert len(server.times) == 1
 
 
-@pytest.mark.parametrize("retry", [None])
+@pytest.mark.parametrize("retry", [None, Retry(backoff=Backoff(first=0))])
 async def test_no_request_comes_before_the_time_that_the_server_has_named(tmp_path, server, retry):
     server.answers = [error(429, "no", {"retry-after-ms": "300"}), FINE]
     async with desk(tmp_path, lambda ctx: model_step(server.openai, retry=retry)) as host:
@@ -230,6 +230,28 @@ async def test_a_caller_is_told_of_what_would_come_again(tmp_path, raised, in_re
         with pytest.raises(Rejected, match=r"^(Limit|KeyError)") if attempts else nullcontext():
             await host.call("desk/ann", "go")
     assert len(made) == (attempts or 4)
+
+
+async def test_listeners_forget_the_words_of_a_broken_answer_before_a_fallback(tmp_path, server):
+    server.answers, heard = [(200, WORD + 'data: {"error": {"message": "gone"}}\n\n')], asyncio.Event()
+
+    async def broken():
+        try:
+            return await server.openai()
+        finally:
+            await heard.wait()
+
+    async def run(ctx):
+        with suppress(openai.APIError):
+            await model_step(broken, retry=None)
+        ctx.stream("the fallback")
+
+    items = []
+    async with desk(tmp_path, run) as host:
+        async for item in host.stream("desk/ann", "go"):
+            items.append(Restarted if isinstance(item, Restarted) else item)
+            heard.set()
+    assert items == ["a word", Restarted, "the fallback"]
 
 
 @pytest.mark.parametrize("client", ["openai", "anthropic", "httpx", "aiohttp"])
