@@ -1,7 +1,7 @@
 """What all adapters of agent frameworks share. With it you can write one for another framework.
 
 The framework runs inside a turn. A model request is a `model_step`, a tool call a `tool_step`, and an approval a question
-(`approved`). Each kind that an adapter makes takes `Say` and `History`, so whoever talks to it need not know its framework.
+(`approval`). Each kind that an adapter makes takes `Say` and `History`, so whoever talks to it need not know its framework.
 """
 
 from __future__ import annotations
@@ -34,11 +34,14 @@ if TYPE_CHECKING:
     from cleancut.adapters.recording.clients import record_model_calls as record_model_calls
     from cleancut.adapters.tools import (
         UNKNOWN as UNKNOWN,
+        Approval as Approval,
         CutOff as CutOff,
         ToolRules as ToolRules,
+        approval as approval,
         approved as approved,
         as_tool as as_tool,
         once as once,
+        rules_around as rules_around,
         tool_failure as tool_failure,
         tool_step as tool_step,
         tool_step_blocking as tool_step_blocking,
@@ -47,6 +50,7 @@ if TYPE_CHECKING:
     from cleancut.adapters.versions import tried_with as tried_with
     from participant.agents.history import show_results as show_results
     from participant.agents.inner import hold_sends as hold_sends, release_sends as release_sends
+    from participant.agents.steps.rules import WithSteps as WithSteps
 else:
     __getattr__, __dir__, __all__ = lazy_exports(
         __name__,
@@ -69,11 +73,14 @@ else:
             "cleancut.adapters.recording.clients": ("record_model_calls",),
             "cleancut.adapters.tools": (
                 "UNKNOWN",
+                "Approval",
                 "CutOff",
                 "ToolRules",
+                "approval",
                 "approved",
                 "as_tool",
                 "once",
+                "rules_around",
                 "tool_failure",
                 "tool_step",
                 "tool_step_blocking",
@@ -82,5 +89,6 @@ else:
             "cleancut.adapters.versions": ("tried_with",),
             "participant.agents.history": ("show_results",),
             "participant.agents.inner": ("hold_sends", "release_sends"),
+            "participant.agents.steps.rules": ("WithSteps",),
         },
     )

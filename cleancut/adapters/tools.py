@@ -4,26 +4,35 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import inspect
 import logging
 import re
+import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
+from dataclasses import dataclass
+from importlib import import_module
 from typing import Any, Final, Literal, TypeAlias, TypeVar, cast, get_args, overload
 
 import msgspec
 
 from cleancut.adapters.messages import Say
-from cleancut.adapters.models import with_causes
-from cleancut.adapters.turns import Work, awaited, in_turn
-from participant import CallFailed, CallTimeout, Codec, NotDone, Rejected, current
+from cleancut.adapters.models import noted_failure, with_causes
+from cleancut.adapters.second_call import Watch, has_run_an_agent
+from cleancut.adapters.turns import Work, awaited, in_turn, setting
+from participant import CallFailed, CallTimeout, Codec, InDoubt, NotDone, Rejected, current
+from participant.agents.failures.pauses import errors_in
 from participant.agents.steps.arguments import values_bound_to
+from participant.agents.steps.rules import PLAIN, Parking, WithSteps
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
 from protocol import LocalProtocolError
-from protocol.errors import describe
+from protocol.errors import FencedError, StoreError, describe
 from protocol.ids import agent_id
+from protocol.limits import QUESTION_BYTES_MAX
 
 log = logging.getLogger("cleancut.adapters")
 
@@ -32,12 +41,23 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 CutOff: TypeAlias = Literal["doubt", "tell", "repeat"]
 """What happens to a tool call that was cut off. ``doubt``: the turn waits until a person has settled the step. ``tell``:
-the model gets `UNKNOWN` as the result. ``repeat``: the call is made again. Only such a tool can take steps, call agents
-and ask questions, and only such a tool is stopped when its turn is cancelled."""
+the model gets `UNKNOWN` as the result. ``repeat``: the call is made again."""
 UNKNOWN: Final = "The call was interrupted. It may or may not have taken effect: check before you repeat it."
 """What the model is told of a tool call that was cut off."""
 _RAISED_BY: Final = "raised by the tool "
 _MADE_OF_STEPS: Final = "__cleancut_made_of_steps__"
+_ADAPTERS: Final = {"agents.run_config": "openai_agents", "pydantic_ai": "pydantic_ai", "langgraph.pregel": "langgraph"}
+"""By a module of their frameworks."""
+_RULES: Final[ContextVar[ToolRules | None]] = ContextVar("cleancut rules of tools", default=None)
+
+
+class _Unsaid(str):
+    """A default that can be told from the same word, given."""
+
+    __slots__ = ()
+
+
+_UNSAID: Final = cast("CutOff", _Unsaid("doubt"))
 
 
 def _checked(rule: object) -> CutOff:
@@ -50,22 +70,47 @@ class ToolRules:
     """Reads the argument ``cut_off=`` that every adapter takes.
 
     Args:
-        cut_off: One `CutOff` for all tools, or one for each name: ``{"search": "repeat", "*": "tell"}``. A tool that is not
-            named has the rule of ``"*"``, or else ``doubt``.
+        cut_off: One `CutOff` for all tools, or one for each name: ``{"search": "repeat", "*": "tell"}``. A tool without a
+            rule is repeated if it is harmless, goes on if it has run an agent, and is in doubt otherwise.
 
     Raises:
         ValueError: A rule is none of the three.
     """
 
-    def __init__(self, cut_off: CutOff | Mapping[str, CutOff] = "doubt") -> None:
-        given = cut_off if isinstance(cut_off, Mapping) else {"*": cut_off}
+    def __init__(self, cut_off: CutOff | Mapping[str, CutOff] | None = None) -> None:
+        given = {} if cut_off is None else cut_off if isinstance(cut_off, Mapping) else {"*": cut_off}
         self._rules = {name: _checked(rule) for name, rule in given.items()}
 
-    def of(self, name: str, function: object = None) -> CutOff:
-        """The rule of a tool. Give its function if you can: one from `as_tool` or `once` is made of steps, so it is repeated."""
+    def of(self, name: str, function: object = None, *, harmless: bool = False, hints: object = None) -> CutOff:
+        """The rule of a tool, to be given to `tool_step` as it is.
+
+        Args:
+            name: The tool's name.
+            function: The tool's function. One from `as_tool` or `once` is made of steps, so it is always repeated.
+            harmless: Its framework knows that it can be repeated, as of a handoff.
+            hints: Its annotations from MCP, as a dict or an object. It is harmless if it is read-only or idempotent.
+        """
         if getattr(function, _MADE_OF_STEPS, False):
             return "repeat"
-        return self._rules.get(name) or self._rules.get("*", "doubt")
+        said = hints if isinstance(hints, Mapping) else getattr(hints, "__dict__", {})
+        marks = ("readOnlyHint", "idempotentHint", "read_only_hint", "idempotent_hint")
+        harmless = harmless or any(said.get(mark) is True for mark in marks)
+        return self._rules.get(name) or self._rules.get("*") or ("repeat" if harmless else _UNSAID)
+
+
+def rules_around() -> ToolRules | None:
+    """Below `tool_step`: the rules of the run whose tool this is. A run that begins here is made of steps, and takes them."""
+    rules = _RULES.get()
+    return rules if rules is not None and in_turn() is not None else None
+
+
+@functools.cache
+def _load(adapter: str) -> None:
+    """A tool may run an agent of a framework whose adapter the program has not imported."""
+    try:
+        import_module(f"cleancut.{adapter}")
+    except ImportError as error:
+        log.warning("a run of that framework inside a tool is not made of steps: %s", error)
 
 
 def _settings(name: str, cut_off: CutOff, unknown: object, codec: Codec | None) -> dict[str, Any]:
@@ -74,19 +119,65 @@ def _settings(name: str, cut_off: CutOff, unknown: object, codec: Codec | None) 
 
     rules: dict[str, dict[str, Any]] = {"doubt": {}, "tell": {"resolve": tell}, "repeat": {"repeatable": True}}
     # The model chooses the name, and may choose one that no step can have.
-    return {"name": f"tool {ascii(name)[1:-1][:100]}", "codec": codec, **rules[_checked(cut_off)]}
+    return {"name": f"tool {ascii(name)[1:-1][:100]}", "codec": codec, "timeout": None, **rules[_checked(cut_off)]}
 
 
-@contextmanager
-def _noting_errors(name: str, cut_off: CutOff) -> Iterator[None]:
-    try:
-        yield
-    except (NotDone, Rejected):
-        raise
-    except Exception as error:
-        if cut_off == "doubt":
-            error.add_note(_RAISED_BY + name)
-        raise
+class _Call(Work):
+    """The function of a tool's step."""
+
+    def __init__(self, name: str, run: Callable[[], Any], cut_off: CutOff, rules: ToolRules | None) -> None:
+        super().__init__(run)
+        self._name, self._cut_off, self._rules = name, cut_off, rules or _RULES.get() or ToolRules()
+        self._watch: Watch | None = None
+        for framework, adapter in _ADAPTERS.items():
+            if framework in sys.modules:
+                _load(adapter)
+
+    def settings(self, unknown: object, codec: Codec | None) -> dict[str, Any]:
+        settings = _settings(self._name, self._cut_off, unknown, codec)
+        if self._cut_off != "repeat":
+            settings["resolve"] = WithSteps(self._again, settings.get("resolve"))
+        return settings
+
+    def _again(self, steps: list[str]) -> bool:
+        if self._cut_off is _UNSAID and has_run_an_agent(steps):
+            self._watch = Watch(self._name)
+        return self._watch is not None
+
+    @contextmanager
+    def _inside(self) -> Iterator[None]:
+        with setting(_RULES, self._rules), self._watch or nullcontext():
+            yield
+
+    def blocking(self, *_: object) -> Any:
+        with self._inside():
+            return self._run()
+        return self._doubt()  # type: ignore[unreachable]  # the watch has stopped it
+
+    async def awaiting(self, *_: object) -> Any:
+        with self._inside():
+            return await self._run()
+        return self._doubt()  # type: ignore[unreachable]  # as above
+
+    def _doubt(self) -> InDoubt:
+        return InDoubt(cast("Watch", self._watch).reason)
+
+    @contextmanager
+    def around(self) -> Iterator[None]:
+        """Goes around the step, and says whose an error is."""
+        try:
+            yield
+        except Parking as parking:
+            # The turn is parked whatever follows. A framework would give an error to its handlers, or to the model.
+            raise asyncio.CancelledError from parking
+        except (NotDone, Rejected, FencedError, StoreError):
+            raise
+        except Exception as error:
+            # After an error of its agent's model, a further attempt can call the tool again, as after a crash.
+            goes_on = self._cut_off is _UNSAID and any(map(noted_failure, errors_in(error)))
+            if self._cut_off == "doubt" and not goes_on:
+                error.add_note(_RAISED_BY + self._name)
+            raise
 
 
 def tool_failure(error: BaseException) -> Rejected | None:
@@ -111,24 +202,29 @@ async def tool_step(
     arguments: object,
     run: Callable[[], Awaitable[T]],
     *,
-    cut_off: CutOff = "doubt",
+    cut_off: CutOff = _UNSAID,
     unknown: object = UNKNOWN,
     codec: Codec | None = None,
+    rules: ToolRules | None = None,
 ) -> T:
     """Run one tool call as a step of the current turn, in a lane of its own. An error of the tool is raised as it is.
+
+    It has no time limit. `run` can take steps, call agents and ask questions. If the turn is parked, this raises
+    ``CancelledError``, so that no framework takes that for the tool's error.
 
     Args:
         name: The tool's name.
         call_id: The id that the model has given the call. It must be the same when the turn runs again.
         arguments: As the model has given them, as plain data. People see them if the step is in doubt.
         run: Calls the tool.
-        cut_off: See `CutOff`.
+        cut_off: What `ToolRules.of` has given.
         unknown: The result under the rule ``tell``: `UNKNOWN` in the form that `run` returns.
         codec: For a result that cannot be saved as it is.
+        rules: For the runs inside the tool: see `rules_around`.
     """
-    ctx, settings = current(), _settings(name, cut_off, unknown, codec)
-    with ctx.lane(call_id), _noting_errors(name, cut_off):
-        return cast("T", await awaited(ctx.step, Work(run).awaiting, arguments, call_id, **settings))
+    ctx, call = current(), _Call(name, run, cut_off, rules)
+    with ctx.lane(call_id), call.around():
+        return cast("T", await awaited(ctx.step, call.awaiting, arguments, call_id, **call.settings(unknown, codec)))
 
 
 def tool_step_blocking(
@@ -137,21 +233,59 @@ def tool_step_blocking(
     arguments: object,
     run: Callable[[], T],
     *,
-    cut_off: CutOff = "doubt",
+    cut_off: CutOff = _UNSAID,
     unknown: object = UNKNOWN,
     codec: Codec | None = None,
+    rules: ToolRules | None = None,
 ) -> T:
     """`tool_step` for a thread and a plain function."""
-    ctx, settings = current().blocking, _settings(name, cut_off, unknown, codec)
-    with ctx.lane(call_id), _noting_errors(name, cut_off):
-        return cast("T", ctx.step(Work(run).blocking, arguments, call_id, **settings))
+    ctx, call = current().blocking, _Call(name, run, cut_off, rules)
+    with ctx.lane(call_id), call.around():
+        return cast("T", ctx.step(call.blocking, arguments, call_id, **call.settings(unknown, codec)))
+
+
+@dataclass(frozen=True)
+class Approval:
+    """A person's answer to the question whether a tool call may be made. A bare ``true`` or ``false`` will do, too."""
+
+    approved: bool
+    reason: str = ""
+    """Of a refusal. The model reads it."""
+
+
+async def approval(name: str, call_id: str, arguments: object, *, reason: object = None) -> Approval:
+    """Ask a person whether a tool call may be made. The question is ``{"tool": name, "arguments": arguments}``.
+
+    Args:
+        name: The tool's name.
+        call_id: As for `tool_step`.
+        arguments: As for `tool_step`. If they are too long for a question, it has their beginning and end as a text.
+        reason: Why the call needs an approval, as plain data. The question has it as ``"reason"``.
+    """
+    ctx, question = current(), {"tool": name, "arguments": arguments}
+    # An answer counts for the call, whatever is said of it.
+    intent = msgspec.Raw(PLAIN.encode(question, ctx.self_id, "question"))
+    if reason:
+        question["reason"] = reason
+    for key in sorted(question, key=lambda each: -len(msgspec.msgpack.encode(question[each]))):
+        if len(msgspec.msgpack.encode(question)) > QUESTION_BYTES_MAX:
+            question[key] = shortened(msgspec.json.encode(question[key]).decode(), QUESTION_BYTES_MAX // 10)
+    settings = {} if question == {"tool": name, "arguments": arguments} else {"intent": intent}
+    with ctx.lane(call_id):
+        answer = await awaited(ctx.ask, question, answer=bool | Approval, **settings)
+    return answer if isinstance(answer, Approval) else Approval(answer)
 
 
 async def approved(name: str, call_id: str, arguments: object) -> bool:
-    """Ask a person whether a tool call may be made. The question is ``{"tool": name, "arguments": arguments}``."""
-    ctx = current()
-    with ctx.lane(call_id):
-        return cast("bool", await awaited(ctx.ask, {"tool": name, "arguments": arguments}, answer=bool))
+    """`approval` for a framework that has no use for reasons."""
+    return (await approval(name, call_id, arguments)).approved
+
+
+def shortened(text: str, most: int = 1000) -> str:
+    """A text with at most so many of its characters, from both ends, and a note of what is left out."""
+    if len(text) <= most:
+        return text
+    return f"{text[: most - most // 4]}\n[{len(text) - most} characters are left out here]\n{text[len(text) - most // 4 :]}"
 
 
 def _plain(tool: str, parameter: str, value: Any, objects: list[object]) -> Any:
@@ -239,8 +373,7 @@ def as_tool(
     async def tool(request: str) -> str:
         if (ctx := in_turn()) is None:
             raise LocalProtocolError(
-                f"tool {name} calls {agent}, which works only below a handler, and in no step that must not be repeated. "
-                f"If an adapter runs the tool, give it cut_off={{{name!r}: 'repeat'}}"
+                f"tool {name} calls {agent}, which works only below a handler, and in no step that must not be repeated"
             )
         target = agent.replace("{name}", ctx.self_id.partition("/")[2])
         try:

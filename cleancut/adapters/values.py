@@ -4,13 +4,22 @@
 
 from __future__ import annotations
 
-import dataclasses
+import sys
+from collections import deque
 from collections.abc import Mapping, MutableMapping
-from typing import Any
+from contextlib import suppress
+from itertools import chain, islice
+from types import SimpleNamespace
+from typing import Any, Final
+
+import msgspec
 
 from participant.agents.calls.answer_types import schema_of
 from participant.agents.steps.results import encode_unannotated, read_result
+from participant.state.warn_once import warn_once
 from protocol.errors import Unsavable
+
+_OUTLINE_MAX: Final = 2000
 
 
 def packed(value: object) -> bytes | None:
@@ -26,31 +35,91 @@ def unpacked(data: bytes) -> Any:
     return read_result(schema_of(Any), data)
 
 
-class Changes:
-    """Watches the attributes of an object, or the text keys of a dict. Those that cannot be saved are passed over."""
+def _parts(holder: Any) -> dict[Any, Any]:
+    if isinstance(holder, Mapping):
+        return dict(holder)
+    slots = (name for cls in type(holder).__mro__ for name in vars(cls).get("__slots__", ()) if name[:2] != "__")
+    found = {name: getattr(holder, name) for name in slots if hasattr(holder, name)}
+    return found | getattr(holder, "__dict__", {})
 
-    def __init__(self, watched: Any) -> None:
-        self._watched = watched
+
+def _outline(value: object) -> list[object]:
+    """The objects that a value is made of, as far as the program's own classes and a bound reach."""
+    found, seen = [value], set()
+    for each in found:
+        if len(found) > _OUTLINE_MAX or id(each) in seen:
+            continue
+        seen.add(id(each))
+        if isinstance(each, list | tuple | set | frozenset | deque):
+            found.extend((len(each), *islice(each, _OUTLINE_MAX)))
+        elif isinstance(each, dict) or _is_of_the_program(type(each)):
+            parts = each if isinstance(each, dict) else _parts(each)
+            found.extend((len(parts), *chain.from_iterable(islice(parts.items(), _OUTLINE_MAX))))
+    return found
+
+
+def _is_of_the_program(cls: type) -> bool:
+    """A library's client changes with each use, and nobody wants that kept."""
+    file = getattr(sys.modules.get(cls.__module__), "__file__", None) or ""
+    is_library = cls.__module__.partition(".")[0] in sys.stdlib_module_names or "-packages" in file
+    return cls is SimpleNamespace or not is_library
+
+
+def _is_same(one: object, other: object) -> bool:
+    return one is other or (type(one) is type(other) and isinstance(one, str | int | float | bytes) and one == other)
+
+
+class Changes:
+    """Watches the attributes of an object, or the keys of a dict. The log names a change that cannot be saved, once.
+
+    Args:
+        watched: What a framework gives to each tool.
+        name: What the framework calls that.
+    """
+
+    def __init__(self, watched: Any, name: str = "context") -> None:
+        self._watched, self._name = watched, name
         self._before = self._now()
 
-    def _now(self) -> dict[str, bytes]:
+    def _now(self) -> dict[Any, bytes | list[object]]:
+        """Each part as it would be saved, or else in outline."""
         watched = self._watched
-        parts: dict[Any, Any]
-        if dataclasses.is_dataclass(watched):
-            parts = {field.name: getattr(watched, field.name, None) for field in dataclasses.fields(watched)}
-        else:
-            parts = dict(watched if isinstance(watched, MutableMapping) else getattr(watched, "__dict__", {}))
-        return {name: data for name, part in parts.items() if isinstance(name, str) and (data := packed(part))}
+        if isinstance(watched, list | set | deque):
+            return {...: _outline(watched)}
+        return {key: (isinstance(key, str) and packed(part)) or _outline(part) for key, part in _parts(watched).items()}
 
     def found(self) -> dict[str, bytes]:
-        """What has changed since the watch began."""
-        return {name: data for name, data in self._now().items() if self._before.get(name) != data}
+        """What has changed since the watch began. A part that is gone has no bytes."""
+        changes, now = {}, self._now()
+        for key, part in (dict.fromkeys(self._before, b"") | now).items():
+            before = self._before.get(key, b"")
+            if isinstance(part, bytes) and isinstance(key, str):
+                if part != before:
+                    changes[key] = part
+            elif isinstance(before, bytes) or len(before) != len(part) or not all(map(_is_same, before, part)):
+                what = (
+                    self._name
+                    if key is ...
+                    else f"{key if isinstance(key, str) else 'a key that is no text'} in {self._name}"
+                )
+                warn_once(
+                    f"a run has changed {what} ({type(self._watched).__name__}), and that cannot be saved. So the change "
+                    "is lost in a crash, and a conversation's next message does not find it. To keep it, use attributes or "
+                    "text keys that hold plain data, dataclasses or pydantic models"
+                )  # fmt: skip
+        return changes
 
     @staticmethod
     def apply(changes: Mapping[str, bytes], to: Any) -> None:
         """Make changes that were found in another object."""
         for name, data in changes.items():
-            if isinstance(to, MutableMapping):
+            if not data:
+                with suppress(KeyError, AttributeError):
+                    to.pop(name) if isinstance(to, MutableMapping) else object.__delattr__(to, name)
+            elif isinstance(to, MutableMapping):
                 to[name] = unpacked(data)
-            elif hasattr(to, name) or hasattr(to, "__dict__"):
+            elif isinstance(to, msgspec.Struct):
+                with suppress(AttributeError):  # a deploy has taken the field away
+                    msgspec.structs.force_setattr(to, name, unpacked(data))
+            elif hasattr(type(to), name) or hasattr(to, "__dict__"):
                 object.__setattr__(to, name, unpacked(data))  # a frozen class may hold a list that was changed

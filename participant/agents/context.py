@@ -34,6 +34,7 @@ from participant.agents.steps.rules import (
     DoubtfulStep,
     OnDiverged,
     TurnSteps,
+    WithSteps,
     ask_call,
     nanoseconds,
     refuse_in_step,
@@ -653,7 +654,7 @@ class Context:
         key: object = BY_PLACE,
         name: str | None = None,
         retry: Retry | None = None,
-        resolve: Callable[[str], Any] | None = None,
+        resolve: Callable[[str], Any] | WithSteps | None = None,
         idempotent: bool = False,
         repeatable: object = NOT_GIVEN,
         codec: object = NOT_GIVEN,
@@ -683,7 +684,7 @@ class Context:
                 or `resolve`, since a call that raised may have done its work.
             resolve: ``async def resolve(token)``. It is asked what became of a call that was begun and has no recorded
                 end, or that the agent may have made at a participant whose effect ledger is not known here. It returns
-                the result, `DidNotHappen()` or `InDoubt()`.
+                the result, `DidNotHappen()` or `InDoubt()`. See also `cleancut.adapters.WithSteps`.
             idempotent: The call may be repeated: the other side acts on a token only once, or the function only reads.
                 Or the function is made of steps: only with this can it take steps, call agents and ask questions.
             repeatable: True: the call may be repeated because its answer varies anyway, as a model's does. It has the

@@ -3,6 +3,7 @@
 Rules:
     * Only a step that may be repeated (``idempotent``, ``repeatable``) can have them. If it is cut off, its function runs
       again, and finds what it had done. Once it has an end, the function does not run again.
+    * So can a step whose resolver is `WithSteps`. Its function runs again only if that, or a person, says so.
     * The function is to its step what a handler is to its turn. It has a context, lanes and a trail of its own (P11).
     * What it does is in the journal of the turn, under names that end with the step's token (`in_step`). So these never
       match anything outside the step, and the turn does not miss them when it takes the step's recorded end.
@@ -39,7 +40,7 @@ class InnerContext(Context):
         begins: Called before the function's first step, call or question.
     """
 
-    __slots__ = ("_begins", "held", "outer", "step_name", "top", "within")
+    __slots__ = ("_begins", "goes_on", "held", "outer", "repeats", "step_name", "top", "within")
 
     def __init__(self, outer: Context, step: str, within: str, begins: Callable[[], None]) -> None:
         host, message_id, message = outer._host, outer._message_id, outer._message  # noqa: SLF001 - of this class
@@ -50,6 +51,12 @@ class InnerContext(Context):
         self._begins: Callable[[], None] | None = begins
         self.held: Held | None = None
         """See `hold_sends`."""
+        self.repeats = True
+        """False: the step must not be repeated."""
+        self.goes_on = False
+        """The function of one of its own steps has been called, so it has come as far as any call before it."""
+        if isinstance(outer, InnerContext):
+            outer.goes_on = True
 
     @property
     def cancelled(self) -> bool:

@@ -48,7 +48,8 @@ def current() -> Context:
     Raises:
         LocalProtocolError: No turn runs here, or the turn is over.
     """
-    if (inner := INNER.get()) is not None:
+    # What a step that must not be repeated has left running goes on, without steps.
+    if (inner := INNER.get()) is not None and (not inner.closed or cast("Any", inner).repeats):
         inner.check_open()
         return inner
     context = TURN_CONTEXT.get()

@@ -372,8 +372,9 @@ async def test_tools_that_run_graphs_side_by_side_ask_and_hand_off(lg, llm, rig,
         await answer(host, "pay bob?", True)
         await answer(host, "pay ann?", False)
         assert await turn == "bye"
-        with pytest.raises(Rejected, match="give that tool cut_off='repeat'"):
-            await host.call("strict/ann", "DO delegate(eve)")
+        turn = asyncio.create_task(host.call("strict/ann", "DO delegate(eve) | finish()"))
+        await answer(host, "pay eve?", False)
+        assert await turn == "bye"
     assert rig.tool_calls() == {"pay bob": 1}
 
 

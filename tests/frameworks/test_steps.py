@@ -140,9 +140,9 @@ async def test_an_agent_as_a_tool_gives_the_model_json_or_the_reason(tmp_path, b
     tool = as_tool("research/{name}")
 
     async def turn(ctx):
-        with pytest.raises(LocalProtocolError, match="cut_off={'ask_research': 'repeat'}"):  # noqa: RUF043
-            await tool_step("ask_research", "call-1", {}, lambda: tool("tea"))
-        return [await tool("tea"), await tool("secrets")]
+        with pytest.raises(LocalProtocolError, match="in no step that must not be repeated"):
+            await once(tool)("tea")
+        return [await tool_step("ask_research", "call-1", {}, lambda: tool("tea")), await tool("secrets")]
 
     assert await run(tmp_path, turn, blocking=blocking) == [
         '{"cents":5}',

@@ -152,6 +152,18 @@ class DidNotHappen:
     """Returned by a resolver: the step certainly did not happen and will not, so it may be done now."""
 
 
+class WithSteps(msgspec.Struct, frozen=True):
+    """Given as ``resolve=``, it lets the function of a step that must not be repeated take steps, call and ask.
+
+    If that function is called again, it finds what it had done. It may return `InDoubt` to leave its step to a person.
+    """
+
+    again: Callable[[list[str]], bool]
+    """Whether a function that was cut off is called again. It gets the names of the steps that this has begun."""
+    resolve: Callable[[str], Any] | None = None
+    """The step's resolver, if it is not."""
+
+
 class NotDone(Exception):
     """Raised by a step's function: certainly nothing happened, and nothing will. The step may be tried again."""
 
@@ -372,6 +384,7 @@ class StepCall(Call, kw_only=True):
     codec: Codec | None
     retry: Retry
     resolve: Callable[[str], Any] | None
+    with_steps: WithSteps | None = None
     idempotent: bool
     timeout_ns: int | None
     """Time limit of one call of the function."""
@@ -437,7 +450,7 @@ def step_call(
     *,
     name: str | None,
     retry: Retry | None,
-    resolve: Callable[[str], Any] | None,
+    resolve: Callable[[str], Any] | WithSteps | None,
     idempotent: bool,
     intent: object,
     diverged: OnDiverged,
@@ -486,6 +499,9 @@ def step_call(
     shown_name = signature.name if name is None else name
     if not shown_name or len(shown_name) > STEP_NAME_CHARS_MAX or not shown_name.isprintable():
         raise ValueError(f"step: {ascii(shown_name)[:80]} is no name for a step; give one with name=...")
+    with_steps = None
+    if isinstance(resolve, WithSteps):
+        with_steps, resolve = resolve, resolve.resolve
     repeats = repeatable is not NOT_GIVEN and bool(repeatable)
     if diverged not in {"refuse", "replay", "ask"} and not (repeats and diverged == "again"):
         raise ValueError(
@@ -527,6 +543,7 @@ def step_call(
         codec=codec,
         retry=retry or _ONCE,
         resolve=resolve,
+        with_steps=with_steps,
         idempotent=idempotent,
         timeout_ns=limit,
         default_seconds=default_seconds,

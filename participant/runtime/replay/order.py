@@ -81,9 +81,9 @@ class Order:
         seen: Learns of new sights that could have come otherwise.
     """
 
-    def __init__(self, seen: Callable[[list[Sight]], None]) -> None:
+    def __init__(self, seen: Callable[[list[Sight]], None], loop: asyncio.AbstractEventLoop | None = None) -> None:
         self._seen = seen
-        self.loop = asyncio.get_running_loop()
+        self.loop = loop or asyncio.get_running_loop()
         self.trail: Trail | None = None
         """None: it has not been read yet."""
         self.begun = 0

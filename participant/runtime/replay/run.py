@@ -101,7 +101,8 @@ class Run:
         self._context = context
         self._host = host = cast("AgentHost", context.host)
         self._ledger = cast("TrailLedger | None", None if host.steps is None else host.steps.trails)
-        self.order = Order(self._seen)
+        # A step's function may first need its run in a thread, which has no event loop or another one.
+        self.order: Order = Order(self._seen, run_of(top_of(context)).order.loop if context.within else None)
         self.matcher = _NO_MATCHES
         self.has_past = False
         """An earlier run may have left something."""

@@ -37,7 +37,7 @@ from participant.effects.ledger import Claimed, Known
 from participant.hooks import StepInfo
 from participant.runtime.replay.mishaps import has_raised
 from participant.runtime.replay.run import run_of
-from participant.runtime.steps.inner import InnerSteps
+from participant.runtime.steps.inner import InnerSteps, begun_inside
 from participant.runtime.steps.time_limit import LateTimers, TimeLimit
 from participant.runtime.turns.exits import EXITS, contained
 from protocol.errors import FencedError, Unsavable, describe
@@ -201,7 +201,8 @@ class StepCaller:
             if self._lease is not None:
                 self._lease.calls += 1
             try:
-                around = InnerSteps(context, call, token, self.inner) if call.idempotent else _NO_HOOKS
+                nests = call.idempotent or call.with_steps is not None
+                around = InnerSteps(context, call, token, self.inner) if nests else _NO_HOOKS
                 with self._hooked(context, call, token, attempt), around as inner, source:
                     function, keywords = self._own(call.function, call, context, token), self._keywords(call, token)
                     try:
@@ -223,6 +224,8 @@ class StepCaller:
             except Exception as error:  # noqa: BLE001 - the user's code, or what it calls
                 failure = error
             else:
+                if call.with_steps is not None and isinstance(value, InDoubt):
+                    raise self._undecided(step.agent, call, token, "was cut off", value.reason)
                 notes = noted("", source.usage, "", ()) if inner is None else inner.notes(source.usage)
                 return await self._record(step, claim_id, value, notes)
             finally:
@@ -323,6 +326,10 @@ class StepCaller:
         return claim_id
 
     async def _resolve(self, agent: str, context: Context, call: StepCall, token: str, what: str) -> object:
+        if call.with_steps is not None:
+            claimed = await self._ledger.ask(lambda: self._ledger.backend.entries((State.CLAIMED,)))
+            if call.with_steps.again(begun_inside(context, call, claimed)):
+                return DidNotHappen()
         if call.resolve is None:
             raise self._undecided(agent, call, token, what, "it has no resolve=... that could be asked")
         try:

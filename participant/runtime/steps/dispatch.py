@@ -293,7 +293,7 @@ class Dispatcher:
             if (
                 step is found
                 and step.task.cancelled()
-                and call.idempotent
+                and (call.idempotent or step.call.has_steps)
                 and not (self._ledger.closed or context.closed)
             ):
                 return  # it was made of steps, and has ended with the run that began it

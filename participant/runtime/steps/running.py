@@ -162,9 +162,9 @@ class RunningSteps:
             self.hanging[step] = None
 
     def stop(self, step: RunningStep) -> None:
-        """End a step that may be repeated, unless an open turn waits for it."""
+        """End a step that may be repeated or has taken steps, unless an open turn waits for it."""
         if self.by_token.get(step.token) is step and all(context.closed for context, _ in step.waiters.values()):
-            step.task.add_done_callback(lambda _: self.abandon(step.token, repeatable=True))
+            step.task.add_done_callback(lambda _: self.abandon(step.token, repeatable=step.call.idempotent))
             self.cancel(step)
             self.let_go(step)
 

@@ -1,0 +1,273 @@
+"""A tool's step, without a framework: runs inside it, approvals, and what it changes."""
+
+import asyncio
+import logging
+import os
+import threading
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+
+import msgspec
+import pytest
+
+from cleancut import Agent, Context, DidNotHappen, Happened, Participant, Say, current, handler, once
+from cleancut.adapters import UNKNOWN, ToolRules, in_turn, model_step, tool_step, tool_step_blocking, verdict
+from cleancut.adapters.second_call import acts
+from cleancut.adapters.tools import Approval, approval, rules_around, shortened
+from cleancut.adapters.values import Changes
+from participant.state.warn_once import warn_once
+
+
+async def until(look):
+    async with asyncio.timeout(20):
+        while not (found := look()):  # noqa: ASYNC110 - any condition
+            await asyncio.sleep(0.005)
+    return found
+
+
+@asynccontextmanager
+async def desk(folder, turn):
+    """A process with one message, which is the same in each."""
+
+    class Desk(Agent, kind="desk"):
+        @handler
+        async def on_say(self, ctx: Context, say: Say) -> object:
+            return await turn()
+
+    async with Participant(hosts=[Desk], folder=folder) as host:
+        reply = asyncio.create_task(host.call("desk/ann", "go", token="m1"))
+        yield host, reply
+        reply.cancel()
+
+
+async def in_doubt(host, caplog):
+    await until(lambda: any("parked" in each for each in caplog.messages))
+    [step] = [each for each in await host.effects() if each.name == "tool research"]
+    return step
+
+
+class Research:
+    """A tool that runs an agent, which asks a model, pays, and waits for an approval. There the process ends."""
+
+    def __init__(self, before=lambda: None, after=lambda: None, cut_off=None, blocking=False):
+        self.made, self.errors = [], []
+        self.before, self.after, self.rules, self.blocking = before, after, ToolRules(cut_off), blocking
+
+    async def note(self, what):
+        self.made.append(what)
+        return what
+
+    async def agent(self):
+        assert rules_around() is self.rules
+        await model_step(lambda: self.note("request"))
+        await tool_step("pay", "call-2", {}, lambda: self.note("paid"))
+        answer = await approval("ship", "call-3", {})
+        await model_step(lambda: self.note("last request"))
+        return answer.approved
+
+    async def tool(self):
+        self.before()
+        result = await self.agent()
+        self.after()
+        return result
+
+    async def turn(self):
+        settings = {"cut_off": self.rules.of("research"), "rules": self.rules}
+        try:
+            if self.blocking:
+                work = lambda: asyncio.run(self.tool())  # noqa: E731
+                return await asyncio.to_thread(tool_step_blocking, "research", "call-1", {}, work, **settings)
+            return await tool_step("research", "call-1", {}, self.tool, **settings)
+        except Exception as error:
+            self.errors.append(error)
+            raise
+
+    async def cut(self, folder):
+        async with desk(folder, self.turn) as (host, _):
+            return (await until(host.questions))[0].token
+
+
+def append(path):
+    with path.open("a") as file:
+        file.write("x")
+
+
+@pytest.mark.parametrize("blocking", [False, True])
+async def test_a_run_inside_a_tool_goes_on_after_a_restart_and_the_log_names_the_tool(tmp_path, caplog, blocking):
+    warn_once.cache_clear()
+    tool = Research(after=lambda: append(tmp_path / "report"), blocking=blocking)
+    token = await tool.cut(tmp_path / "team")
+    async with desk(tmp_path / "team", tool.turn) as (host, reply):
+        await until(host.questions)
+        await host.answer(token, True)
+        assert await reply is True
+    assert (tool.made, (tmp_path / "report").read_text()) == (["request", "paid", "last request"], "x")
+    assert sum("tool research was cut off" in each for each in caplog.messages) == 1
+
+
+@pytest.mark.parametrize(("decision", "mails", "end"), [(Happened("done"), "x", "done"), (DidNotHappen(), "xx", True)])
+async def test_a_tool_that_acts_beside_its_run_is_in_doubt_before_it_acts_again(tmp_path, caplog, decision, mails, end):
+    tool = Research(before=lambda: append(tmp_path / "mails"))
+    token = await tool.cut(tmp_path / "team")
+    async with desk(tmp_path / "team", tool.turn) as (host, reply):
+        step = await in_doubt(host, caplog)
+        assert (tmp_path / "mails").read_text() == "x"
+        assert "acts by itself (open)" in caplog.text
+        await host.answer(token, True)
+        await host.settle(step.token, decision)
+        assert await reply == end
+    assert ((tmp_path / "mails").read_text(), tool.made.count("paid"), tool.errors) == (mails, 1, [])
+
+
+async def test_a_rule_that_is_given_holds_for_a_tool_with_a_run(tmp_path, caplog):
+    told, doubted = Research(cut_off="tell"), Research(cut_off={"research": "doubt"})
+    await told.cut(tmp_path / "told")
+    async with desk(tmp_path / "told", told.turn) as (_, reply):
+        assert await reply == UNKNOWN
+    await doubted.cut(tmp_path / "doubted")
+    async with desk(tmp_path / "doubted", doubted.turn) as (host, _):
+        await in_doubt(host, caplog)
+
+
+async def test_an_outage_of_the_model_inside_a_tool_is_no_failure_of_the_tool(tmp_path):
+    made = []
+
+    async def request():
+        made.append("request")
+        if len(made) == 1:
+            raise ConnectionError("down")
+        return "answer"
+
+    async def turn():
+        try:
+            return await tool_step("research", "call-1", {}, lambda: model_step(request, retry=None))
+        except ConnectionError as error:
+            raise verdict(error) or error from None
+
+    async with desk(tmp_path, turn) as (_, reply):
+        assert await reply == "answer"
+
+
+async def test_a_tool_with_other_steps_than_a_run_is_in_doubt(tmp_path, caplog):
+    calls = []
+
+    async def tool():
+        calls.append(await once(asyncio.sleep)(0))
+        await current().ask("Go on?")
+
+    async with desk(tmp_path, lambda: tool_step("research", "call-1", {}, tool)) as (host, _):
+        await until(host.questions)
+    async with desk(tmp_path, lambda: tool_step("research", "call-1", {}, tool)) as (host, _):
+        await in_doubt(host, caplog)
+    assert len(calls) == 1
+
+
+async def test_what_a_tool_has_left_running_goes_on_without_steps(tmp_path):
+    ended = asyncio.Event()
+
+    async def later():
+        await ended.wait()
+        return in_turn() is None and rules_around() is None
+
+    async def turn():
+        tasks = []
+
+        async def tool():
+            tasks.append(asyncio.create_task(later()))
+
+        await tool_step("start", "call-1", {}, tool)
+        ended.set()
+        return await tasks[0]
+
+    async with desk(tmp_path, turn) as (_, reply):
+        assert await reply is True
+
+
+def test_reading_and_importing_are_no_acts():
+    assert acts("open", ("a", "a", os.O_WRONLY | os.O_APPEND))
+    assert acts("socket.connect", (None, None))
+    assert not acts("open", ("a", "r", os.O_RDONLY))
+    assert not acts("open", ("a/__pycache__/b.pyc.1", None, os.O_WRONLY))
+
+
+def test_a_harmless_tool_is_repeated_unless_a_rule_is_given():
+    hints = [{"readOnlyHint": True}, {"idempotentHint": True}, {"readOnlyHint": False}, None]
+    assert [ToolRules().of("a", hints=each) for each in hints] == ["repeat", "repeat", "doubt", "doubt"]
+    given = [None, {"b": "tell"}, {"a": "doubt"}, "tell"]
+    assert [ToolRules(each).of("a", harmless=True) for each in given] == ["repeat", "repeat", "doubt", "tell"]
+
+
+async def test_an_approval_has_its_reason_and_a_refusal_has_the_persons(tmp_path):
+    async def turn():
+        return await approval("write", "call-1", {"text": "ü" * 99_000}, reason="it is large") == Approval(False, "no")
+
+    async with desk(tmp_path, turn) as (host, reply):
+        [asked] = await until(host.questions)
+        assert asked.question["reason"] == "it is large"
+        assert "characters are left out" in asked.question["arguments"]
+        await host.answer(asked.token, {"approved": False, "reason": "no"})
+        assert await reply is True
+
+
+async def test_an_answer_from_before_there_were_reasons_counts(tmp_path):
+    async def before():
+        with current().lane("call-1"):
+            await current().ask({"tool": "pay", "arguments": {"to": "bob", "cents": 5}}, answer=bool)
+        await current().ask("Next?")
+
+    async def now():
+        return (await approval("pay", "call-1", {"to": "bob", "cents": 5}, reason="it is much")).approved
+
+    async with desk(tmp_path, before) as (host, _):
+        await host.answer((await until(host.questions))[0].token, True)
+        await until(host.questions)
+    async with desk(tmp_path, now) as (_, reply):
+        assert await asyncio.wait_for(reply, 20) is True
+
+
+def test_a_long_text_keeps_both_ends():
+    assert shortened("a" * 99 + "z", 8) == "aaaaaa\n[92 characters are left out here]\naz"
+    assert shortened("short", 5) == "short"
+
+
+class Table:
+    def __init__(self):
+        self.rows = []
+
+
+@dataclass
+class Deps:
+    count: int = 0
+    tables: dict = field(default_factory=dict)
+    table: Table = field(default_factory=Table)
+    lock: object = field(default_factory=threading.Event)
+
+
+class Slots(msgspec.Struct):
+    count: int = 0
+
+
+@pytest.mark.parametrize(
+    ("make", "change", "named"),
+    [
+        (Deps, lambda deps: deps.tables.update(t1=Table()), "tables in deps (Deps)"),
+        (Deps, lambda deps: deps.table.rows.append(1), "table in deps (Deps)"),
+        (Deps, lambda deps: deps.lock.set(), None),
+        (Deps, lambda deps: setattr(deps, "count", 1), None),
+        (Slots, lambda deps: setattr(deps, "count", 1), None),
+        (lambda: {"gone": 1}, lambda deps: deps.clear(), None),
+        (dict, lambda deps: deps.update({7: "x"}), "a key that is no text in deps (dict)"),
+        (list, lambda deps: deps.append(1), "deps (list)"),
+    ],
+)
+def test_a_change_is_kept_or_named(caplog, make, change, named):
+    warn_once.cache_clear()
+    changed, other = make(), make()
+    watch = Changes(changed, "deps")
+    change(changed)
+    with caplog.at_level(logging.WARNING):
+        Changes.apply(watch.found(), other)
+        watch.found()
+    assert [each.split(", and")[0] for each in caplog.messages] == ([f"a run has changed {named}"] if named else [])
+    if not named:
+        assert other.count == changed.count if make is Deps else other == changed
