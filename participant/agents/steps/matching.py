@@ -109,10 +109,10 @@ class Matcher:
         steps = (made for made in self.left.values() if made.position[0] == "step" and not made.traits.repeatable)
         return filter(counts, steps)
 
-    def former_names(self, call: Call) -> Iterator[Position]:
+    def former_names(self, call: Call) -> Iterator[Made]:
         """The steps of a call's lane that are left over, and that it may be under a new name."""
         steps = self._all((str(call.kind), call.lane))
-        return (made.position for made in steps if is_twin(made, call) or was_renamed(made, call))
+        return (made for made in steps if is_twin(made, call) or was_renamed(made, call))
 
     def may_come(self, made: Made, known: Iterable[Made]) -> bool:
         """Whether this code may still come to a step that is left over. `known` are the calls of all runs."""

@@ -125,7 +125,8 @@ class Run:
         """Of a handler's run: what earlier runs have done inside its steps. The journal may never get these."""
         self._unread: list[Begun] = []
         self._keyed: defaultdict[Position, int] = defaultdict(int)
-        self._followed: set[Position] = set()
+        self._followed: dict[Position, Begun | None] = {}
+        """Old steps that a call may be under a new name. With that call, if a person is asked about just these two."""
         self._heard: dict[int, None] = {}
         """Each value that `Traits.heard` has had in this run."""
         self._swallowed = 0
@@ -244,6 +245,9 @@ class Run:
         trail = self.trail
 
         def counts(made: Made) -> bool:
+            other = None if call is None else self._followed.get(made.position)
+            if other is not None and other.call is not call and self.order.calls.get(other.of) is other:
+                return False
             traits = made.traits
             same = traits.past == self._past and traits.heard in self._heard
             twin = call is not None and is_twin(made, call)
@@ -432,19 +436,23 @@ class Run:
         if ended is not None and (ended[1] == call.intent or call.diverged == "replay"):
             begun.rank = ended[0]
         self.note(call)
-        # A cancellation that is new ends the turn at a renamed step, so that nobody has to decide about it.
-        if (ahead := self.trail.ahead) and begun.of not in ahead and (self.cancellation is None or MARK in ahead):
+        if self.matcher.left and begun.of not in self.trail.ahead and isinstance(call, StepCall):
             self._follow_former_name(begun, call)
         if begun.placed is not None and not begun.placed.done():
             begun.placed.set_result(None)
 
-    def _follow_former_name(self, begun: Begun, call: Call) -> None:
-        """A renamed step ends at the old one's place in the trail, so that later races end as before. The table says how."""
-        for old in self.matcher.former_names(call):
-            if old in self.trail.ahead and old not in self.earlier.failed and old not in self._followed:
-                begun.of = old
-                self._followed.add(old)
-                return
+    def _follow_former_name(self, begun: Begun, call: StepCall) -> None:
+        """A step may be an old one under a new name. It ends at that one's place in the trail, and the table says how."""
+        ahead, is_new = self.trail.ahead, call.position not in self.earlier.ranks and call.position not in self.tokens
+        old = next((made for made in self.matcher.former_names(call) if made.position not in self._followed), None)
+        if old is None:
+            return
+        # A cancellation that is new ends the turn at a renamed step, so that nobody has to decide about it.
+        follows = old.position in ahead and old.position not in self.earlier.failed
+        if follows and (self.cancellation is None or MARK in ahead):
+            begun.of, self._followed[old.position] = old.position, None
+        if is_new and not call.repeatable and old.intent == call.intent:
+            self._followed[old.position] = begun
 
     def note(self, call: Call) -> None:
         """Write into the trail that the run has come to a step or question."""
