@@ -201,6 +201,24 @@ async def test_the_agents_of_a_lost_canary_wait_for_its_code_and_the_others_go_o
         assert (await shop.made.get("/v1/status"))["incarnation"] == 1
 
 
+@pytest.mark.thorough(but=["added"])
+@pytest.mark.parametrize("desks", [("main", "spare", "new"), ("main",)], ids=["added", "dropped"])
+async def test_a_host_that_crashes_and_returns_with_other_agents_undoes_nothing(tmp_path, log_url, desks):
+    async with open_shop(tmp_path, log_url, takeover_after_ms=60_000) as shop:
+        other = await shop.start("other", "far", takes=False)
+        old = await shop.start("a", "main", "spare", takes=False)
+        orders = [("desk/main", "first"), ("desk/spare", "second"), ("desk/far", "third"), ("guest/1", "fourth")]
+        replies = [await order(other, *each) for each in orders]
+        await vanish(old)
+
+        await shop.start("a", *desks)
+        assert [await order(other, *each) for each in orders] == replies
+        assert (await order(other, "desk/main", "last"))[0] == 98
+        assert (await order(other, f"desk/{desks[-1]}", "very last"))[0] == {"new": 99, "main": 97}[desks[-1]]
+        assert shop.book == [*(name for _, name in orders), "last", "very last"]
+        assert (await shop.made.get("/v1/status"))["incarnation"] == 1
+
+
 async def test_with_epoch_a_new_id_that_declares_the_agent_gets_its_input_and_repeats_no_step(tmp_path, log_url):
     async with open_shop(tmp_path, log_url, "epoch") as shop:
         old = await shop.start("billing-1", "main", takes=False)
