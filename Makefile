@@ -13,6 +13,7 @@ VENV := .venv
 PY := $(VENV)/bin/python
 STAMP := $(VENV)/.cleancut-installed
 PYTEST_ARGS ?=
+WITH_UV ?=
 # PROGRAM:PACKAGE where their names differ.
 DEBIAN_PACKAGES := curl nginx haproxy mosquitto redis-server strace faketime spin gcc chromium mariadbd:mariadb-server-core pg_createcluster:postgresql pgbouncer ip:iproute2 nft:nftables
 # Debian keeps daemons (mosquitto) out of an ordinary user's PATH; the tests start them as their own children.
@@ -39,7 +40,10 @@ $(STAMP): requirements.lock pyproject.toml
 	  $(PY) -c 'import sys; sys.exit(sys.version_info < (3, 11))'; } >/dev/null 2>&1; then \
 	  echo "building $(VENV) with $(PYTHON)"; $(PYTHON) -m venv --clear $(VENV); fi
 	@echo "installing requirements.lock into $(VENV)"
-	@$(PY) -m pip install -qq --disable-pip-version-check --no-compile --require-hashes -r requirements.lock
+	@# uv is much faster, but does not read pip's settings. So it must be asked for (WITH_UV=1), and pip steps in if it fails.
+	@{ test -n "$(WITH_UV)" && $(PY) -m pip install -qq --disable-pip-version-check 'uv>=0.9' && \
+	  $(PY) -m uv pip install -q --require-hashes -r requirements.lock; } || \
+	  $(PY) -m pip install -qq --disable-pip-version-check --no-compile --require-hashes -r requirements.lock
 	@# pip would compile on one core. Some packages hold files that are not meant to compile.
 	@$(PY) -m compileall -qq -j 0 $(VENV)/lib >/dev/null 2>&1 || true
 	@$(PY) -m pip install -qq --disable-pip-version-check --no-deps --no-build-isolation --no-index -e .

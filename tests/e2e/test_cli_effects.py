@@ -49,6 +49,7 @@ async def cleancut(world: Shop, *arguments: str) -> Ended:
     return Ended(child.returncode, out.decode(), err.decode())
 
 
+@pytest.mark.thorough
 async def test_an_operator_finds_what_waits_decides_it_and_is_told_when_somebody_was_faster(tmp_path: Path) -> None:
     async with shop(tmp_path) as world:
         buyer = Buyer("a")

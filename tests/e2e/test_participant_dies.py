@@ -116,6 +116,7 @@ async def test_participant_that_sleeps_past_its_lease_is_fenced_and_ends_with_a_
     await cluster.judge()
 
 
+@pytest.mark.thorough
 async def test_a_join_a_leave_and_a_return_in_the_middle_of_an_epoch(cluster):
     """D14: while an epoch is open one leaves in order, one is removed and comes back under its name. Nobody waits for the dead."""
     cluster.ticket("local.encoded", of="bank-1")  # One participant's part takes 1.2 s: time for all of this.

@@ -143,6 +143,7 @@ async def test_all_participants_at_once(cluster):
     await cluster.judge()
 
 
+@pytest.mark.thorough
 async def test_operator_goes_back_by_the_command(cluster):
     before = await incarnation_of(cluster)
     first = (await cluster.commit_one())["epoch"]

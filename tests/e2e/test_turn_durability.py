@@ -74,6 +74,7 @@ async def test_death_at_this_step_loses_and_repeats_nothing(cluster, point):
     await comes_back(cluster, before)
 
 
+@pytest.mark.thorough
 async def test_frozen_twin_acknowledges_nothing_more_and_ends(cluster):
     before = await sessions(cluster)
     twin = cluster.participants[VICTIM]

@@ -17,6 +17,7 @@ def test_a_host_that_is_cut_off_and_replaced_charges_nothing_twice(seed):
     assert outcome.probes["effect.in_doubt"]
 
 
+@pytest.mark.thorough
 def test_clients_that_go_straight_to_a_replaced_host_are_sent_elsewhere():
     world = draw_cut_off(16)
     world.options.api = world.options.listens = True

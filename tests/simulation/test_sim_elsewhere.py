@@ -120,6 +120,7 @@ def test_a_damaged_newest_epoch_is_passed_over_only_when_an_operator_names_an_ol
     assert probes["restore.named_for_refusal"]
 
 
+@pytest.mark.thorough
 def test_a_fork_runs_beside_and_reaches_nothing_outside():
     what = draw_run(9, recovery=True, workload="orders", elsewhere=False)
     what.options.interval_ns, what.options.faults_ns = 400 * MS, 4 * SECOND
@@ -127,6 +128,7 @@ def test_a_fork_runs_beside_and_reaches_nothing_outside():
     assert carried_out(what)["fork.run"] == 1
 
 
+@pytest.mark.thorough
 def test_an_operator_settles_what_nothing_else_can():
     what = draw_run(25, recovery=True, workload="orders")
     what.options.settled = True

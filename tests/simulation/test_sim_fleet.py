@@ -17,6 +17,7 @@ from simulations.sweeps.seeds import drawn
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 
+@pytest.mark.thorough
 def test_nothing_is_lost_or_undone_in_any_kind_of_world():
     reached, worlds = Counter(), set()
     for seed in range(25, 37):

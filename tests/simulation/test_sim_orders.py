@@ -95,6 +95,7 @@ def test_a_disk_comes_back_as_an_older_copy_and_nothing_is_charged_again(seed):
     assert outcome.probes["disk.older_copy"] == 1
 
 
+@pytest.mark.thorough
 def test_frozen_twin_that_wakes_beside_its_successor_does_nothing_any_more():
     frozen = Fault(kind="twin", at_ns=2 * SECOND, for_ns=6 * SECOND, who="p2")
     outcome = run(world(4, frozen, faults_ns=10 * SECOND))

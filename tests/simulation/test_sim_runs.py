@@ -38,6 +38,7 @@ def test_a_run_does_not_draw_from_the_generator_that_other_threads_use(monkeypat
     assert run(draw_run(3)).ok
 
 
+@pytest.mark.thorough
 def test_a_run_writes_the_same_snapshots_each_time():
     def snapshots():
         trace = io.StringIO()
@@ -58,6 +59,7 @@ def test_leaving_out_one_kind_of_fault_leaves_the_others_as_they_were():
     assert 0 < len(fewer) < len(every)
 
 
+@pytest.mark.thorough
 def test_one_seed_in_twenty_has_no_fault_and_three_have_exactly_one_kind():
     found = Counter(min(2, len({fault.kind for fault in draw_run(seed).faults})) for seed in range(2000))
     assert 70 <= found[0] <= 130

@@ -21,6 +21,7 @@ from tests.simulation.hash_seeds import run_under_two_hash_seeds
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 
+@pytest.mark.thorough
 def test_drawn_handlers_of_every_form_take_the_same_way_in_every_kind_of_world():
     reached, worlds = Counter(), set()
     for seed in range(40):

@@ -74,6 +74,7 @@ def test_who_was_given_agents_goes_on_with_them_and_nobody_goes_back():
     assert outcome.probes["rollback.applied"] == 1
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("workload", ["bank", "ring", "pipeline", "orders"])
 def test_who_crashes_goes_on_and_nobody_goes_back(workload):
     outcome = run(world(3, crash(2.5), crash(3.5, "p2"), crash(4.5), workload=workload))

@@ -124,6 +124,7 @@ def stored_file(shell):
     return file
 
 
+@pytest.mark.thorough
 def test_a_failure_is_kept_beside_the_test_and_says_so(failed):
     shell, ran = failed
     assert ran.returncode == 1, ran.stdout + ran.stderr

@@ -135,6 +135,7 @@ def test_an_effect_that_is_no_step_is_found_to_happen_twice():
     assert "NOT REPRODUCIBLE" not in str(caught.value)
 
 
+@pytest.mark.thorough
 def test_a_step_in_doubt_waits_for_the_function_that_settles_it_and_is_named_without_one():
     services, settled = Services(), []
 
@@ -163,6 +164,7 @@ def test_the_sleep_of_a_plain_step_takes_virtual_time():
     assert time.sleep is sleep
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seconds", [2, 3600])
 def test_a_question_that_the_function_leaves_open_expires_and_is_no_wait_for_ever(seconds):
     asked = []

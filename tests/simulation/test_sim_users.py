@@ -92,6 +92,7 @@ def test_the_same_seed_is_the_same_run_here_and_in_processes_with_other_hash_see
     assert len(set(here)) == 2
 
 
+@pytest.mark.thorough
 def test_what_is_lost_with_a_crash_is_accounted_for_and_judged_only_on_demand():
     """Fresh lives begin with their own money; what went to and came from dead lives is known."""
     losses = []

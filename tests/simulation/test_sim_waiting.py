@@ -78,6 +78,7 @@ def test_a_handler_that_waits_for_an_event_that_nobody_sets_is_named_with_the_li
     assert "neighbour" not in said.split("options: ")[0]
 
 
+@pytest.mark.thorough
 def test_a_task_that_is_awaited_is_followed_to_where_it_stands():
     async def never():
         await asyncio.get_running_loop().create_future()

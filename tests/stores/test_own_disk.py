@@ -308,6 +308,7 @@ async def test_a_coordinator_starts_on_a_full_store_and_cleans_it(tmp_path, disk
             assert (await cluster.call("POST", "/v1/store/gc", {}))["ok"]
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("disk")  # who may mount may trace, too
 async def test_io_errors_at_each_fsync_end_neither_a_participant_nor_the_coordinator(tmp_path):
     command = [

@@ -71,6 +71,7 @@ async def test_old_renewed_and_added_certificates_work_together_with_keys_that_t
         await until(lambda: len(one.group.status()["certificates"]) == 2, "both are accepted")
 
 
+@pytest.mark.thorough
 async def test_check_and_doctor_name_them_and_renew_helps(tmp_path):
     async with cluster(tmp_path, 3) as made:
         c2 = made.coordinator("c2")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from tests.integration.in_process.test_calls import Price, Pricer, Quote
 from tests.operator_world import shop
 
@@ -16,6 +18,7 @@ async def test_calls_are_answered_within_a_pause_of_an_hour(tmp_path):
         assert [await one.call("pricer/main", Price("a")) for _ in range(3)] == [Quote("a", n) for n in (1, 2, 3)]
 
 
+@pytest.mark.thorough
 async def test_no_call_of_64_eager_clients_is_refused(tmp_path):
     async with shop(tmp_path, durability="turn") as world:
         await world.join("one", Pricer("main"), durability="turn")

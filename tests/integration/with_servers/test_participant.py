@@ -155,6 +155,7 @@ async def test_a_connection_that_breaks_in_mid_epoch_comes_back_and_the_epoch_co
     assert sum(sockets.holder(name).handled for name in "abc") == 20 * 301
 
 
+@pytest.mark.thorough
 async def test_a_broker_that_is_killed_costs_time_and_nothing_else(tmp_path: Path) -> None:
     async with Fleet("mqtt", tmp_path) as fleet:
         await fleet.mesh("ab")

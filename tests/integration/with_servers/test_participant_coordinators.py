@@ -55,6 +55,7 @@ def money(made: Cluster, epoch: int) -> int:
     )
 
 
+@pytest.mark.thorough
 async def test_a_leader_that_is_killed_costs_time_and_no_consistency(tmp_path: Path) -> None:
     """Epochs under traffic on three coordinators; the leader dies by SIGKILL; every committed epoch keeps the total."""
     async with cluster(tmp_path, 3, kind="periodic", interval_ms=100, pause_ms=20) as made, AsyncExitStack() as stack:

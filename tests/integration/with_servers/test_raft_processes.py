@@ -125,6 +125,7 @@ async def test_killing_a_follower_inside_compactions_loses_nothing_it_acknowledg
         assert len(set(sequence)) == len(sequence)
 
 
+@pytest.mark.thorough
 async def test_a_group_that_is_killed_as_a_whole_goes_on_where_it_was(tmp_path):
     async with raft_processes(tmp_path, compact_entries=80) as group:
         leader = await group.wait_leader()

@@ -124,6 +124,7 @@ async def happened(running: Cluster) -> list[dict[str, Any]]:
     raise AssertionError("the stream ended")
 
 
+@pytest.mark.thorough
 async def test_names_survive_the_restart_of_all_coordinators_and_any_of_them_takes_and_knows_them(tmp_path):
     async with cluster(tmp_path, 3, recovery="manual") as running, Scripted(running, "p1") as one:
         leader = await running.leader()

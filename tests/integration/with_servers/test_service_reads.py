@@ -52,6 +52,7 @@ async def test_a_coordinator_that_cannot_catch_up_answers_no_read_but_readiness_
         assert [each["epoch"] for each in await until(listed, "it answers")] == [1]
 
 
+@pytest.mark.thorough
 async def test_a_restarted_follower_never_answers_without_the_newest_epochs(tmp_path):
     async with cluster(tmp_path, 3) as running:
         leader = await running.leader()
