@@ -14,9 +14,13 @@ import msgspec
 
 from participant.machine.events import SuspendedLoaded
 from participant.runtime.base.part import Part
+from participant.runtime.epochs.loader import failure_kind
 from participant.snapshots.filed import Filed
+from protocol.channels.resumption import UnfitLog
+from protocol.control.alerts import one_line
 from protocol.control.messages import Resume
 from protocol.errors import SnapshotError
+from protocol.limits import REASON_CHARS_MAX
 from protocol.system.uptime import Clocks, read_clocks
 
 if TYPE_CHECKING:
@@ -89,7 +93,13 @@ class Arrival(Part):
             self._loading.cancel()
 
     async def recover(self) -> None:
-        """Load the agents of the last process's order, unless its log has them. Call this before the participant registers."""
+        """Load the agents of the last process's order, unless its log has them. Call this before the participant registers.
+
+        If the code cannot load them, they wait for other code, as those of the log itself would.
+
+        Raises:
+            StoreError: The store does not work.
+        """
         machine, turn_log = self._core.machine, self._turn_log
         if self._shared_log is None or turn_log is None or machine.resumption is None:
             return
@@ -105,11 +115,21 @@ class Arrival(Part):
         ) and order.session >= log_ends.line:
             order = msgspec.structs.replace(order, elapsed_ns=order.elapsed_ns + read_clocks().since(noted.came))
             turn_log.resume_ordered()
-            if not (event := await self._loaded(order)).failure:
-                machine.resume_arrival(order, event)
+            try:
+                machine.resume_arrival(order, await self._loaded(order))
+            except Exception as error:  # an agent's own restore() may raise anything
+                if (kind := failure_kind(error)) == "store":
+                    raise
+                failure = self._tell(order, error)
+                if kind == "unfit":
+                    turn_log.unfit = UnfitLog(log_ends, one_line(failure, REASON_CHARS_MAX))
 
     async def _load(self, order: Resume) -> None:
-        came, event = read_clocks(), await self._loaded(order)
+        came = read_clocks()
+        try:
+            event = await self._loaded(order)
+        except Exception as error:  # noqa: BLE001 - an agent's own restore() may raise anything
+            event = SuspendedLoaded(ticket=order.ticket, failure=self._tell(order, error))
         if self._shared_log is not None and self._turn_log is not None and not event.failure:
             try:
                 noted = _Noted(order, came, await self._turn_log.arrived_durably())
@@ -119,24 +139,25 @@ class Arrival(Part):
         self._core.feed(event)
 
     async def _loaded(self, order: Resume) -> SuspendedLoaded:
-        try:
-            loaded = await self._restorer.load_suspended(order)
-        except Exception as error:  # an agent's own restore() may raise anything
-            ours = isinstance(error, SnapshotError)
-            failure = str(error) if ours else f"{type(error).__name__}: {error}"
-            log.log(
-                logging.INFO if failure == self._failure else logging.ERROR,
-                "%s cannot load the agents that %s has left. They are kept, and it is tried again: %s",
-                self._core.id,
-                order.part.participant or "a participant that never came",
-                failure,
-                exc_info=None if ours else error,
-            )
-            self._failure = failure
-            return SuspendedLoaded(ticket=order.ticket, failure=failure)
+        loaded = await self._restorer.load_suspended(order)
         self.loaded, self._notes, self.asleep = loaded.hosts, loaded.notes.all, loaded.asleep
         self.filed = loaded.filed
         return SuspendedLoaded(ticket=order.ticket, unrouted=loaded.unrouted, inputs=loaded.input_tokens)
+
+    def _tell(self, order: Resume, error: Exception) -> str:
+        """Log why the agents of an order cannot be loaded, and return that."""
+        ours = isinstance(error, SnapshotError)
+        failure = str(error) if ours else f"{type(error).__name__}: {error}"
+        log.log(
+            logging.INFO if failure == self._failure else logging.ERROR,
+            "%s cannot load the agents that %s has left. They are kept, and it is tried again: %s",
+            self._core.id,
+            order.part.participant or "a participant that never came",
+            failure,
+            exc_info=None if ours else error,
+        )
+        self._failure = failure
+        return failure
 
     def resume(self, effect: ResumeAgents) -> None:
         """Let the loaded agents run."""
