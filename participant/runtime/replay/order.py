@@ -319,7 +319,8 @@ class Order:
         """Let the held calls go on if the handler waits for their strands, as through ``asyncio.shield``."""
         if not (self.held and self.cancelled) or self._ready or self.unplaced or self.trail is None:
             return False
-        if not all(self.strands.is_unaware(wait.task) for wait in self.calls.values()):
+        pauses = any(of[0] == PAUSE and of in self.trail.ahead for of in self.timers)
+        if pauses or not all(self.strands.is_unaware(wait.task) for wait in self.calls.values()):
             if not self.stalled:  # such a call waits for the same clock
                 self._stuck_since = None
             return False
@@ -403,7 +404,8 @@ class Order:
         self._stuck_since = now if self._stuck_since is None else self._stuck_since
         if now - self._stuck_since >= REPLAY_PATIENCE_SECONDS:
             return go_on()
-        if over := [wait for wait in pauses if wait.of in self._ready]:
+        # A pause may have lost its race against the call that is expected.
+        if not expects and (over := [wait for wait in pauses if wait.of in self._ready]):
             return self._give_new(over)
         lanes_may_come = not (self.unplaced and self.all_matched)
         if not (expects or pauses or (lanes_may_come and self.strands.work_outside(list(self.tasks)))):
