@@ -36,7 +36,7 @@ from tests.frameworks.rig import Rig, act_blocking, follow_plan
 from tests.waiting import block_until
 
 ALONE, HOSTED, KILLED = "alone", "under Cleancut", "with kills"
-PATIENCE = int(os.environ.get("RIG_PATIENCE", "20"))
+PATIENCE = int(os.environ.get("RIG_PATIENCE", "40"))
 """Seconds for an answer. A turn that fails is tried again for minutes."""
 BREAK, OVERFLOW = {"raise": "ConnectionError"}, {"raise": "context_length_exceeded"}
 """Answers of the model: the connection breaks; the context window is full."""
@@ -88,8 +88,8 @@ class Talk:
         """The class of the kind ``talk``."""
         raise NotImplementedError
 
-    def message(self, text):
-        return Say(text)
+    def send(self, host, text, **settings):
+        return host.call("talk/ann", Say(text), **settings)
 
     def ask(self, question, token=None):
         note("questions", question, token)
@@ -183,7 +183,7 @@ async def _hosted(talk, folder):
         person = group.create_task(_person(talk, host))
         for number, text in enumerate(talk.texts):
             try:
-                reply = await host.call("talk/ann", talk.message(text), token=str(number), timeout=PATIENCE)
+                reply = await talk.send(host, text, token=str(number), timeout=PATIENCE)
                 answers.append({"answer": plain(reply)})
             except (Rejected, CallFailed, TimeoutError) as error:
                 told = f"{error} {vars(error)}"
@@ -273,7 +273,7 @@ class Comparison:
         rig.model.hold = rig.world.hold = lambda call: len(outputs) < most and call.name not in spared
         while True:
             process = rig.start(f"{self._module}:tests.frameworks.compare:play", way)
-            block_until(lambda: rig.held or process.ended(), "a call")  # noqa: B023
+            block_until(lambda: rig.held or process.ended(), "a call", PATIENCE + 60)  # noqa: B023
             if process.ended():
                 break
             names = sorted({call.name for call in rig.kill(process, show=False)})

@@ -9,10 +9,13 @@ from pathlib import Path
 from typing import Annotated
 
 from deepagents import create_deep_agent
-from deepagents.backends import LocalShellBackend
+from deepagents.backends import LocalShellBackend, StateBackend
 from deepagents.middleware.summarization import SummarizationMiddleware as DeepSummaries
 from langchain.agents import create_agent
 from langchain.agents import middleware as m
+from langchain.agents.structured_output import ToolStrategy
+from langchain_anthropic import ChatAnthropic
+from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.decisions import BaseDecisionModel, ClassifierResponse
 from langchain_core.messages import AIMessage
 from langchain_core.tools import StructuredTool, tool
@@ -24,6 +27,7 @@ from langgraph_supervisor import create_supervisor
 from langgraph_swarm import create_handoff_tool, create_swarm
 from pydantic import BaseModel
 
+from cleancut import Say
 from cleancut.langgraph import Run, kind
 from tests.frameworks.compare import BREAK, OVERFLOW, Talk, gate, note, program, warm
 from tests.frameworks.rig import act_blocking
@@ -34,12 +38,20 @@ RUNS_INSIDE = {"task", "delegate"}
 
 
 class GraphTalk(Talk):
-    """A text that is no `str` is the graph's input, and needs ``reply=`` if the output has messages."""
+    """A text that is no `str` is the graph's input.
+
+    `streams`: the models stream alone, too. LangChain builds some messages otherwise from a stream.
+    """
+
+    def __init__(self, *arguments, streams=False, typed=None, **settings):
+        super().__init__(*arguments, **settings)
+        self.streams, self.typed = streams, typed
 
     def alone(self):
         graph = self.agent.copy({"checkpointer": InMemorySaver()})
         config = self.options.get("config", {})
         config = {**config, "configurable": {**config.get("configurable", {}), "thread_id": "ann"}}
+        config["callbacks"] = [Streams()] if self.streams else []
         run = functools.partial(graph.ainvoke, config=config, context=self.options.get("context"))
 
         async def say(text):
@@ -54,8 +66,14 @@ class GraphTalk(Talk):
     def kind(self):
         return kind("talk", self.agent, **self.options)
 
-    def message(self, text):
-        return super().message(text) if isinstance(text, str) else Run(text)
+    def send(self, host, text, **settings):
+        return host.call("talk/ann", Say(text) if isinstance(text, str) else Run(text), answer=self.typed, **settings)
+
+
+class Streams(BaseCallbackHandler):
+    """A model streams if a callback has these methods, as that of ``stream_mode="messages"`` does."""
+
+    tap_output_iter = tap_output_aiter = staticmethod(lambda _, output: output)
 
 
 def last_words(output):
@@ -198,8 +216,6 @@ def deep_approval_in_a_sub_agent():
 
 @program
 def deep_summary():
-    from deepagents.backends import StateBackend
-
     summaries = DeepSummaries(model("summary"), backend=StateBackend(), trigger=("messages", 4), keep=("messages", 1))
     graph = create_deep_agent(model(), middleware=[summaries])
     return GraphTalk(graph, "one", "two", "three", script=summary, reply=with_files)
@@ -300,7 +316,7 @@ def context_editing():
 def file_search():
     Path("list.txt").write_text("tea\nmilk\n")
     search = m.FilesystemFileSearchMiddleware(root_path=str(Path.cwd()), use_ripgrep=False)
-    return GraphTalk(agent(search), "DO glob_search(*.txt) grep_search(milk)")
+    return GraphTalk(agent(search), "DO glob_search(*.txt) grep_search(milk)", repeated=["glob_search", "grep_search"])
 
 
 @program
@@ -371,7 +387,9 @@ def pii():
 @program
 def provider_tool_search():
     search = m.ProviderToolSearchMiddleware(searchable_tools=["buy"])
-    return GraphTalk(create_agent(model("gpt-5.5", use_responses_api=True), [buy], middleware=[search]), "DO buy(tea)")
+    return GraphTalk(
+        create_agent(model("gpt-5.5", use_responses_api=True), [buy], middleware=[search]), "DO buy(tea)", streams=True
+    )
 
 
 @program
@@ -429,10 +447,8 @@ class Order(BaseModel):
 
 @program
 def structured_output_that_is_wrong_at_first():
-    from langchain.agents.structured_output import ToolStrategy
-
     plans = {"order": [[("Order", {"count": "many"})], [("Order", {"count": 2})]]}
-    return GraphTalk(agent(response_format=ToolStrategy(Order)), "order", plans=plans)
+    return GraphTalk(agent(response_format=ToolStrategy(Order)), "order", plans=plans, typed=Order)
 
 
 @program
@@ -469,3 +485,9 @@ def nodes_side_by_side_with_a_retry_policy():
 def recursion_limit():
     graph, config = agent(), {"recursion_limit": 3}
     return GraphTalk(graph, "DO buy(tea) | pay(ann) | buy(milk)", config=config, fails="GraphRecursionError")
+
+
+@program
+def anthropic_text_is_a_str():
+    graph = create_agent(ChatAnthropic(model="claude-sonnet-4-5", max_retries=0), [buy])
+    return GraphTalk(graph, "DO buy(tea)", "thanks", reply=lambda output: output["messages"][-1].content)
