@@ -16,6 +16,7 @@ no token yet           A rollback has undone turns, and one of them may have mad
 has raised             The handler has caught an error of ``charge``, and has acted on it.          `Raised`
 keyed otherwise        New code has given ``charge`` a key, and the journal has it without one.     `Recorded`
 left over              ``charge`` is new, and the turn has not come to ``pay``, which it has done.  `Park` or `Copy`
+cancelled and new      The turn is cancelled, and a person has said that ``charge`` is not ``pay``. `Need`
 name is taken          ``Refunds.create`` has a key that ``Charges.create`` has had.                `Move`
 cannot be known        The agent's former effect ledger cannot be asked here, or a gap is open.     `Do`, in doubt
 new                    Nothing says that ``charge`` was begun.                                      `Do`
@@ -96,6 +97,8 @@ class Facts(msgspec.Struct, kw_only=True):
     """The turn is cancelled, and the code that makes the call does not know that."""
     has_ended: bool = False
     """An earlier run has seen it end."""
+    renamed: bool = False
+    """An earlier run has seen a step end that this one may be under a new name."""
     passes_steps: bool = False
     """The turn has not come to all steps that it has done before."""
 
@@ -285,7 +288,12 @@ def _in_the_journal(call: Call, facts: Facts) -> Verdict | None:
     return None if end is None or facts.shares_position else _with_end(call, facts, end, call.place)
 
 
-def _cancelled(_: Call, facts: Facts) -> Verdict | None:
+def _cancelled(call: Call, facts: Facts) -> Verdict | None:
+    """A renamed step may still get the old one's result, on which the turn's tidying may rest."""
+    return None if facts.renamed else _cancelled_and_new(call, facts)
+
+
+def _cancelled_and_new(_: Call, facts: Facts) -> Verdict | None:
     return Need(Source.CANCELLATION) if facts.cancelled and not facts.has_ended else None
 
 
@@ -358,6 +366,7 @@ ROWS: Final[tuple[Callable[[Call, Facts], Verdict | None], ...]] = (
     _has_raised,
     _keyed_otherwise,
     _left_over,
+    _cancelled_and_new,
     _name_is_taken,
     _cannot_be_known,
     _new,

@@ -331,7 +331,12 @@ class Run:
 
     def has_ended(self, begun: Begun) -> bool:
         """Whether a call has a recorded end."""
-        return begun.of in self.earlier.ended or begun.of in self.trail.ahead
+        of = begun.call.position if begun.call is not None and self.is_renamed(begun) else begun.of
+        return of in self.earlier.ended or of in self.trail.ahead
+
+    def is_renamed(self, begun: Begun) -> bool:
+        """Whether a step has the place of an old one in the trail."""
+        return begun.of in self._followed and begun.call is not None and begun.of[1] != begun.call.name
 
     def holds(self, begun: Begun) -> bool:
         """Whether a call must not go on because of a cancellation."""
@@ -449,7 +454,7 @@ class Run:
             return
         # A cancellation that is new ends the turn at a renamed step, so that nobody has to decide about it.
         follows = old.position in ahead and old.position not in self.earlier.failed
-        if follows and (self.cancellation is None or MARK in ahead):
+        if follows and (self.cancellation is None or self.cancellation.was_seen):
             begun.of, self._followed[old.position] = old.position, None
         if is_new and not call.repeatable and old.intent == call.intent:
             self._followed[old.position] = begun

@@ -179,6 +179,7 @@ class Dispatcher:
                 facts.journal = way.host.journals.get(way.context.turn_id, _NO_JOURNAL)
                 facts.error, facts.shares_position = run.error_of(begun), run.looks_further(begun)
                 facts.has_ended, facts.passes_steps = run.has_ended(begun), run.passes_steps(way.call)
+                facts.renamed = run.is_renamed(begun)
         return facts
 
     async def _read(self, way: _Way, facts: Facts, what: str | Source) -> None:

@@ -304,3 +304,11 @@ def test_a_copy_that_a_crash_has_cut_off_is_finished_and_the_step_is_not_done():
     call = step(resolve=find)
     claim = msgspec.structs.replace(entry(call, State.CLAIMED), claim_id=COPYING, result=b"receipt")
     assert verdict(call, claimed=Known(claim)) == Copy(call.place, b"receipt")
+
+
+def test_cancelled_and_new():
+    call, facts = step(), {"cancelled": True, "renamed": True, "passes_steps": True}
+    why = parked(verdict(call, left_over=[entry(step(refund))], **facts), StepDiverged)
+    same, another = (entry(step(refund), accepted=said) for said in (why.intent, LEFT_OVER))
+    assert verdict(call, left_over=[same], **facts) == Copy(call.place, b"receipt")
+    assert verdict(call, left_over=[another], **facts) == Need(Source.CANCELLATION)
