@@ -7,8 +7,10 @@ way to the old code until then.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from protocol.errors import FencedError
 from simulations.workloads.mixed.agents import Auditor, BrokenDesk, Cashier, CentsDesk, Desk, Ping
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.violations import LivenessViolation
@@ -92,7 +94,9 @@ class Code:
             return [host.id for host in life.hosts if life.alive and isinstance(host.agent, Cashier)]
 
         def ping(life: ParticipantLife) -> None:
-            life.ingest(cashiers(life)[0], Ping())  # if it is refused, the next one may be taken
+            # If it is refused, the next one may be taken. A process that is fenced still lives while it closes.
+            with suppress(FencedError):
+                life.ingest(cashiers(life)[0], Ping())
 
         healthy = [life for life in self._processes() if life.member and not life.deploying and cashiers(life)]
         self.pinged = False
