@@ -13,7 +13,8 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 HIDDEN: Final = "[hidden]"
-_NAME: Final = r"[\w-]*(?:key|token|secret|password|signature|credential|authorization)|sig|code"
+_SECRETS: Final = ("key", "token", "secret", "password", "signature", "credential", "authorization")
+_NAME: Final = rf"[\w-]*(?:{'|'.join(_SECRETS)})|sig|code"
 _IN_URL: Final = re.compile(rf"(?i)[?&](?:{_NAME})=([^&#\s'\"]+)|://[^/\s:@]*:([^/\s@]+)@")
 _LOOKS_LIKE_ONE: Final = re.compile(
     r"\b(?:sk-|AIza)[\w*-]{16,}|(?<![\w*-])(?:[\w-]+\*{4,}[\w-]*|\*{4,}[\w-]+)|(?<=Bearer )[\w.~+/=-]{12,}"
@@ -35,7 +36,7 @@ def keys_of(request: Any) -> set[str]:
 
 
 def _is_key(name: str) -> bool:
-    return re.fullmatch(_NAME, name, re.IGNORECASE) is not None
+    return name.lower().endswith(_SECRETS)
 
 
 def without_keys(text: str, keys: set[str]) -> str:

@@ -168,7 +168,7 @@ def encode_item(item: object, agent: str) -> tuple[str, bytes]:
     if isinstance(item, Words):
         return WORDS + item.speaker, encode_item(str(item), agent)[1]
     try:
-        name, value = encode_answer(item, Any, agent)
+        name, value = encode_answer(item, str if type(item) is str else Any, agent)
     except Unsavable as error:
         raise Unsavable(
             agent, error.path.replace("answer", "streamed item", 1), error.type_name, error.problem

@@ -80,12 +80,13 @@ def events(content_type: str, body: bytes) -> list[Any] | None:
         return list(_frames(body))
     if "event-stream" in content_type or body.startswith(_EVENTS):
         return list(_sent_events(body))
-    if (document := _json(body, _CUT)) is _CUT:
-        return [_json(line, _CUT) for line in body.splitlines() if line.strip()] if "json" in content_type else None
+    if (document := json_of(body, _CUT)) is _CUT:
+        return [json_of(line, _CUT) for line in body.splitlines() if line.strip()] if "json" in content_type else None
     return document if document and isinstance(document, list) else [document]
 
 
-def _json(data: bytes, otherwise: Any) -> Any:
+def json_of(data: bytes, otherwise: Any) -> Any:
+    """The document, or `otherwise` if it is none."""
     # Python's own reader is slower, but takes NaN and half of a surrogate pair, as clients do.
     for decode in (msgspec.json.decode, json.loads):
         try:
@@ -103,16 +104,16 @@ def _sent_events(body: bytes) -> Iterator[Any]:
         elif line in {b"event: error", b"event:error"}:
             yield _CUT
         elif line.startswith(b"{"):  # Gemini breaks off with a bare error.
-            yield _json(line, _CUT)
+            yield json_of(line, _CUT)
         elif data and not line:
             # Some servers leave out the empty line between two events.
-            whole = _json(b"\n".join(data), None)
+            whole = json_of(b"\n".join(data), None)
             yield from filter(None, map(_event, data)) if whole is None else [whole]
             data = []
 
 
 def _event(data: bytes) -> Any:
-    return DONE if (text := data.strip()) == b"[DONE]" else _json(text, _CUT if text.startswith(b"{") else text)
+    return DONE if (text := data.strip()) == b"[DONE]" else json_of(text, _CUT if text.startswith(b"{") else text)
 
 
 def _frames(body: bytes) -> Iterator[Any]:
@@ -123,9 +124,9 @@ def _frames(body: bytes) -> Iterator[Any]:
         start = at + 12 + of_headers
         if not start + 4 <= at + size <= len(body) or b":message-type\x07\x00\x05event" not in body[at:start]:
             break
-        event, at = _json(body[start : at + size - 4], _CUT), at + size
+        event, at = json_of(body[start : at + size - 4], _CUT), at + size
         try:
-            yield _json(base64.b64decode(event["bytes"]), _CUT)
+            yield json_of(base64.b64decode(event["bytes"]), _CUT)
         except (LookupError, TypeError, ValueError):  # Converse has its events as they are.
             yield event
     if at < len(body):

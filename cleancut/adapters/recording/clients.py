@@ -22,7 +22,7 @@ from urllib.parse import urlsplit
 
 from cleancut.adapters.keys import info_without_keys, keys_of, without_keys
 from cleancut.adapters.recording.exchange import Answer, Exchange, Head, Item
-from cleancut.adapters.recording.requests import Request, looks_like_a_models, model_request
+from cleancut.adapters.recording.requests import Request, goes_to_a_model, looks_like_a_models, model_request
 from cleancut.adapters.turns import awaited, in_turn
 from participant import Context
 from participant.agents.steps.rules import IN_STEP, INNER
@@ -77,14 +77,15 @@ def _not_recorded(url: str, body: bytes, way_out: str) -> None:
 
 def _recorded(sent: Any, body: bytes | None) -> tuple[Context, Request, set[str]] | None:
     """The turn, the request and its keys, if a POST is to be a step. `body` is None if it comes in pieces."""
-    url, request = str(sent.url), None
+    url = str(sent.url)
     if body is None:
         _not_recorded(url, b"", "Its body comes in pieces: send it whole, or make the request in a model_step")
-    elif not _recording.is_set():
+        return None
+    if not _recording.is_set():
         _not_recorded(url, body, "Call cleancut.record_model_calls() at the start of the program")
-    elif (request := model_request(url, body, next(iter(_paths), None), datetime.now(UTC).astimezone())) is None:
+        return None
+    if not goes_to_a_model(url, body, next(iter(_paths), None)):
         _not_recorded(url, body, "Name its path with record_model_calls(paths=...)")
-    if request is None:
         return None
     turn: Any = TURN_CONTEXT.get()
     # A task that a turn has left behind on purpose goes on. One of a turn that was undone is stopped by `in_turn`.
@@ -95,7 +96,7 @@ def _recorded(sent: Any, body: bytes | None) -> tuple[Context, Request, set[str]
         )
         return None
     ctx = in_turn()
-    return None if ctx is None else (ctx, request, keys_of(sent))
+    return None if ctx is None else (ctx, model_request(url, body, datetime.now(UTC).astimezone()), keys_of(sent))
 
 
 def _checked(item: Item) -> Any:

@@ -5,11 +5,14 @@ from __future__ import annotations
 import json
 import re
 from datetime import UTC, date, datetime, timedelta
+from functools import lru_cache
 from itertools import groupby
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from blake3 import blake3
+
+from cleancut.adapters.recording.answers import json_of
 
 _MODEL: Final = re.compile(
     r"(/chat/completions|:(stream)?(generateContent|rawPredict)|:embedContent|:batchEmbedContents"
@@ -41,6 +44,10 @@ _VARIES: Final = re.compile(
 )
 """A time of day, a UUID, and a long word with a digit in it, which a Unix time is, too."""
 _CLOCK: Final = re.compile(r"(?<!\d)(?:(\d\d):(\d\d):(\d\d)|(\d{10})(?:\d{3}){0,3})(?:\.\d+)?(?!\d)")
+_BORDER: Final = re.compile(r'(\}, \{|\n)')
+"""Between two messages, or two lines. No date, time or id reaches across it."""
+_PIECES_MAX: Final = 4_096
+_PIECE_CHARS_MAX: Final = 4_096
 _NOW_SECONDS: Final = 300
 """A time with seconds that is at most so old was read from the clock. It does not say what a request is about."""
 
@@ -59,44 +66,60 @@ class Request(NamedTuple):
     """The id of the tool call with whose result it ends; "": it ends otherwise."""
 
 
-def model_request(url: str, body: bytes, more: re.Pattern[str] | None, now: datetime) -> Request | None:
-    """A POST as a `Request`; None: it goes to no model. `more`: further paths of models. `now`: in the local zone."""
+def goes_to_a_model(url: str, body: bytes, more: re.Pattern[str] | None) -> bool:
+    """Whether a POST is one to record. `more`: further paths of models."""
+    path = urlsplit(url).path
+    if _MODEL.search(path) or (more is not None and more.search(path)):
+        return True
+    return _PERHAPS_MODEL.search(path) is not None and "model" in _fields(body)
+
+
+def _fields(body: bytes) -> dict[str, object]:
+    document = json_of(body, None) if body.lstrip().startswith(b"{") else None
+    return document if isinstance(document, dict) else {}
+
+
+def model_request(url: str, body: bytes, now: datetime) -> Request:
+    """What is kept of a POST to a model. `now`: in the local zone."""
     address = urlsplit(url)
-    certain = _MODEL.search(address.path) or (more is not None and more.search(address.path))
-    if not (certain or _PERHAPS_MODEL.search(address.path)):
-        return None
     try:
         document = json.loads(body, object_hook=_with_sorted_results)
         text = json.dumps(document, sort_keys=True, ensure_ascii=False)
     except ValueError:
         document, text = None, body.decode("latin-1")
-    if not (certain or (isinstance(document, dict) and "model" in document)):
-        return None
     # All that varies has a digit. The patterns are slow, so they see only such lines, and no pictures.
     lines = _PICTURE.sub(lambda found: f"<{_digest(found[0])}>".translate(_NO_DIGITS), text).split("\\n")
     prose = _digest("\n".join("" if _DIGIT.search(line) else line for line in lines))
     rest, place = "\n".join(filter(_DIGIT.search, lines)), f"{address.hostname} {address.path} {prose}"
-    timeless, parts = _CLOCK.sub(lambda found: "\0" if _is_now(found, now) else found[0], rest), _DATE.split(rest)
+    pieces = _BORDER.split(rest)
+    seen = [_known(each) if len(each) <= _PIECE_CHARS_MAX else _known.__wrapped__(each) for each in pieces]
+    timeless = [
+        _CLOCK.sub(lambda found: "\0" if _is_now(found, now) else found[0], piece) if has_clock else piece
+        for piece, (_, _, has_clock) in zip(pieces, seen, strict=True)
+    ]
     return Request(
         _digest(f"{place} {address.port} {rest}"),
-        _digest(f"{place} {address.port} {timeless}"),
-        _digest(place + _VARIES.sub("\0", "\1".join(parts[::2]))),
-        parts[1::2],
+        _digest(f"{place} {address.port} {''.join(timeless)}"),
+        _digest(place + "".join([shape for shape, _, _ in seen])),
+        [each for _, dates, _ in seen for each in dates],
         _last_call(document),
     )
+
+
+@lru_cache(_PIECES_MAX)
+def _known(piece: str) -> tuple[str, list[str], bool]:
+    """A piece's shape, its dates, and whether it has a time. Each request of a conversation repeats the ones before."""
+    parts = _DATE.split(piece)
+    return _VARIES.sub("\0", "\1".join(parts[::2])), parts[1::2], _CLOCK.search(piece) is not None
 
 
 def looks_like_a_models(path: str, body: bytes) -> bool:
     """Whether a POST seems to ask a model, at whatever path. `body` is empty if it cannot be seen."""
     if _MODEL.search(path):
         return True
-    if _COSTS_NOTHING.search(path) or not body.lstrip().startswith(b"{"):
+    if _COSTS_NOTHING.search(path):
         return False
-    try:
-        document = json.loads(body)
-    except (ValueError, RecursionError):
-        return False
-    match document:
+    match document := _fields(body):
         case {"messages": [{"role": _}, *_]} | {"contents": [{"parts": _}, *_]} | {"input": [{"role": _}, *_]}:
             return True
         case _:

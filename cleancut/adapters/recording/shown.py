@@ -4,7 +4,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any, Final
 
 import msgspec
@@ -24,19 +23,21 @@ def answer(recorded: Any) -> Any:
     match events[-1]:
         case {"output": list(output)} | {"response": {"output": list(output)}} if output:
             events = [output]  # the Responses API repeats the request, and the last event repeats the others
-    return "".join(_words(events, "")).strip() or (events[0] if len(events) == 1 else events)
+    return "".join(_words(events, "", [])).strip() or (events[0] if len(events) == 1 else events)
 
 
-def _words(part: Any, key: str) -> Iterator[str]:
+def _words(part: Any, key: str, found: list[str]) -> list[str]:
     if isinstance(part, list):
         for each in part:
-            yield from _words(each, key)
+            _words(each, key, found)
     elif isinstance(part, dict) and key in {"input", "args"}:
-        yield msgspec.json.encode(part).decode() if part else ""
+        found.append(msgspec.json.encode(part).decode() if part else "")
     elif isinstance(part, dict):
         if isinstance(name := part.get("name"), str) and name:
-            yield f"\n{name} "
+            found.append(f"\n{name} ")
         for inner, each in part.items():
-            yield from _words(each, inner)
+            if inner in _WORDS or type(each) in {list, dict}:
+                _words(each, inner, found)
     elif isinstance(part, str) and key in _WORDS:
-        yield part
+        found.append(part)
+    return found
