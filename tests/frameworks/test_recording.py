@@ -161,7 +161,7 @@ def shape(text):
 
 def test_the_digests_are_those_under_which_earlier_versions_have_recorded_an_answer():
     found = request('At "00:00:59",\nMon Jan 31: run_a1B2c3D4e5\nbye')
-    assert found[:4] == ('06dabfbb382784bb5f6283c0', '288f6d4f31c5b55416f3cbb1', 'c70064e0aac972ad3413571e', ['Jan 31'])
+    assert found[:4] == ("06dabfbb382784bb5f6283c0", "288f6d4f31c5b55416f3cbb1", "c70064e0aac972ad3413571e", ["Jan 31"])
 
 
 def test_only_the_last_minutes_count_as_the_current_time():

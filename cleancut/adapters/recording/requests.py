@@ -44,7 +44,7 @@ _VARIES: Final = re.compile(
 )
 """A time of day, a UUID, and a long word with a digit in it, which a Unix time is, too."""
 _CLOCK: Final = re.compile(r"(?<!\d)(?:(\d\d):(\d\d):(\d\d)|(\d{10})(?:\d{3}){0,3})(?:\.\d+)?(?!\d)")
-_BORDER: Final = re.compile(r'(\}, \{|\n)')
+_BORDER: Final = re.compile(r"(\}, \{|\n)")
 """Between two messages, or two lines. No date, time or id reaches across it."""
 _PIECES_MAX: Final = 4_096
 _PIECE_CHARS_MAX: Final = 4_096
