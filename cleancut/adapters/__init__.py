@@ -31,7 +31,10 @@ if TYPE_CHECKING:
         model_step_blocking as model_step_blocking,
         refusal as refusal,
     )
-    from cleancut.adapters.recording.clients import record_model_calls as record_model_calls
+    from cleancut.adapters.recording.clients import (
+        record_model_calls as record_model_calls,
+        watch_model_calls as watch_model_calls,
+    )
     from cleancut.adapters.tools import (
         UNKNOWN as UNKNOWN,
         Approval as Approval,
@@ -70,7 +73,7 @@ else:
             "cleancut.adapters.edge": ("verdict",),
             "cleancut.adapters.messages": ("Attachment", "History", "Line", "Say"),
             "cleancut.adapters.models": ("model_step", "model_step_blocking", "refusal"),
-            "cleancut.adapters.recording.clients": ("record_model_calls",),
+            "cleancut.adapters.recording.clients": ("record_model_calls", "watch_model_calls"),
             "cleancut.adapters.tools": (
                 "UNKNOWN",
                 "Approval",

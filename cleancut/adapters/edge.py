@@ -46,8 +46,11 @@ def verdict(error: BaseException, *, lasting: tuple[type[BaseException], ...] = 
     errors, ctx = list(errors_in(error)), current()
     if not isinstance(error, Exception) or any(isinstance(each, Parking | FencedError | NoHost) for each in errors):
         return None
-    hide_keys(error)
-    if (told := next((each for each in errors if isinstance(each, Rejected)), None) or tool_failure(error)) is not None:
+    told = next((each for each in errors if isinstance(each, Rejected)), None)
+    # A rejection that quotes no error is in the program's own words, which may have a link with a token on purpose.
+    if told is None or told.__cause__ or told.__context__:
+        hide_keys(error)
+    if (told := told or tool_failure(error)) is not None:
         return told
     of_models = [found for each in errors if (found := noted_failure(each)) is not None]
     failure = most_hopeful(of_models) if of_models else Failure("unknown")

@@ -80,7 +80,10 @@ class _Request(Work):
     def _read(self) -> Iterator[None]:
         try:
             yield
-        except (Rejected, SnapshotError):
+        except SnapshotError:
+            raise
+        except Rejected as rejected:
+            hide_keys(rejected)
             raise
         except Exception as error:
             failure = failure_of(error)

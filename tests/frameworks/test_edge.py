@@ -276,3 +276,24 @@ async def test_no_key_reaches_a_caller_a_file_or_the_log(tmp_path, server, caplo
     for text in (str(caught.value), seen[0], caplog.text, files):
         assert KEY[:12] not in text
         assert "hidden" in text
+
+
+async def test_a_rejection_loses_a_key_that_it_quotes_and_keeps_its_own_link(tmp_path, server):
+    server.answers, link = [error(400)], "log in at /login?token=yours"
+
+    async def request():
+        try:
+            await server.httpx()
+        except httpx.HTTPError as raised:
+            raise Rejected(str(raised)) from None
+
+    async def run(ctx):
+        if ctx.self_id == "desk/ann":
+            await model_step(request)
+        raise Rejected(link)
+
+    async with desk(tmp_path, run) as host:
+        ann, bob = await asyncio.gather(
+            *(host.call(f"desk/{each}", "go") for each in ("ann", "bob")), return_exceptions=True
+        )
+    assert ("key=[hidden]" in str(ann), str(bob)) == (True, link)
