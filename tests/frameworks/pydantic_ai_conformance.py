@@ -23,14 +23,16 @@ class Engine:
 
         async def end_and_copy(*arguments, **keywords):
             ended = await end(*arguments, **keywords)
-            self.ledgers[len(await effects.entries([State.DONE]))] = copy.deepcopy(effects.ledger)
+            self.ledgers[sum(bool(step.name) for step in await effects.entries([State.DONE]))] = copy.deepcopy(
+                effects.ledger
+            )
             return ended
 
         effects.end = end_and_copy
         await self.cluster.send("host/main", Say(prompt))
         run = await self._ended()
         del effects.end
-        self.steps = await effects.entries([State.DONE])
+        self.steps = [step for step in await effects.entries([State.DONE]) if step.name]
         return run
 
     async def recover(self, run, *, after=None):
@@ -50,7 +52,10 @@ class Engine:
         await self.cluster.idle()
         await self.cluster.advance("10s")  # A request to a model that is away is tried again.
         done, failed = [await self.cluster.effects.entries([state]) for state in (State.DONE, State.FAILED)]
-        return EngineRun("run", self.output, [step.name for step in done], failed=[step.name for step in failed])
+        # An entry without a name is a piece of the turn's trail, and no unit.
+        return EngineRun(
+            "run", self.output, [step.name for step in done if step.name], failed=[step.name for step in failed]
+        )
 
 
 class TestCleancut(DurableEngineSuite):

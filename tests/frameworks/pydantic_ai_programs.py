@@ -17,10 +17,13 @@ from pydantic import BaseModel, Field
 from pydantic_ai import ApprovalRequired, CallDeferred, FunctionToolset, ModelRetry, RunContext, UsageLimits
 from pydantic_ai.capabilities import ModelFallback, ProcessHistory
 from pydantic_ai.mcp import MCPToolset
+from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import FunctionModel
+from pydantic_ai.models.openai import OpenAIChatModel
 
 from cleancut import (
     Agent,
+    Attachment,
     CallCancelled,
     Context,
     Happened,
@@ -28,6 +31,7 @@ from cleancut import (
     Line,
     Participant,
     Rejected,
+    Restarted,
     Say,
     State,
     as_tool,
@@ -102,12 +106,26 @@ def desk(instructions="Be brief.", model=MODEL, **settings):
     @agent.tool
     async def refund(ctx: RunContext[Customer], what: str) -> str:
         if not ctx.tool_call_approved:
-            raise ApprovalRequired
+            raise ApprovalRequired({"why": "it is late"})
         return await act(f"refund {what}")
 
     @agent.tool
     async def review(ctx: RunContext[Customer], what: str) -> str:
         return (await critic.run(f"review {what}", usage=ctx.usage)).output + " " + await act("file the review")
+
+    clerk = pydantic_ai.Agent(model, tools=[pydantic_ai.Tool(pay, requires_approval=True)])
+
+    @agent.tool
+    async def delegate(ctx: RunContext[Customer], what: str) -> str:
+        return (await clerk.run(f"clerk DO pay({what})", usage=ctx.usage)).output
+
+    @agent.tool
+    def used(ctx: RunContext[Customer]) -> str:
+        return f"{ctx.usage.requests} requests, {ctx.usage.tool_calls} calls"
+
+    @agent.tool_plain(annotations=pydantic_ai.tools.ToolAnnotations(read_only=True))
+    async def read(what: str) -> str:
+        return await act(f"read {what}") * 1000
 
     @agent.tool_plain
     def weigh(what: str) -> str:
@@ -216,7 +234,11 @@ async def watched(folder):
         listener = asyncio.create_task(collect(stream))
         await until(lambda: len(host.questions()) == 3)
         questions = {question.question["tool"]: question for question in host.questions()}
-        for tool, answer in {"pay": True, "refund": False, "weigh": {"grams": 80}}.items():
+        for tool, answer in {
+            "pay": True,
+            "refund": {"approved": False, "reason": "keep the tea"},
+            "weigh": {"grams": 80},
+        }.items():
             await host.answer(questions[tool].token, answer)
         items = await listener
         words = [item for item in items if isinstance(item, str)]
@@ -241,10 +263,10 @@ async def stopped(folder, text):
         return rows(await host.call("desk/ann", History()))
 
 
-async def answers(folder, texts, fallback=False):
+async def answers(folder, texts, fallback=False, limit=3):
     capabilities = [ModelFallback(pydantic_ai.Agent("openai-responses:spare").model)] if fallback else []
-    made = hosts(desk(capabilities=capabilities), usage_limits=UsageLimits(request_limit=3))
-    async with Participant(hosts=made, folder=folder) as host:
+    made = hosts(desk(capabilities=capabilities), usage_limits=UsageLimits(request_limit=limit))
+    async with Participant(hosts=made, folder=folder) as host, saying_yes(host):
         replies = []
         for number, text in enumerate(texts):
             try:
@@ -252,6 +274,76 @@ async def answers(folder, texts, fallback=False):
             except Rejected as error:
                 replies.append([getattr(error, "status", None), str(error)])
         return replies, rows(await host.call("desk/ann", History()))
+
+
+async def falling_back(folder, how):
+    """What a listener shows in the end, whose words these are, and the reply."""
+
+    def poor(response: pydantic_ai.ModelResponse) -> bool:
+        return "poor" in response.text
+
+    first, spare = (OpenAIChatModel(name) for name in ("first", "spare"))
+    on = [pydantic_ai.ModelAPIError, poor]
+    if how == "model":
+        agent = pydantic_ai.Agent(FallbackModel(first, spare, fallback_on=on), name="front")
+    else:
+        agent = pydantic_ai.Agent(first, name="front", capabilities=[ModelFallback(spare, fallback_on=on)])
+    async with Participant(hosts=[kind("desk", agent)], folder=folder) as host:
+        shown, stream = [], host.stream("desk/ann", "hello", token="1")
+        async for item in stream:
+            shown = [] if isinstance(item, Restarted) else [*shown, item]
+        return "".join(shown), sorted({each.speaker for each in shown}), stream.reply
+
+
+async def summarising(folder, texts):
+    """A history processor asks another agent, and changes an old message in place."""
+    writer = pydantic_ai.Agent(MODEL)
+
+    async def shorten(past):
+        if len(past) == 3:
+            past[0].parts[0].content = (await writer.run("sum up")).output
+        return past
+
+    agent = pydantic_ai.Agent(MODEL, capabilities=[ProcessHistory(shorten)])
+    async with Participant(hosts=[kind("desk", agent)], folder=folder) as host:
+        for text in texts:
+            await host.call("desk/ann", text, token=text)
+        return [text for role, _, text in rows(await host.call("desk/ann", History())) if role == "user"]
+
+
+async def out_of_tokens(folder):
+    """The limit ends each run between an answer and its calls."""
+    made = hosts(desk(), usage_limits=UsageLimits(output_tokens_limit=0))
+    async with Participant(hosts=made, folder=folder) as host:
+        for _ in range(2):
+            with pytest.raises(Rejected, match="output_tokens_limit"):
+                await host.call("desk/ann", "Buy tea.")
+
+
+async def with_files(folder):
+    picture = pydantic_ai.BinaryContent(b"\x89PNG", media_type="image/png")
+    files = [picture, pydantic_ai.ImageUrl("http://127.0.0.1/cat"), Attachment.of(b"%PDF", "application/pdf", "a.pdf")]
+    async with Participant(hosts=[kind("desk", pydantic_ai.Agent(MODEL))], folder=folder) as host:
+        await host.call("desk/ann", Say("Look.", files))
+        await host.call("desk/ann", "And now?")
+
+
+async def refused_in_own_handler(folder):
+    agent, seen = pydantic_ai.Agent(MODEL, capabilities=[Cleancut()]), []
+
+    class Own(Agent, kind="own"):
+        @handler
+        async def on_say(self, ctx: Context, say: Say) -> None:
+            try:
+                await agent.run(say.text)
+            except pydantic_ai.ModelHTTPError as error:
+                seen.append(error.status_code)
+                raise
+
+    async with Participant(hosts=[Own], folder=folder) as host:
+        with pytest.raises(Rejected) as told:
+            await host.call("own/ann", "FAIL 400")
+        return seen, told.value.status
 
 
 class Ticket(BaseModel):

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from cleancut.adapters import UNKNOWN
+from cleancut.adapters import NOT_MADE, UNKNOWN
 from tests.waiting import block_until
 
 P = "tests.frameworks.pydantic_ai_programs:"
@@ -42,6 +42,25 @@ def test_an_agent_inside_a_tool_takes_steps_of_its_own(rig, durability):
     rig.kill_at("file the review", *program)
     assert "You said: review tea" in rig.run(*program)[0]
     assert rig.model_calls() == rounds("DO review(tea)", 2) | {"review tea #0": 1}
+
+
+def test_an_agent_inside_a_tool_needs_no_setting_and_its_usage_outlasts_a_crash(rig):
+    text = "DO delegate(5) | used()"
+    rig.kill_at("clerk DO pay(5) #1", P + "chat", text, None)
+    rig.kill_at(f"{text} #1", P + "chat", text, None)
+    reply, lines = rig.run(P + "chat", text, None)
+    assert re.match(r"did pay 5 \S+, 4 requests, 2 calls", reply)
+    assert (rig.model_calls(), rig.tool_calls()) == (rounds(text, 3) | rounds("clerk DO pay(5)", 2), {"pay 5": 1})
+    assert [tool for role, tool, _ in lines if role == "call"] == ["delegate", "used"]
+
+
+@pytest.mark.thorough
+def test_an_agent_in_a_history_processor_is_recorded_and_a_change_in_place_is_kept(rig):
+    rig.kill_at("two #0", P + "summarising", ["one", "two"])
+    rig.run(P + "summarising", ["one", "two"])
+    assert rig.run(P + "summarising", ["three"]) == ["one", "two", "three"]
+    assert rig.model_calls()["sum up #0"] == 1
+    assert rig.model.calls[-1].messages[0][1].startswith("You said: sum up")
 
 
 def test_what_tools_change_in_deps_outlasts_a_crash_and_the_message(rig):
@@ -107,14 +126,14 @@ def test_approvals_and_external_tools_are_questions_and_the_turn_streams(rig):
     questions, words, lines, reply = rig.run(P + "watched")
     assert questions == {
         "pay": {"tool": "pay", "arguments": {"sum": "5"}},
-        "refund": {"tool": "refund", "arguments": {"what": "tea"}},
+        "refund": {"tool": "refund", "arguments": {"what": "tea"}, "reason": {"why": "it is late"}},
         "weigh": {"tool": "weigh", "arguments": {"what": "tea"}, "wants": "result"},
     }
     assert (len(words) > 3, "".join(words)) == (True, reply)
     assert sorted(line[:2] for line in lines) == [
         [role, tool] for role in ("call", "result") for tool in sorted(questions)
     ]
-    assert all(each in reply for each in ("did pay 5", "denied", '{"grams":80}'))
+    assert all(each in reply for each in ("did pay 5", "keep the tea", '{"grams":80}'))
     assert rig.tool_calls() == {"pay 5": 1}
 
 
@@ -147,6 +166,8 @@ def test_after_the_stop_button_the_model_knows_what_was_done(rig, text, during):
     assert calls == [message["tool_call_id"] for message in sent if message["role"] == "tool"]
     assert "did buy tea for ann" in str(sent)
     assert "pay 5" not in rig.tool_calls()
+    last = {None: NOT_MADE, "buy milk for ann": UNKNOWN}.get(during, "did ")
+    assert lines[-3][2] == sent[-2]["content"] == last
 
 
 def test_what_no_retry_can_mend_is_rejected_and_the_conversation_goes_on(rig):
@@ -155,7 +176,58 @@ def test_what_no_retry_can_mend_is_rejected_and_the_conversation_goes_on(rig):
     assert (refused[0], rig.model_calls("failed")) == (400, {"FAIL 400 #0": 1})
     assert "request_limit" in limit[1]
     assert "buy" in retries[1]
-    assert lines == [["user", "", "hello"], ["assistant", "", hello]]
+    assert [text for role, _, text in lines if role == "user"] == [endless, stubborn, "hello"]
+    assert lines[-1] == ["assistant", "", hello]
+
+
+def test_after_a_refusal_the_model_knows_what_an_inner_agent_has_paid_and_a_large_result_is_shortened(rig):
+    plan = rig.model.script
+    rig.model.script = lambda call: 401 if call.results == ["did pay 5"] else 400 if len(str(call.messages)) > 5000 else plan(call)  # fmt: skip
+    program = P + "answers", ["DO delegate(5)", "DO read(tea)", "hello"], False, 9
+    rig.kill_at("read tea", *program)
+    (_, large, hello), lines = rig.run(*program)
+    assert (large[0], hello[:15], rig.tool_calls()) == (400, "You said: hello", {"pay 5": 1, "read tea": 1})
+    inner, shortened = (text for role, text in rig.model.calls[-1].messages if role == "tool")
+    assert inner.endswith('pay({"sum":"5"}): did pay 5')
+    assert (shortened[:12], lines[-3][2]) == ("did read tea", "did read tea" * 1000)
+
+
+@pytest.mark.parametrize(("how", "fault"), [("model", "break"), ("model", "poor"), ("capability", "poor")])
+def test_a_fallback_acts_as_without_a_stream_and_its_words_replace_the_first_ones(rig, how, fault):
+    rig.model.script = lambda call: "The spare answers." if call.body["model"] == "spare" else f"A {fault} answer"
+    rig.model.hold = lambda call: fault == "break" and call.body["model"] == "first"
+    process = rig.start(P + "falling_back", how)
+    block_until(lambda: rig.model.release(broken=True) or process.ended(), "the answer")
+    assert process.result() == ["The spare answers.", ["front"], "The spare answers."]
+
+
+@pytest.mark.thorough
+def test_a_kill_in_the_second_model_of_a_fallback_model_does_not_ask_the_first_again(rig):
+    rig.model.script = lambda call: "The spare answers." if call.body["model"] == "spare" else 404
+    rig.kill_at(lambda _: rig.model.calls[-1].body["model"] == "spare", P + "falling_back", "model")
+    assert rig.run(P + "falling_back", "model")[2] == "The spare answers."
+    assert [call.body["model"] for call in rig.model.calls] == ["first", "spare", "spare"]
+
+
+def test_in_a_handler_of_ones_own_a_refusal_is_the_clients_error_and_a_rejection(rig):
+    assert rig.run(P + "refused_in_own_handler") == [[400], 400]
+
+
+@pytest.mark.thorough
+def test_an_answer_that_the_run_has_not_taken_leaves_only_its_words(rig):
+    rig.model.script = lambda call: ["At once.", ("buy", {"what": "tea"})]
+    rig.run(P + "out_of_tokens")
+    assert [text for role, text in rig.model.calls[1].messages if role != "system"] == [
+        "Buy tea.",
+        "At once.",
+        "Buy tea.",
+    ]
+
+
+def test_files_reach_the_model_also_with_the_next_message(rig):
+    rig.run(P + "with_files")
+    first, second = (call.body["messages"][0]["content"] for call in rig.model.calls)
+    assert (first, [part["type"] for part in first]) == (second, ["text", "image_url", "image_url", "file"])
 
 
 def test_an_overloaded_model_is_asked_again(rig):

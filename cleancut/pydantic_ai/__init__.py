@@ -1,0 +1,11 @@
+"""Agents of pydantic-ai, unchanged: `kind` hosts one for each conversation, and `Cleancut` runs one in your own handler."""
+
+from __future__ import annotations
+
+from cleancut.adapters import tried_with
+
+with tried_with("pydantic-ai-slim", "2.82.0", extra="pydantic-ai"):
+    from cleancut.pydantic_ai.capability import Cleancut
+    from cleancut.pydantic_ai.conversation import kind
+
+__all__ = ["Cleancut", "kind"]

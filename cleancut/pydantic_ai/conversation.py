@@ -1,0 +1,182 @@
+"""A kind of conversations with an agent of pydantic-ai, and the memory of its model."""
+
+# ruff: noqa: ANN401 - the dependencies and outputs of any agent
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial, reduce
+from operator import or_
+from typing import Any, Final, get_origin, get_type_hints
+
+import pydantic_ai as ai
+from pydantic_ai.agent import AbstractAgent
+
+from cleancut.adapters import NOT_MADE, Answer, Attachment, Conversation, CutOff, Say, verdict
+from cleancut.adapters.recording.clients import watch_model_calls
+from cleancut.adapters.turns import setting
+from cleancut.adapters.values import Changes
+from cleancut.pydantic_ai.capability import Cleancut, outputs_of
+from cleancut.pydantic_ai.steps import SHARED
+from participant import Agent, Context, handler, keyed, value
+
+_OURS: Final = {"user_prompt", "message_history", "conversation", "deferred_tool_results", "run_id"}
+_LASTING: Final = (ai.UnexpectedModelBehavior, ai.UsageLimitExceeded, ai.exceptions.RunCancelled, ai.UserError)
+"""They rest on recorded answers, so a further attempt would end the same way."""
+_URLS: Final[dict[str, Any]] = {"image": ai.ImageUrl, "audio": ai.AudioUrl, "video": ai.VideoUrl}
+
+
+class _Memory:
+    """The stored messages as objects, from one turn to the next. So a turn reads and writes only what is new."""
+
+    def __init__(self, texts: list[str]) -> None:
+        self.texts, self.messages, self._copies = [*texts], _read(texts), _read(texts)
+
+    def take(self, messages: list[ai.ModelMessage]) -> None:
+        """A history processor may have moved a message, or changed it in place. Its copy tells."""
+        known, rows = {id(each): at for at, each in enumerate(self.messages)}, list[Any]()
+        for each in messages:
+            if (at := known.get(id(each))) is not None and each == self._copies[at]:
+                rows.append((self.texts[at], each, self._copies[at]))
+            else:  # It is read back, so that the next turn gets the same as after a restart.
+                text = ai.ModelMessagesTypeAdapter.dump_json([each]).decode()
+                rows.append((text, *_read([text, text])))
+        self.texts, self.messages, self._copies = ([row[n] for row in rows] for n in range(3))
+
+
+def _read(texts: Sequence[str]) -> list[ai.ModelMessage]:
+    return ai.ModelMessagesTypeAdapter.validate_json(f"[{','.join(each[1:-1] for each in texts)}]")
+
+
+def _content(part: str | Attachment, agent: AbstractAgent[Any, Any]) -> Any:
+    if isinstance(part, str):
+        return part
+    media = part.media_type if "*" not in part.media_type else ""
+    more: Any = {"identifier": part.name or None, "vendor_metadata": {"detail": part.detail} if part.detail else None}
+    if part.file_id:
+        provider: Any = getattr(agent.model, "system", None) or str(agent.model).partition(":")[0].partition("-")[0]
+        return ai.UploadedFile(part.file_id, provider, media_type=media or None, **more)
+    if part.url.startswith("data:"):
+        data = ai.BinaryContent.from_data_uri(part.url).data
+        return ai.BinaryContent.narrow_type(ai.BinaryContent(data, media_type=part.media_type, **more))
+    return _URLS.get(part.media_type.partition("/")[0], ai.DocumentUrl)(part.url, media_type=media or None, **more)
+
+
+def _closed(so_far: list[ai.ModelMessage], past: list[ai.ModelMessage], answers: list[Answer]) -> list[ai.ModelMessage]:
+    """The messages of a run that has not come to its end, in line with its closed transcript."""
+    kept, given = [*(so_far or past)], [each for each in answers if not each.shown_only]
+    accepted = [(each.text, [call.id for call in each.calls]) for each in given[-1:]]
+    if kept and (last := kept[-1]).kind == "response" and kept[-1:] != past[-1:]:
+        ids = [part.tool_call_id for part in last.parts if isinstance(part, ai.messages.BaseToolCallPart)]
+        if [
+            (last.text or "", ids)
+        ] != accepted:  # The run has ended before it took this answer, as at a limit of tokens.
+            kept.pop()
+    at = max((at for at, each in enumerate(kept) if each.kind == "response"), default=0)
+    if given and (calls := getattr(kept[at], "tool_calls", ())):
+        ends = {call.id: call for call in given[-1].calls}
+        returned = (part for each in kept[at + 1 :] for part in each.parts if isinstance(part, ai.ToolReturnPart))
+        own = {part.tool_call_id: part for part in returned if part.outcome != "interrupted" and not part.files}
+        results = []
+        for call in calls:
+            end, part = ends.get(call.tool_call_id), own.get(call.tool_call_id)
+            if part is None or end is None or end.reworded:
+                part = ai.ToolReturnPart(call.tool_name, end.result if end else NOT_MADE, call.tool_call_id)
+            results.append(part)
+        kept[at + 1 :] = [ai.ModelRequest(results)]
+    return [*kept, *(ai.ModelResponse([ai.TextPart(each.text)]) for each in answers if each.shown_only and kept)]
+
+
+def kind(
+    name: str,
+    agent: AbstractAgent[Any, Any],
+    *,
+    deps: Any = None,
+    cut_off: CutOff | Mapping[str, CutOff] | None = None,
+    stream: bool | None = None,
+    history: bool | Callable[[str], str] = True,
+    **run: Any,
+) -> type[Agent]:
+    """Make a class for ``Participant(hosts=[...])``, with one agent for each conversation. It takes `Say` and `History`.
+
+    Args:
+        name: Of the kind: ``"desk"`` gives the agents ``desk/ann``, ``desk/bob`` and so on.
+        agent: It is not changed. If it has the capability `Cleancut`, give that `cut_off` and `stream`.
+        deps: The dependencies of all conversations. Or a function, ``async`` or not, that makes them from each turn's
+            `Context`: what tools change in these is kept for that conversation.
+        cut_off: As for `Cleancut`.
+        stream: As for `Cleancut`.
+        history: As for `Agent`: False, or a function that takes the secrets out of a text.
+        run: More arguments of ``agent.run``, such as ``usage_limits``.
+
+    Raises:
+        TypeError: `agent` is no agent of pydantic-ai, or an argument cannot be given to it.
+    """
+    if not isinstance(agent, AbstractAgent):
+        raise TypeError(f"kind {name}: give it an Agent of pydantic_ai, not {type(agent).__name__}")
+    if strangers := run.keys() - (inspect.signature(agent.run).parameters.keys() - _OURS):
+        raise TypeError(f"kind {name}: {min(strangers)}= is no argument of agent.run that a kind can pass on")
+    settings: dict[str, Any] = {
+        key: given for key, given in (("cut_off", cut_off), ("stream", stream)) if given is not None
+    }
+    if (own := Cleancut.from_agent(agent)) and settings:
+        raise TypeError(f"kind {name}: the agent has the capability Cleancut, so give {min(settings)}= to that")
+    run["capabilities"] = [*run.get("capabilities", ()), *([] if own else [Cleancut(**settings)])]
+
+    watch_model_calls()
+    shared = (deps, set[str]())
+
+    class Talk(Conversation, kind=name, history=history):
+        messages = value(list[str], default=[])
+        """What the model gets, as pydantic-ai writes it. A history processor may have shortened it."""
+        changed = keyed(str, bytes)
+        """What tools have changed in the conversation's own ``deps``."""
+        _memory: _Memory | None = None
+
+        @handler
+        async def on_say(self, ctx: Context, say: Say) -> Any:
+            made = deps(ctx) if inspect.isroutine(deps) or isinstance(deps, partial) else deps
+            made = await made if inspect.iscoroutine(made) else made
+            private = None if made is deps else made
+            Changes.apply(dict(self.changed.items()), private)
+            # A run that fails may have changed the objects, so they are put back only with their texts.
+            watch, memory, self._memory = Changes(private, "deps"), self._memory, None
+            memory = memory if memory and memory.texts == self.messages else _Memory(self.messages)
+
+            def keep(messages: list[ai.ModelMessage]) -> None:
+                memory.take(messages)
+                self.changed.update(watch.found())
+                self.messages[:], self._memory = memory.texts, memory
+
+            async def remember(answers: list[Answer] | None) -> None:
+                if answers is not None:
+                    keep(_closed(so_far, memory.messages, answers))
+
+            with ai.capture_run_messages() as so_far, setting(SHARED, shared):
+                async with self.exchange(ctx, say, remember):
+                    try:
+                        prompt = [_content(each, agent) for each in say.content] if say.parts else say.text
+                        result = await agent.run(prompt, message_history=memory.messages, deps=made, **run)
+                    except Exception as error:
+                        if (told := verdict(error, lasting=_LASTING)) is None or told is error:
+                            raise
+                        raise told from error
+            keep(result.all_messages())
+            return result.output
+
+    # A caller that has imported this class finds the classes of typed outputs here.
+    outputs = (
+        each for each in outputs_of(run.get("output_type") or agent.output_type) if each is not ai.DeferredToolRequests
+    )
+    Talk.on_say.__annotations__["return"] = reduce(or_, map(_returned, outputs))
+    return Talk
+
+
+def _returned(output: Any) -> Any:
+    """The type of the values that an agent with this output returns."""
+    if isinstance(output, ai.ToolOutput):
+        return _returned(output.output)
+    if inspect.isroutine(output):
+        return get_type_hints(output).get("return", Any)
+    return output if isinstance(output, type) or get_origin(output) else Any

@@ -1,0 +1,276 @@
+"""Runs pydantic-ai's durable operations as steps: requests to models, tool calls, and those of capabilities."""
+
+# ruff: noqa: ANN401 - the dependencies and tool results of any agent
+
+from __future__ import annotations
+
+import functools
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterator, Sequence
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from itertools import count
+from typing import Any, Final
+
+from pydantic_ai import (
+    ModelResponse,
+    RunContext,
+    RunUsage,
+    ToolCallPart,
+    ToolDefinition,
+    direct,
+    durable_exec,
+    messages,
+)
+from pydantic_ai.models import Model
+from pydantic_ai.models.fallback import FallbackModel
+from pydantic_ai.models.wrapper import WrapperModel
+
+from cleancut.adapters import (
+    UNKNOWN,
+    Shown,
+    ToolRules,
+    in_turn,
+    model_step,
+    rules_around,
+    show_results,
+    showing,
+    tool_step,
+)
+from cleancut.adapters.turns import setting
+from cleancut.adapters.values import Changes
+from participant import current, report_usage
+from participant.state.warn_once import warn_once
+
+_JSON: Final = durable_exec.JSON_CODEC
+
+
+@dataclass
+class Run:
+    """One run of an agent."""
+
+    ctx: RunContext[Any]
+    rules: ToolRules
+    streams: bool
+    inner_runs: Iterator[int] = field(default_factory=count)
+    shown: Shown | None = None
+    """The words of an answer that the run has not accepted yet."""
+
+
+RUN: Final[ContextVar[Run | None]] = ContextVar("run", default=None)
+"""None inside a step."""
+CALL: Final[ContextVar[tuple[ToolCallPart, ToolDefinition, ToolRules]]] = ContextVar("call")
+"""As the model has made it. Its validated arguments may have defaults that differ in each run, and its name a prefix."""
+SHARED: Final[ContextVar[tuple[object, set[str]] | None]] = ContextVar("shared", default=None)
+"""Below a kind: the ``deps`` of all its conversations, and the tools that have been watched with them."""
+USED: Final[ContextVar[tuple[tuple[RunUsage, RunUsage], ...]]] = ContextVar("used", default=())
+"""For each tool call around this code: the usage of its run, and what runs inside the call have added to that."""
+REQUEST: Final[ContextVar[_Request | None]] = ContextVar("request", default=None)
+
+
+def place(run: RunContext[Any], call: ToolCallPart) -> str:
+    """What tells a call from all others. Some models number theirs from 0."""
+    return f"{run.run_id}:{run.run_step}:{call.tool_call_id}"
+
+
+def count_for_tools(run: RunContext[Any], more: RunUsage) -> None:
+    """A finished tool does not run again, so its step records what its agents have added to a shared ``usage``."""
+    for shared, added in USED.get():
+        if shared is run.usage:
+            added.incr(more)
+
+
+@dataclass
+class _Request:
+    """The run asks for a whole answer, as it does alone, so its fallbacks and retries act as they do alone.
+
+    Only the innermost models, which speak to a provider, are asked for a stream.
+    """
+
+    run: Run
+    streamed: bool
+    models: list[Model] = field(default_factory=list)
+    tries: Iterator[int] = field(default_factory=count)
+
+    def reach(self, model: Model) -> None:
+        """Find the innermost models."""
+        if isinstance(model, WrapperModel | FallbackModel):
+            for each in model.models if isinstance(model, FallbackModel) else [model.wrapped]:
+                self.reach(each)
+        elif not self.streamed:
+            self.models.append(model)
+            classes = [cls for cls in type(model).__mro__ if "request" in vars(cls) and cls is not Model]
+            _wrap_request(next((cls for cls in classes if "request_stream" in vars(cls)), classes[0]))
+
+    async def show(self, _: object, events: AsyncIterable[Any]) -> None:
+        """Stream the words. An earlier answer of the same round was not accepted, so its words are taken back."""
+        run = self.run
+        if run.shown is not None:
+            run.shown.take_back()
+        with showing((run.ctx.agent and run.ctx.agent.name) or "") as run.shown:
+            async for event in events:
+                if isinstance(event, messages.PartStartEvent) and isinstance(event.part, messages.TextPart):
+                    run.shown(event.part.content)
+                elif isinstance(event, messages.PartDeltaEvent) and isinstance(event.delta, messages.TextPartDelta):
+                    run.shown(event.delta.content_delta)
+
+    async def ask(self, model: Model, whole: Callable[..., Any], given: tuple[Any, ...], named: Any) -> Any:
+        """Make the request. In a `FallbackModel` each model's is a step, so that a crash repeats only the last one."""
+        can = type(model).request_stream is not Model.request_stream and getattr(model, "stream_function", True)
+
+        async def answer() -> Any:
+            if not (can and self.run.streams):
+                return await whole(model, *given, **named)
+            async with model.request_stream(*given, **named) as stream:
+                await self.show(None, stream)
+            return stream.get()
+
+        async def recorded() -> Any:
+            return _JSON.dump(ModelResponse, await answer())
+
+        with setting(REQUEST, None):
+            if len(self.models) == 1:
+                return await answer()
+            return _JSON.load(ModelResponse, await model_step(recorded, about=next(self.tries), retry=None))
+
+
+@functools.cache
+def _wrap_request(cls: Any) -> None:
+    """pydantic-ai has no hook below a model's wrappers, and copies of these would lose their state."""
+    whole = cls.request
+
+    @functools.wraps(whole)
+    async def request(model: Model, *given: Any, **named: Any) -> Any:
+        if (asked := REQUEST.get()) is None or all(model is not each for each in asked.models):
+            return await whole(model, *given, **named)
+        return await asked.ask(model, whole, given, named)
+
+    cls.request = request
+
+
+class _Direct(WrapperModel):
+    """The model of a request through ``pydantic_ai.direct``."""
+
+    async def request(self, *given: Any, **named: Any) -> Any:
+        async def recorded() -> Any:
+            return _JSON.dump(ModelResponse, _report(await self.wrapped.request(*given, **named)))
+
+        return _JSON.load(ModelResponse, await model_step(recorded, retry=None))
+
+
+def _prepare_direct(*given: Any, prepare: Any = direct._prepare_model) -> Model:  # noqa: SLF001 - it has no hook
+    return _Direct(prepare(*given)) if rules_around() or (RUN.get() and in_turn()) else prepare(*given)
+
+
+direct._prepare_model = _prepare_direct  # type: ignore[assignment]  # noqa: SLF001
+
+
+def _report(answer: ModelResponse) -> ModelResponse:
+    used = answer.usage
+    report_usage(input_tokens=used.input_tokens, output_tokens=used.output_tokens, model=answer.model_name or "")
+    return answer
+
+
+async def _step(operation: Any, params: Any, *, config: object = None) -> Any:
+    what, run = operation.operation_id, RUN.get()
+    ctx: RunContext[Any] = getattr(params, "ctx", None) or params.run_context
+    request = _Request(run, what.streaming) if run and isinstance(what, durable_exec.ModelRequestId) else None
+
+    async def body() -> Any:
+        with durable_exec.durable_unit_scope(), setting(RUN, None), setting(REQUEST, request):
+            result = await operation.handler(params)
+        if operation.config_role == "model" and isinstance(
+            answer := getattr(result, "response", result), ModelResponse
+        ):
+            _report(answer)
+        return operation.result_codec.dump(result)
+
+    if isinstance(what, durable_exec.ToolsetCallToolId):
+        return operation.result_codec.load(await _tool(params, body))
+    # Neither the prompt nor the model's name says which step this is, so a deploy may change both.
+    name = "model" if operation.config_role == "model" else getattr(what, "operation", "check of arguments")
+    about = [ctx.run_id, ctx.run_step, ctx.tool_call_id, getattr(what, "capability_id", "")]
+    with current().lane(repr(about)):  # pydantic-ai need not start the same tasks in each run.
+        record = await model_step(body, about=about, name=name, retry=None)
+    if request is None:
+        return operation.result_codec.load(record)
+    # The record may be that of a streamed request, which has the answer inside it.
+    result = operation.result_codec.load(record if request.streamed else record.get("response", record))
+    answer = getattr(result, "response", result)
+    count_for_tools(ctx, RunUsage(requests=1) + answer.usage)
+    if answer.state == "suspended":
+        request.run.shown = None  # the next request goes on with this answer
+    return result
+
+
+async def _tool(params: Any, body: Callable[[], Awaitable[Any]]) -> Any:
+    """A tool may change its ``deps`` and the ``usage``. Where it does not run again, the recorded changes are made."""
+    (call, definition, rules), ctx, ran = CALL.get(), params.ctx, False
+    shared, watched = SHARED.get() or (None, set())
+    # One conversation must not put old values back into the deps of all. These may be large, so they are watched once.
+    own = None if ctx.deps is shared else ctx.deps
+
+    async def recorded() -> Any:
+        nonlocal ran
+        ran, watch, added = True, Changes(own if call.tool_name in watched else ctx.deps, "deps"), RunUsage()
+        watched.add(call.tool_name)
+        try:
+            with setting(USED, (*USED.get(), (ctx.usage, added))):
+                result = await body()
+        except Exception as error:
+            vars(error)["cleancut_changes"] = {} if own is None else watch.found()  # a hook may go on after it
+            raise
+        if (changes := watch.found()) and own is None:
+            warn_once(
+                f"tool {call.tool_name} has changed {', '.join(changes)} in the deps of all conversations, which are not "
+                "saved. To keep that for each conversation, give kind() a function: deps=lambda ctx: ..."
+            )
+        used = {"usage_delta": _JSON.dump(RunUsage, added)} if added.requests else {}
+        return [result | used, {} if own is None else changes]
+
+    marks, schema = definition.annotations, getattr(getattr(params, "tool", None), "call_func", None)
+    function = getattr(getattr(schema, "__self__", None), "function", None)
+    rule = rules.of(call.tool_name, function, harmless=bool(marks and (marks.read_only or marks.idempotent)))
+    unknown = [{"kind": "tool_return", "result": UNKNOWN}, {}]
+    try:
+        end = await tool_step(call.tool_name, place(ctx, call), call.args_as_dict(), recorded, cut_off=rule, unknown=unknown, rules=rules)  # fmt: skip
+    except Exception as error:
+        Changes.apply({} if ran else vars(error).get("cleancut_changes", {}), own)
+        raise
+    match end:
+        case [{"kind": str()} as result, dict(changes)]:
+            Changes.apply({} if ran else changes, own)
+            if not ran and "usage_delta" in result:
+                ctx.usage.incr(added := _JSON.load(RunUsage, result["usage_delta"]))
+                count_for_tools(ctx, added)
+            return result
+        case _:
+            return {"kind": "tool_return", "result": end}  # A person has settled the step, or it has a stand-in.
+
+
+def _result_of(end: Any) -> Any:
+    match end:
+        case [{"kind": str(kind)} as result, dict()]:
+            return result["result"] if kind == "tool_return" else result
+        case _:
+            raise ValueError("it is no end of a tool of pydantic-ai")
+
+
+show_results("tool ", _result_of)
+
+
+class Steps(durable_exec.DurableOperationBackend[Any]):
+    """What pydantic-ai wants of a durable engine."""
+
+    def bind(self, operation: Any) -> Any:
+        """The operation as a step."""
+        step: Any = functools.partial(_step, operation)
+        step.operation = operation
+        return step
+
+    def config_for_tool(self, operation: object, *, tool: object, tool_name: str) -> Any:
+        """No tool has one."""
+        return {}
+
+    def registrations(self) -> Sequence[Callable[..., object]]:
+        """A step needs none."""
+        return ()
