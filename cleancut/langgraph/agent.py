@@ -8,34 +8,46 @@ import contextlib
 import inspect
 import logging
 import reprlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, Final
 
 import msgspec
-from langchain_core.callbacks import BaseCallbackHandler
-from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage, convert_to_messages
+from langchain_core.messages import BaseMessage
 from langchain_core.runnables import RunnableConfig
+from langgraph._internal import _constants as keys
 from langgraph._internal._config import merge_configs
-from langgraph._internal._constants import CONFIG_KEY_CHECKPOINTER
 from langgraph.channels import DeltaChannel, UntrackedValue
-from langgraph.constants import TAG_NOSTREAM
+from langgraph.checkpoint.base import CheckpointTuple, empty_checkpoint
+from langgraph.checkpoint.serde.types import _DeltaSnapshot
 from langgraph.errors import EmptyInputError, GraphRecursionError, InvalidUpdateError
 from langgraph.pregel import Pregel
+from langgraph.pregel._checkpoint import achannels_from_checkpoint
+from langgraph.pregel.protocol import StreamProtocol
+from langgraph.runtime import Runtime
 from langgraph.store.memory import InMemoryStore
+from langgraph.types import Command
 
-from cleancut.adapters import UNKNOWN, CutOff, History, Line, Say, ToolRules, tool_failure, tried_with
+from cleancut.adapters import UNKNOWN, Conversation, CutOff, Line, Say, ToolRules, Transcript, tried_with, verdict
+from cleancut.adapters.transcript import Answer
+from cleancut.adapters.turns import setting
+from cleancut.adapters.values import Changes
+from cleancut.langgraph.memory import ANSWERED, MESSAGES, Part, Writes, closed, message_of, messages_in, plain
 from cleancut.langgraph.saver import Local
-from cleancut.langgraph.steps import RUNNING, Running, as_json, install, plain
+from cleancut.langgraph.steps import RUNNING, Running
 from cleancut.langgraph.threads import Key, Saved, Thread, Write
 from cleancut.langgraph.values import Values, ref_of
-from participant import Agent, Context, Rejected, current, handler, keyed, message, value
+from cleancut.langgraph.writes import can_keep, check_targets
+from participant import Context, Rejected, handler, keyed, message, value
+from participant.state.warn_once import warn_once
 
 log = logging.getLogger("cleancut.langgraph")
 _PRUNE_EVERY: Final = 64
 """Supersteps of one run. Older checkpoints are deleted then, and when a run begins. Epochs keep the past."""
 _SHORT: Final = reprlib.Repr()
 _SHORT.maxstring = _SHORT.maxother = 200
+_LASTING: Final = {"ModelCallLimitExceededError", "ToolCallLimitExceededError", "PIIDetectionError", "ModelRefusalError", "StructuredOutputError", "OutputParserException"}  # fmt: skip
+"""LangChain's errors that rest on recorded answers alone. They are known by name, since it need not be installed."""
 
 
 @message("langgraph.run")
@@ -59,28 +71,12 @@ class Begun(msgspec.Struct):
     message: str
     committed: int
     checkpoint: list[Key]
-    lines: int
-    open_calls: dict[str, str]
+    lines: int = 0
+    """This and the next two are only in stored runs, which had no `Conversation.unfinished`."""
+    open_calls: dict[str, str] = {}
     rejected: str = ""
-
-
-class _Words(BaseCallbackHandler):
-    """Streams in the model's own step, so that listeners learn when that begins again."""
-
-    run_inline = True
-
-    def on_llm_new_token(self, token: Any, *, chunk: Any = None, tags: Any = None, **_: Any) -> None:
-        if (text := token if chunk is None else chunk.text) and TAG_NOSTREAM not in (tags or ()):
-            current().stream(str(text))
-
-
-def _messages(items: Any) -> Iterator[BaseMessage]:
-    for item in items:
-        if isinstance(item, BaseMessage):
-            yield item
-            continue
-        with contextlib.suppress(ValueError, NotImplementedError):  # it is no message
-            yield from convert_to_messages([item])
+    stop: int = 0
+    """The last superstep that the recursion limit allows."""
 
 
 def _without_random_ids(value: Any) -> Any:
@@ -99,8 +95,15 @@ class _Commits(Local):
         serde = getattr(agent.graph.checkpointer, "serde", None)
         super().__init__(serde, Thread(agent.checkpoints, agent.writes, agent.blobs))
         self.serde = agent.graph._apply_checkpointer_allowlist(self).serde  # type: ignore[union-attr]  # noqa: SLF001
-        self.agent, self.ctx, self.run = agent, ctx, Running(agent.graph, self.serde, ToolRules(agent.cut_off))
-        self.run.blobs = self.known(agent.id.partition("/")[2])
+        self.agent, self.ctx, self.written = agent, ctx, Transcript()
+        self.run = Running(agent.graph, self.serde, ToolRules(agent.cut_off), blobs=self.known(agent.id.partition("/")[2]))  # fmt: skip
+        self.untracked = [name for name, each in agent.graph.channels.items() if isinstance(each, UntrackedValue)]
+
+    def meet(self, loop: Any) -> None:
+        """LangGraph would count the supersteps anew after a crash."""
+        if begun := self.agent.begun:
+            self.loop, loop.stop = loop, begun.stop or loop.stop
+            begun.stop = loop.stop
 
     def tidy(self, *also: Key) -> None:
         """Delete all checkpoints but the newest and these."""
@@ -108,61 +111,71 @@ class _Commits(Local):
         self.run.blobs.update(self.thread.keep_only({*self.thread.newest(), *(self.thread.checkpoints.keys() & also)}))
 
     def begin_superstep(self) -> None:
-        self.run.refs = dict(
-            pair for key in self.thread.newest() for pair in self.thread.checkpoints[key].values.items()
-        )
-        self.run.state = ref_of(msgspec.msgpack.encode([self.agent.runs_digest, sorted(self.run.refs.items())])).hex()
+        newest = (self.thread.checkpoints[key] for key in self.thread.newest())
+        self.run.refs, self.run.part = {name: ref for each in newest for name, ref in each.values.items()}, Part()
+        tracked = sorted(each for each in self.run.refs.items() if each[0] not in self.untracked)
+        self.run.state = ref_of(msgspec.msgpack.encode([self.agent.runs_digest, tracked])).hex()
+
+    def resumption(self) -> Command[Any] | None:
+        """The input with which a run goes on after a crash. LangGraph reads no untracked value from a checkpoint."""
+        load = Values(self.serde, self.thread.blobs).load
+        check_targets([(name, name == keys.TASKS and load(ref)) for name, ref in self.run.refs.items()], self.agent.graph.channels)  # fmt: skip
+        update = {name: load(ref) for name, ref in self.run.refs.items() if name in self.untracked}
+        return Command(update=update) if update else None
 
     async def aput_writes(self, config: RunnableConfig, writes: Any, task_id: str, task_path: str = "") -> None:
         if deltas := [each for each in writes if isinstance(self.agent.graph.channels.get(each[0]), DeltaChannel)]:
             await super().aput_writes(config, deltas, task_id, task_path)
 
     async def aput(self, config: RunnableConfig, checkpoint: Any, metadata: Any, new_versions: Any) -> RunnableConfig:
+        channels, values = self.run.channels, Values(self.serde, {})
+        state = {name: each.get() for name, each in channels.items() if each.is_available()}
+        for name in state.keys() & self.untracked:
+            if can_keep(values, name, state[name], channels) if name in new_versions else name in self.run.refs:
+                checkpoint["channel_values"][name] = state[name]
         saved = await super().aput(config, checkpoint, metadata, new_versions)
         if metadata["source"] != "input":  # the first superstep does not wait for that one
-            before = self._said()
+            if ANSWERED in self.run.part.notes and self.agent.begun:  # alone, the answer begins another invocation
+                self.agent.begun.stop = self.loop.stop = metadata["step"] + self.loop.config["recursion_limit"] + 1
             self.begin_superstep()
-            self._show(len(before) if before == self._said()[: len(before)] else 0)
+            names = {*self.agent.graph.stream_channels_list} - {"messages", *self.untracked}
+            self.agent.shown = {name: _SHORT.repr(each) for name, each in state.items() if name in names}
+            self.agent.keep(self.ctx, self.written)
             if self.ctx.committed % _PRUNE_EVERY == _PRUNE_EVERY - 1:
                 self.tidy()
             await self.ctx.commit()
         return saved
 
-    def _said(self) -> list[bytes]:
-        return Values(self.serde, self.run.blobs).items(self.run.refs.get("messages", b"v"))
-
-    def _show(self, same: int) -> None:
-        """`same`: so many messages are as they were when this was called last."""
-        agent, names = self.agent, self.agent.graph.stream_channels_list
-        saved = {name: each for name, each in self.run.channels.items() if not isinstance(each, UntrackedValue)}
-        state = {name: each.get() for name, each in saved.items() if name in names and each.is_available()}
-        messages = state.pop("messages", None) or state.get("__root__")
-        calls, lines = dict(agent.open_calls) if same else {}, []
-        for each in _messages(messages[same:] if isinstance(messages, list) else ()):
-            if isinstance(each, ToolMessage):
-                lines.append(Line("result", str(each.text), calls.pop(each.tool_call_id, "") or each.name or ""))
-            elif isinstance(each, HumanMessage):
-                lines.append(Line("user", str(each.text)))
-                calls = {}
-            elif isinstance(each, AIMessage):
-                lines += [Line("assistant", str(each.text))] if each.text else []
-                lines += [Line("call", as_json(call["args"]), call["name"]) for call in each.tool_calls]
-                calls = {call["id"] or "": call["name"] for call in each.tool_calls}
-        _put_lines(agent, len(agent.lines) if same else 0, lines)
-        agent.open_calls, agent.shown = calls, {name: _SHORT.repr(each) for name, each in state.items()}
-
-
-def _put_lines(agent: GraphAgent, start: int, lines: list[Line]) -> None:
-    for number in range(start + len(lines), len(agent.lines)):
-        del agent.lines[number]
-    agent.lines.update({number: line for number, line in enumerate(lines, start) if agent.lines.get(number) != line})
+    async def close(self, config: RunnableConfig, answers: list[Answer], writes: Writes) -> None:
+        """Put into the newest checkpoint what a superstep that did not end has done, and close its messages."""
+        graph, empty = self.agent.graph, CheckpointTuple(config, empty_checkpoint(), {"source": "update", "step": -1})
+        found = await self.aget_tuple(config) or empty
+        channels, _ = await achannels_from_checkpoint(graph.channels, found.checkpoint, saver=self, config=found.config)
+        changed, stored = {}, found.checkpoint["channel_values"]
+        for name, each in writes:
+            if name in graph.stream_channels_list and name not in self.untracked:
+                with contextlib.suppress(Exception):  # this write may be what the run has failed of
+                    channels[name].update([each])
+                    changed[name] = channels[name].get()
+        for name in channels.keys() & MESSAGES:
+            if channels[name].is_available() and isinstance(before := channels[name].get(), list):
+                changed[name] = after = closed(before, answers)
+                for each in after[len(before) :]:
+                    each.id = str(self.ctx.uuid())
+                if len(after) > len(before):  # the calls that the next nodes would make have their results now
+                    stored = {key: each for key, each in stored.items() if key != keys.TASKS and key[:7] != "branch:"}
+        for name, each in changed.items():
+            found.checkpoint["channel_versions"].setdefault(name, 1)
+            stored[name] = _DeltaSnapshot(each) if isinstance(channels[name], DeltaChannel) else each
+        if changed:
+            await super().aput(found.parent_config or config, {**found.checkpoint, "channel_values": stored}, found.metadata, stored)  # fmt: skip
 
 
-class GraphAgent(Agent):
+class GraphAgent(Conversation):
     """The base of what `kind` returns. Derive from it to run a graph in handlers of your own, with `run`."""
 
     graph: ClassVar[Pregel[Any, Any, Any, Any]]
-    cut_off: ClassVar[CutOff | Mapping[str, CutOff]] = "doubt"
+    cut_off: ClassVar[CutOff | Mapping[str, CutOff] | None] = None
     _app: ClassVar[Pregel[Any, Any, Any, Any]]
 
     open_calls = value(dict[str, str], default={})
@@ -173,8 +186,8 @@ class GraphAgent(Agent):
     writes = keyed(tuple[str, str, str, int], Write)
     blobs = keyed(bytes, bytes)
     shown = value(dict[str, str], default={})
-    """For people: the graph's values in short, and next its ``messages``. They come last, where a listing ends."""
-    lines = keyed(int, Line)
+    """For people: the graph's values in short, and next the transcript. They come last, where a listing ends."""
+    lines = keyed(int, Line)  # type: ignore[assignment]
 
     def __init_subclass__(cls, **settings: Any) -> None:
         super().__init_subclass__(**settings)
@@ -187,7 +200,6 @@ class GraphAgent(Agent):
             )
         ToolRules(cls.cut_off)
         with tried_with("langgraph", "1.3.6", extra="langgraph"):
-            install()
             cls._app = given.copy({"checkpointer": None, "interrupt_before_nodes": (), "interrupt_after_nodes": ()})
         for name, graph in (("", given), *given.get_subgraphs(recurse=True)):
             if any(type(each).__name__ == "TranscriptChannel" for each in getattr(graph, "channels", {}).values()):
@@ -200,64 +212,87 @@ class GraphAgent(Agent):
             )
 
     def _config(self, saver: Local, **more: Any) -> RunnableConfig:
-        return {"configurable": {"thread_id": self.id.partition("/")[2], CONFIG_KEY_CHECKPOINTER: saver, **more}}
+        return {"configurable": {"thread_id": self.id.partition("/")[2], keys.CONFIG_KEY_CHECKPOINTER: saver, **more}}
 
-    async def run(self, ctx: Context, input: Any, *, context: Any = None, config: RunnableConfig | None = None) -> Any:  # noqa: A002 - LangGraph's name
+    async def run(
+        self, ctx: Context, input: Any, *, context: Any = None, config: RunnableConfig | None = None, said: Say | None = None  # noqa: A002 - LangGraph's name
+    ) -> Any:  # fmt: skip
         """Run the graph to its end, and return its output. It commits, so a handler that starts again goes on here.
 
+        Args:
+            ctx: Of the handler.
+            input: As for ``graph.invoke``, and so are `context` and `config`.
+            context: The runtime context.
+            config: Its ``thread_id`` is the agent's name.
+            said: The user's message, for the transcript. Default: the messages in the input.
+
         Raises:
-            Rejected: A model has refused a request, the input does not fit, or the recursion limit is reached.
+            Rejected: A model has refused a request, a tool has failed, or the error would come again.
         """
-        saver, more, output = _Commits(self, ctx), {}, None
-        goes_on = self.begun is not None and self.begun.message == ctx.message_id.hex()
-        if not goes_on:
-            more["run_id"] = str(ctx.uuid())  # LangGraph makes the ids of the input's messages of it
-            self.runs_digest = ref_of(self.runs_digest + more["run_id"].encode())
-            newest = saver.thread.newest()
-            self.begun = Begun(ctx.message_id.hex(), ctx.committed, newest, len(self.lines), dict(self.open_calls))
-        if (begun := self.begun).rejected:
+        saver, before = _Commits(self, ctx), self.begun
+        begun = before if before and before.message == ctx.message_id.hex() else None
+        goes_on, saver.run.input_is_noted = begun is not None, said is not None
+        if begun and begun.rejected:
             raise Rejected(begun.rejected)
-        saver.tidy(*begun.checkpoint)
-        saver.begin_superstep()
-        token = RUNNING.set(saver.run)
-        try:
-            stream: Any = self._app.astream(
-                None if goes_on else _without_random_ids(input),
-                merge_configs(config, {"callbacks": [_Words()]}, self._config(saver, **more)),
-                context=context, stream_mode=["values", "messages", "custom"], subgraphs=True, durability="sync",
-            )  # fmt: skip
-            async for ns, mode, item in stream:
-                if mode == "custom":
-                    ctx.stream(plain(item))
-                output = item if mode == "values" and not ns else output
-        except Exception as error:
-            if (failed := tool_failure(error)) is not None:
-                raise failed from error  # The calls stay, and the next message tells the model of the open ones.
-            lasts = isinstance(error, Rejected | GraphRecursionError | InvalidUpdateError | EmptyInputError)
-            if not lasts and not any(note.startswith("Before task") for note in getattr(error, "__notes__", ())):
-                raise
-            roles = {self.lines[number].role for number in range(begun.lines, len(self.lines))}
-            unanswered = "user" in roles and not roles & {"assistant", "call"}
-            if (unanswered or ctx.committed <= begun.committed + 1) and all(
-                k in self.checkpoints for k in begun.checkpoint
-            ):
-                # If the input stayed in the state, all that follows it would be refused, too.
-                saver.thread.keep_only(begun.checkpoint)
-                _put_lines(self, begun.lines, [])
-                self.open_calls, begun.rejected = dict(begun.open_calls), str(error)
-                await ctx.commit()
-            if isinstance(error, Rejected):
-                raise
-            raise Rejected(f"{type(error).__name__}: {error}") from error
-        finally:
-            with contextlib.suppress(ValueError):  # the collector may end an abandoned turn in another context
-                RUNNING.reset(token)
+
+        async def remember(answers: list[Answer] | None) -> None:
+            writes = [*saver.run.part.done()]
+            if (run := self.begun) and all(key in self.checkpoints for key in run.checkpoint):
+                supersteps = ctx.committed - run.committed if run.message == ctx.message_id.hex() else _PRUNE_EVERY
+                # If a refused input stayed in the state, all that follows it would be refused, too.
+                if not supersteps or (answers is None and (supersteps == 1 or "messages" in self.graph.channels)):
+                    saver.thread.keep_only(run.checkpoint)
+                    writes = [*input.items()] if isinstance(input, dict) and answers is not None else []
+            await saver.close(self._config(saver), answers or [], writes)
+            self.open_calls = {}
+
+        if self.open_calls and said and not goes_on:
+            self.lines.update(dict(enumerate((Line("result", UNKNOWN, each) for each in self.open_calls.values()), len(self.lines))))  # fmt: skip
+            await saver.close(self._config(saver), [], [])
+        stored_run = goes_on and self.unfinished is None
+        async with self.exchange(ctx, None if goes_on else said, remember) as saver.written:
+            if stored_run:
+                self._take_over(saver.written)
+            more: dict[str, Any] = {keys.CONFIG_KEY_STREAM: StreamProtocol(id, set())}  # type: ignore[arg-type]
+            more[keys.CONFIG_KEY_RUNTIME] = Runtime(
+                store=self.graph.store, stream_writer=lambda item: ctx.stream(plain(item))
+            )
+            if begun is None:
+                more["run_id"] = str(ctx.uuid())  # LangGraph makes the ids of the input's messages of it
+                self.runs_digest = ref_of(self.runs_digest + more["run_id"].encode())
+                self.begun = begun = Begun(ctx.message_id.hex(), ctx.committed, saver.thread.newest())
+            self.open_calls = {}
+            saver.tidy(*begun.checkpoint)
+            saver.begin_superstep()
+            given = saver.resumption() if goes_on else _without_random_ids(input)
+            output = await self._invoke(saver.run, given, merge_configs(config, self._config(saver, **more)), context)
+            last = [each for each in saver.written.entries if isinstance(each, Answer)][-1:]
+            self.open_calls = {call.id: call.tool for each in last for call in each.calls if call.result is None}
         self.begun = None
         return output
 
-    @handler(read_only=True)
-    def _on_history(self, ctx: Context, history: History) -> list[Line]:
-        return [self.lines[number] for number in range(len(self.lines))]
+    def _take_over(self, written: Transcript) -> None:
+        """A stored run may have written its open calls into `lines`, where they cannot get their results."""
+        written.earlier, places = True, range(len(self.lines))[len(self.lines) - len(self.open_calls) :]
+        if places and all(self.lines[at].role == "call" for at in places):
+            written.answered("", [(*call, self.lines.pop(at).text) for call, at in zip(self.open_calls.items(), places, strict=True)])  # fmt: skip
+
+    async def _invoke(self, run: Running, given: Any, config: RunnableConfig, context: Any) -> Any:
+        watch = Changes(context)
+        try:
+            with setting(RUNNING, run):
+                output = await self._app.ainvoke(given, config, context=context, durability="sync")
+        except Exception as error:
+            # LangGraph notes that on an error of the state's schema.
+            unfit = any(note.startswith("Before task") for note in getattr(error, "__notes__", ()))
+            own = (type(error),) if unfit or _LASTING & {cls.__name__ for cls in type(error).__mro__} else ()
+            told = verdict(error, lasting=(GraphRecursionError, InvalidUpdateError, EmptyInputError, *own))
+            if told is None or told is error:
+                raise
+            raise told from error
+        for name in watch.found():
+            warn_once(f"a run has changed {name} in its graph's context. A crash loses that, so keep it in the state")
+        return output
 
     @handler(read_only=True)
     async def _on_get_state(self, ctx: Context, get: GetState) -> Any:
@@ -267,7 +302,7 @@ class GraphAgent(Agent):
 def _last_words(output: Any) -> Any:
     if isinstance(output, Mapping) and output.get("structured_response") is not None:
         return output["structured_response"]
-    last = [*_messages(output.get("messages", [])[-1:])] if isinstance(output, Mapping) else []
+    last = [*messages_in(output.get("messages", [])[-1:])] if isinstance(output, Mapping) else []
     return str(last[0].text) if last else plain(output)
 
 
@@ -275,7 +310,7 @@ def kind(
     name: str,
     graph: Pregel[Any, Any, Any, Any],
     *,
-    cut_off: CutOff | Mapping[str, CutOff] = "doubt",
+    cut_off: CutOff | Mapping[str, CutOff] | None = None,
     input: Callable[[str], Any] | None = None,  # noqa: A002 - LangGraph's name
     reply: Callable[[Any], Any] = _last_words,
     context: Any = None,
@@ -311,10 +346,10 @@ def kind(
         async def on_say(self, ctx: Context, say: Say) -> Any:
             if input is None and "messages" not in given.channels:
                 raise Rejected(f"the graph of {name} has no messages: send it Run(input), or give kind() an input=")
-            # After a run that was stopped. Models refuse a conversation in which a call has no result.
-            results = [ToolMessage(UNKNOWN, tool_call_id=call, name=tool) for call, tool in self.open_calls.items()]
-            said = {"messages": [*results, HumanMessage(say.text)]} if input is None else input(say.text)
-            return reply(await self.run(ctx, said, context=context_of(ctx), config=config))
+            if input is not None and say.parts:
+                raise Rejected(f"the input= of {name} takes only a text: send files with Run(input)")
+            made = {"messages": [message_of(say)]} if input is None else input(say.text)
+            return reply(await self.run(ctx, made, context=context_of(ctx), config=config, said=say))
 
         @handler
         async def on_run(self, ctx: Context, run: Run) -> Any:

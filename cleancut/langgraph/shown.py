@@ -22,7 +22,7 @@ _STEERING: Final = ("branch:", "join:", "__pregel_", "__no_writes__")
 
 def node(result: Any) -> Any:
     """What a node has written, by channel. A channel that it has written twice has a list of both."""
-    _, writes, packed, _ = result
+    _, writes, packed, *_ = result
     blobs, written = msgpack.decode(packed), dict[str, list[Any]]()
     for name, ref in writes:
         if not name.startswith(_STEERING):
@@ -39,6 +39,8 @@ def tool(outcome: bytes) -> Any:
 def model(result: Any) -> Any:
     """The model's answer. That of a stream is put together, since a secret may lie in several of its chunks."""
     answer = _loaded(result, {})
+    if isinstance(answer, dict):  # of a decision model
+        return answer
     if not all(isinstance(each, dict) for each in answer):
         answers = [_said(message) for message, _ in answer[0]]
         return answers[0] if len(answers) == 1 else answers

@@ -1,7 +1,7 @@
 """Makes steps of a graph's nodes, and of the models and tools that they call.
 
 A compiled graph hides these in closures, and LangGraph has no hook around them. So `install` wraps the few functions
-that all of them pass through. The wrappers do nothing unless `RUNNING` is set, which it is only below `GraphAgent.run`.
+that all of them pass through. The wrappers act only below `GraphAgent.run`, and below the tool of any adapter.
 """
 
 # ruff: noqa: ANN401, SLF001 - the values of any graph; LangGraph has no public way to these
@@ -16,44 +16,49 @@ import itertools
 import logging
 import re
 from collections import ChainMap
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from contextlib import nullcontext, suppress
 from contextvars import ContextVar
+from importlib import import_module
 from typing import Any, Final
 
 import msgspec
+from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.language_models import BaseChatModel
-from langchain_core.messages import ToolMessage
+from langchain_core.messages import AIMessage, ToolMessage
 from langchain_core.outputs import ChatGeneration, ChatResult
 from langchain_core.runnables import ensure_config
 from langchain_core.tools.base import BaseTool, _format_output
 from langgraph._internal import _constants as keys
 from langgraph._internal._config import patch_configurable, recast_checkpoint_ns
-from langgraph.channels import UntrackedValue
-from langgraph.constants import START
+from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
+from langgraph.constants import START, TAG_NOSTREAM
 from langgraph.errors import GraphInterrupt, ParentCommand, is_invalid_resume
-from langgraph.pregel import _runner
-from langgraph.pregel._algo import sanitize_untracked_values_in_send
+from langgraph.pregel import Pregel, _runner
+from langgraph.pregel._loop import PregelLoop
 from langgraph.pregel._messages import ensure_message_ids
 from langgraph.pregel._write import ChannelWrite
-from langgraph.types import Send
+from langgraph.types import Command
 
+from cleancut import adapters
 from cleancut.adapters import (
+    Approval,
     Line,
     ToolRules,
-    hold_sends,
+    calling,
+    current_transcript,
     in_turn,
-    model_step,
-    model_step_blocking,
-    release_sends,
+    rules_around,
     show_results,
-    tool_step,
-    tool_step_blocking,
 )
 from cleancut.adapters.turns import Work
 from cleancut.langgraph import shown
+from cleancut.langgraph.harmless import rule_of
+from cleancut.langgraph.memory import ANSWERED, Part, add_notes, as_json, notes_of, plain
 from cleancut.langgraph.saver import Local, at_once, running_loop
 from cleancut.langgraph.threads import Thread
 from cleancut.langgraph.values import Values, reach, ref_of
+from cleancut.langgraph.writes import check_targets, kept, loaded, recorded
 from participant import Rejected, current, report_usage
 from participant.state.warn_once import warn_once
 
@@ -61,6 +66,9 @@ log = logging.getLogger("cleancut.langgraph")
 _PAD: Final = keys.CONFIG_KEY_SCRATCHPAD
 _FEW: Final = 4
 _OUTCOME: Final = "langgraph outcome"
+_DECISIONS: Final = "langchain_core.decisions"
+_UNUSABLE: Final = (TypeError, ValueError, LookupError, AttributeError)
+"""What a node raises when it reads an answer that has another form than it expects."""
 
 
 @dataclasses.dataclass
@@ -68,6 +76,7 @@ class Running:
     """What the steps of a run need to know of it."""
 
     graph: Any
+    """None: the run is inside the tool of another framework."""
     serde: Any
     rules: ToolRules
     loop: object = dataclasses.field(default_factory=running_loop)
@@ -77,24 +86,15 @@ class Running:
     """Of that state's values."""
     blobs: dict[bytes, bytes] = dataclasses.field(default_factory=dict)
     """Of that state, and of earlier ones."""
-    channels: Any = None
-    """Of the outermost graph, once a node has begun."""
-    sends: tuple[list[Any], list[Any]] | None = None
-    """Inside a node or a tool: all that it holds back, and the part of that which finished steps have sent."""
+    channels: Any = dataclasses.field(default_factory=dict)
+    """Of the graph whose node runs here."""
+    part: Part = dataclasses.field(default_factory=Part)
+    """The superstep, node or tool that runs here."""
+    input_is_noted: bool = True
 
 
-RUNNING: ContextVar[Running | None] = ContextVar("cleancut graph", default=None)
-
-
-def plain(value: Any) -> Any:
-    """A value as plain data. What has no such form is shown as text."""
-    hook = lambda each: each.model_dump() if hasattr(each, "model_dump") else repr(each)  # noqa: E731
-    return msgspec.to_builtins(value, enc_hook=hook, builtin_types=(bytes,))
-
-
-def as_json(arguments: Any) -> str:
-    """A tool's arguments, for people."""
-    return msgspec.json.encode(plain(arguments)).decode()
+RUNNING: ContextVar[Running | None] = ContextVar("cleancut graph")
+"""None inside a request to a model."""
 
 
 class _Way:
@@ -116,17 +116,17 @@ class _Way:
     async def ask(self, question: object, **settings: Any) -> Any:
         return await self.wait(self.ctx.ask(plain(question), **settings))
 
-    def hold(self) -> tuple[list[Any], list[Any]]:
+    def enter(self, part: Part, channels: Any) -> None:
         """For the function of a step."""
-        sends: tuple[list[Any], list[Any]] = hold_sends(current()), []
-        RUNNING.set(dataclasses.replace(self.run, sends=sends))
-        return sends
+        part.held, part.settled = adapters.hold_sends(current()), []
+        RUNNING.set(dataclasses.replace(self.run, part=part, channels=channels))
 
     def release(self, held: list[Any]) -> None:
-        if self.run.sends is None:
-            release_sends(self.ctx, held)
-        for each in self.run.sends or ():
-            each.extend(held)
+        if (part := self.run.part).outer is None:
+            adapters.release_sends(self.ctx, held)
+        else:
+            part.held += held
+            part.settled += held
 
 
 class _Subgraphs(Local):
@@ -140,142 +140,221 @@ class _Subgraphs(Local):
         return await super().aget_tuple(config)
 
 
-async def _answering(way: _Way, config: Any, attempt: Callable[[Any, int], Awaitable[Any]]) -> tuple[str, Any]:
+async def _answering(
+    way: _Way, config: Any, part: Part, attempt: Callable[[Any, int], Awaitable[Any]]
+) -> tuple[str, Any]:
     """Run a node or a tool, which starts again from its top after each answer to an ``interrupt()``, as in LangGraph."""
+    if _PAD not in config[keys.CONF]:  # a tool outside of any graph
+        return await attempt({}, 0)  # type: ignore[no-any-return]
     answers: list[Any] = []
-    question, number, saver = None, 0, _Subgraphs(way.run.serde, Thread())
+    question, number, refused, saver = None, 0, [], _Subgraphs(way.run.serde, Thread())
     while True:
         counters = {f"{name}_counter": itertools.count().__next__ for name in ("call", "interrupt", "subgraph")}
         pad = dataclasses.replace(config[keys.CONF][_PAD], resume=[*answers], **counters)
         given = {_PAD: pad, keys.CONFIG_KEY_RESUMING: number > 0, keys.CONFIG_KEY_CHECKPOINTER: saver}
         how, what = await attempt(given, number)
-        if how == "invalid":
-            log.warning("agent %s: an answer does not fit, so the question is asked again: %s", way.ctx.self_id, what)
-            answers.pop()
+        if how == "unusable" and (not answers or answers[-1] in refused):  # the person means it, or the node has a bug
+            raise what
+        if how in {"invalid", "unusable"}:
+            log.warning("agent %s: an answer does not fit, so the question is asked again: %r", way.ctx.self_id, what)
+            refused.append(answers.pop())
         elif how == "interrupt":
-            question = what
+            question, refused = what, []
         else:
             return how, what
         answers.append(await way.ask(question))
+        part.notes.append(ANSWERED)
         number += 1
 
 
-async def _outcome(way: _Way, work: Callable[[], Any], given: dict[str, Any]) -> tuple[str, Any]:
+async def _outcome(way: _Way, work: Callable[[], Any], given: dict[str, Any], part: Part) -> tuple[str, Any]:
     """LangGraph steers with exceptions. They are no failures, so they are recorded as results."""
     try:
         return "value", await way.wait(work())
     except ParentCommand as command:  # the ids of tasks in its address differ from run to run
         return "parent", dataclasses.replace(command.args[0], graph=recast_checkpoint_ns(command.args[0].graph or ""))
     except GraphInterrupt as interrupt:
-        if given[_PAD].interrupt_counter() > len(given[_PAD].resume) and interrupt.args[0]:
+        if given and given[_PAD].interrupt_counter() > len(given[_PAD].resume) and interrupt.args[0]:
             return "interrupt", interrupt.args[0][0].value
         raise Rejected(
             "a subgraph has stopped where it cannot go on. In a subgraph, use interrupt() in place of interrupt_before "
-            "and interrupt_after. If a tool runs the subgraph, give that tool cut_off='repeat'"
+            "and interrupt_after"
         ) from None
     except Exception as error:
         if is_invalid_resume(error):
             return "invalid", str(error)
+        if part.just_answered and isinstance(error, _UNUSABLE):
+            return "unusable", error
         raise
 
 
+async def _graph(way: _Way, inner: Callable[..., Any], *arguments: Any, **settings: Any) -> Any:
+    """LangGraph numbers the subgraphs of a node. Graphs in the tool of another framework are told apart here."""
+    with way.ctx.lane(str(way.ctx.uuid())) if way.run.part.outer is None else nullcontext():
+        return await way.wait(inner(*arguments, **settings))
+
+
 async def _node(way: _Way, inner: Callable[..., Any], task: Any, *more: Any, **settings: Any) -> Any:
-    """A node is a step that is made of steps. Its result is what it has written, and what it has sent."""
+    """A node is a step that is made of steps. Its result is what it has written, what it has sent, and its parts' notes."""
     conf, run, live = task.config[keys.CONF], way.run, []
-    ns, channels = conf["checkpoint_ns"], conf[keys.CONFIG_KEY_READ].args[1]
-    if outermost := run.sends is None:
+    ns, channels, write = conf["checkpoint_ns"], conf[keys.CONFIG_KEY_READ].args[1], conf[keys.CONFIG_KEY_SEND]
+    if outermost := run.part.outer is None and run.graph is not None:
         run.channels = channels
-    if task.name == START and all(isinstance(each, ChannelWrite) for each in task.writers):
-        return await way.wait(inner(task, *more, **settings))  # none of the user's code runs
+    part = run.part.begin(task.name)
+
+    def send(writes: Any) -> None:
+        write(writes)
+        tool = (RUNNING.get(run) or run).part
+        part.just_answered |= tool is part and any(name == keys.RESUME for name, _ in writes)
+        while tool.sent is not None and tool.outer is not None:
+            tool.sent += writes
+            tool = tool.outer
+
+    async def attempt(given: dict[str, Any], _: int) -> tuple[str, Any]:
+        conf.update(given | {keys.CONFIG_KEY_SEND: send})
+        part.held[:], part.just_answered = part.settled, False
+        return await _outcome(way, lambda: inner(task, *more, **settings), given, part)
 
     async def work() -> Any:
-        held, settled = way.hold()
-
-        async def attempt(given: dict[str, Any], _: int) -> tuple[str, Any]:
-            conf.update(given)
-            held[:] = settled
-            return await _outcome(way, lambda: inner(task, *more, **settings), given)
-
-        how, what = await _answering(way, task.config, attempt)
+        way.enter(part, channels)
+        how, what = await _answering(way, task.config, part, attempt)
         ensure_message_ids(channels, task.writes)
         # A subgraph writes the whole conversation. The result need not repeat what the state has.
         long = any(isinstance(each, list | dict) and len(each) > _FEW for _, each in task.writes)
         values = Values(run.serde, reach(run.refs.values(), run.blobs)[0] if long else {})
-        writes = [
-            [name, values.keep(sanitize_untracked_values_in_send(each, channels) if isinstance(each, Send) else each)]
-            for name, each in task.writes
-            if name != keys.RESUME and not isinstance(channels.get(name), UntrackedValue)
-        ]
-        live.append(True)
-        return [values.dump(what) if how == "parent" else b"", writes, msgspec.msgpack.encode(values.new), held]
+        writes = recorded(values, task.writes, channels)
+        live.append(what)
+        command = kept(values, what, channels, f"the command of node {task.name}") if how == "parent" else b""
+        return [command, writes, msgspec.msgpack.encode(values.new), part.held, *part.notes]
 
     async def pause(when: str, nodes: Any) -> None:
-        stops = outermost and (task.name in nodes if nodes != "*" else task.name != START)
-        if stops and not await way.ask({when: task.name}, answer=bool):
-            raise Rejected(f"the graph was stopped {when} its node {task.name}")
+        if task.name in nodes if nodes != "*" else task.name != START:
+            answer = await way.ask({when: task.name}, answer=bool | Approval)
+            if not getattr(answer, "approved", answer):
+                why = f": {reason}" if (reason := getattr(answer, "reason", "")) else ""
+                raise Rejected(f"the graph was stopped {when} its node {task.name}{why}")
 
-    place = [str(task.path), conf[_PAD].step if keys.NS_SEP in ns else 0]
+    place, command, notes = [str(task.path), conf[_PAD].step if keys.NS_SEP in ns else 0], b"", []
     with way.ctx.lane(f"{re.sub(r':[0-9a-f-]{36}', '', ns)} {place}"):
-        await pause("before", run.graph.interrupt_before_nodes)
-        function = Work(way.function(work))
-        command, writes, blobs, held = await way.wait(
-            way.ctx.step(
-                function.blocking if way.blocks else function.awaiting, place, intent=run.state,
-                name=f"node {ascii(task.name)[1:-1][:100]}", repeatable=True, diverged="again", timeout=None,
-            )
-        )  # fmt: skip
-        way.release(held)
-        await pause("after", run.graph.interrupt_after_nodes)
-    load = Values(run.serde, ChainMap(msgspec.msgpack.decode(blobs), run.blobs)).load
-    if not live:
-        task.writes.extend((name, load(ref)) for name, ref in writes)
+        if task.name == START and all(isinstance(each, ChannelWrite) for each in task.writers):
+            await way.wait(inner(task, *more, **settings))  # none of the user's code runs
+        else:
+            await pause("before", run.graph.interrupt_before_nodes if outermost else ())
+            function = Work(way.function(work))
+            command, writes, blobs, held, *notes = await way.wait(
+                way.ctx.step(
+                    function.blocking if way.blocks else function.awaiting, place, intent=run.state,
+                    name=f"node {ascii(task.name)[1:-1][:100]}", repeatable=True, diverged="again", timeout=None,
+                )
+            )  # fmt: skip
+            way.release(held)
+            for ref in (ref for _, ref in writes if outermost and ref[:1] == b"!"):
+                loaded(way.whole, ref)  # it raises, as the checkpoint would, but with the value's name
+            if not live:
+                values = Values(run.serde, ChainMap(msgspec.msgpack.decode(blobs), run.blobs))
+                task.writes.extend((name, loaded(values, ref)) for name, ref in writes)
+                live.append(loaded(values, command) if command else None)
+                check_targets(task.writes, channels)
+                add_notes(notes)
+        heard = task.name != START or (outermost and not run.input_is_noted)
+        said = [*task.writes, *(live[-1]._update_as_tuples() if command else ())] if heard else []
+        notes += add_notes(notes_of(said, channels, run.state, users=outermost))
+        part.end(task.writes if task.name != START else [], notes)
+        await pause("after", run.graph.interrupt_after_nodes if outermost else ())
     if command:
-        raise ParentCommand(load(command))
+        raise ParentCommand(live[-1])
     return next((value for name, value in task.writes if name == keys.RETURN), None)
 
 
 async def _tool(way: _Way, inner: Callable[..., Any], tool: Any, tool_input: Any, *more: Any, **settings: Any) -> Any:
-    config, call_id = ensure_config(settings.get("config")), settings.get("tool_call_id")
+    """A tool's step has its outcome, what it has sent, and what it has written to the graph's state."""
+    config, call_id, run = ensure_config(settings.get("config")), settings.get("tool_call_id"), way.run
     try:
         tool._to_args_and_kwargs(copy.copy(tool_input), call_id)
     except (TypeError, ValueError):  # the tool refuses these arguments, so it does nothing that could be in doubt
         return await way.wait(inner(tool, tool_input, *more, **settings))
     arguments = plain(tool._filter_injected_args(tool_input) if isinstance(tool_input, dict) else tool_input)
-    cut_off = way.run.rules.of(tool.name, getattr(tool, "coroutine", None) or getattr(tool, "func", None))
-    step, lane = tool_step_blocking if way.blocks else tool_step, call_id or str(way.ctx.uuid())
+    step = functools.partial(
+        adapters.tool_step_blocking if way.blocks else adapters.tool_step, cut_off=rule_of(tool, run.rules), rules=run.rules
+    )  # fmt: skip
+    lane, part, text = call_id or str(way.ctx.uuid()), run.part.begin(tool.name), as_json(arguments)
+    noted, show = call_id or f"~{lane}", current().stream if run.graph is not None else id
 
     async def attempt(given: dict[str, Any], number: int) -> Any:
-        async def work() -> Any:
-            held, _ = way.hold()
-            mine = {**settings, "config": patch_configurable(config, given)}
-            outcome = await _outcome(way, lambda: inner(tool, tool_input, *more, **mine), given)
-            return {_OUTCOME: way.whole.dump(outcome), "sends": held if outcome[0] in {"value", "parent"} else []}
+        live: list[Any] = []
 
-        result = await way.wait(step(tool.name, f"{lane} {number}", arguments, way.function(work), cut_off=cut_off))
+        async def work() -> Any:
+            way.enter(part, run.channels)
+            mine, part.sent = {**settings, "config": patch_configurable(config, given)}, []
+            outcome = await _outcome(way, lambda: inner(tool, tool_input, *more, **mine), given, part)
+            if not (ended := outcome[0] in {"value", "parent"}) and part.sent:  # it will write all that again
+                writes = config[keys.CONF][keys.CONFIG_KEY_READ].args[3].writes
+                stay = [each for each in writes if not any(each is own for own in part.sent or ())]
+                writes.clear(), writes.extend(stay)
+            result: dict[str, Any] = {"sends": part.held if ended else []}
+            result[_OUTCOME] = kept(way.whole, outcome, run.channels, f"the result of tool {tool.name}")
+            if ended and (written := recorded(values := Values(run.serde, {}), part.sent, run.channels)):
+                result["writes"] = [written, msgspec.msgpack.encode(values.new)]
+            live[:] = result[_OUTCOME], outcome
+            return result
+
+        with calling(noted, tool.name, text) as call:
+            result = await way.wait(step(tool.name, f"{lane} {number}", arguments, way.function(work)))
         if not (isinstance(result, dict) and _OUTCOME in result):  # it was cut off, or a person has settled it
             return "value", _format_output(result, None, call_id, tool.name, "success")
         way.release(result["sends"])
-        return way.whole.load(result[_OUTCOME])
+        if not live and "writes" in result:
+            values = Values(run.serde, msgspec.msgpack.decode(result["writes"][1]))
+            part.sent = [(name, loaded(values, ref)) for name, ref in result["writes"][0]]
+            config[keys.CONF][keys.CONFIG_KEY_SEND](part.sent)
+        how, what = live[1] if live[:1] == [result[_OUTCOME]] else loaded(way.whole, result[_OUTCOME])
+        call.begun = how in {"value", "parent"}
+        return how, what
 
-    current().stream(Line("call", as_json(arguments), tool.name))
+    asked = current_transcript().find(noted)
+    notes = add_notes([] if asked and asked.arguments == text else [["call", noted, text, tool.name]])
+    show(Line("call", text, tool.name))
     with way.ctx.lane(lane):
-        how, what = await _answering(way, config, attempt)
+        how, what = await _answering(way, config, part, attempt)
+    update = [*what._update_as_tuples()] if isinstance(what, Command) else [("messages", what)] if call_id else []
+    results = [each for each in notes_of(update, run.channels, run.state) if each[:2] == ["result", noted]]
+    add_notes(results := results or [["result", noted, "" if isinstance(what, Command) else str(what), tool.name]])
+    part.end([*(part.sent or ()), *update], (notes and notes + results) + [ANSWERED] * (ANSWERED in part.notes))
     if how == "parent":
         raise ParentCommand(what)
     if isinstance(what, ToolMessage):
-        current().stream(Line("result", str(what.text), tool.name))
+        show(Line("result", str(what.text), tool.name))
     return what
 
 
-async def _model(way: _Way, messages: list[Any], request: Callable[[], Awaitable[Any]]) -> Any:
+class _Words(BaseCallbackHandler):
+    """A model streams if a handler has the two ``tap`` methods."""
+
+    run_inline = True
+    tap_output_iter = tap_output_aiter = staticmethod(lambda _, output: output)
+
+    def __init__(self, show: Callable[[str], None]) -> None:
+        self._show = show
+
+    def on_llm_new_token(self, token: Any, *, chunk: Any = None, **_: Any) -> None:
+        self._show(str(token if chunk is None else chunk.text))
+
+
+async def _model(way: _Way, asked: Iterable[Any], tags: Any, request: Callable[[Any], Awaitable[Any]]) -> Any:
+    """`request` gets a function that shows words."""
+    speaker, live = way.run.part.begin("").path, []
+
     async def work() -> bytes:
         RUNNING.set(None)  # a model that uses another is one request
-        return way.whole.dump(await request())
+        with adapters.showing(speaker) if way.run.graph is not None and TAG_NOSTREAM not in tags else nullcontext(id) as show:  # fmt: skip
+            live.append(await request(show))
+        return way.whole.dump(live[-1])
 
     # Threads share a lane, and come to their requests in any order.
-    about = ref_of(repr([each.content for each in messages]).encode()).hex() if way.blocks else None
-    step = model_step_blocking if way.blocks else model_step
-    return way.whole.load(await way.wait(step(way.function(work), about=about)))
+    about = ref_of(repr([*asked]).encode()).hex() if way.blocks else None
+    step = adapters.model_step_blocking if way.blocks else adapters.model_step
+    result = await way.wait(step(way.function(work), about=about, retry=None))
+    return live[-1] if live else way.whole.load(result)
 
 
 def _report(answers: list[Any]) -> None:
@@ -290,24 +369,46 @@ def _report(answers: list[Any]) -> None:
 
 
 async def _generate(way: _Way, inner: Callable[..., Any], model: Any, messages: Any, **settings: Any) -> ChatResult:
-    async def request() -> Any:
-        result = await way.wait(inner(model, messages, **settings))
+    manager = copy.copy(settings.get("run_manager"))
+
+    async def request(show: Any) -> Any:
+        if manager is not None and way.run.graph is not None:
+            manager.handlers = [*manager.handlers, _Words(show)]
+        result = await way.wait(inner(model, messages, **settings | {"run_manager": manager}))
+        # The program has not asked for a stream, so it expects what Anthropic's `invoke` gives for a plain text.
+        match result.generations:
+            case [ChatGeneration(message=AIMessage(content=[{"type": "text", "text": text, "index": _, **rest}]) as one)] if (
+                not rest and "anthropic" in model._llm_type and model.output_version != "v1"
+                and not model._should_stream(async_api=not way.blocks, **settings)
+            ):  # fmt: skip
+                one.content = text
         _report([each.message for each in result.generations[:1]])  # each has the usage of the whole request
         return [(each.message, each.generation_info) for each in result.generations], result.llm_output
 
-    answers, output = await _model(way, messages, request)
+    answers, output = await _model(way, (each.content for each in messages), getattr(manager, "tags", ()), request)
     generations = [ChatGeneration(message=message, generation_info=info) for message, info in answers]
     return ChatResult(generations=generations, llm_output=output)
 
 
-async def _chunks(way: _Way, inner: Callable[..., Any], model: Any, input: Any, *more: Any, **settings: Any) -> Any:  # noqa: A002 - LangChain's name
-    async def request() -> Any:
-        chunks = inner(model, input, *more, **settings)
-        found = list(chunks) if way.blocks else [each async for each in chunks]
+async def _chunks(way: _Way, inner: Callable[..., Any], model: Any, input: Any, config: Any = None, **more: Any) -> Any:  # noqa: A002 - LangChain's name
+    async def request(show: Any) -> Any:
+        found, chunks = [], inner(model, input, config, **more)
+        while (chunk := next(chunks, None) if way.blocks else await anext(chunks, None)) is not None:
+            found.append(chunk)
+            show(str(chunk.text))
         _report(found)
         return found
 
-    return await _model(way, model._convert_input(input).to_messages(), request)
+    tags = [*ensure_config(config)["tags"], *(model.tags or ())]
+    return await _model(way, (each.content for each in model._convert_input(input).to_messages()), tags, request)
+
+
+async def _decision(way: _Way, inner: Callable[..., Any], model: Any, *more: Any, **settings: Any) -> Any:
+    async def request(_: Any) -> Any:
+        return (await way.wait(inner(model, *more, **settings))).model_dump()
+
+    answer = await _model(way, [model.model, *more[:1]], [TAG_NOSTREAM], request)
+    return import_module(_DECISIONS).ClassifierResponse.model_validate(answer)
 
 
 def _wrap(owner: Any, name: str, how: Callable[..., Any]) -> None:
@@ -315,9 +416,13 @@ def _wrap(owner: Any, name: str, how: Callable[..., Any]) -> None:
     blocks = not (inspect.iscoroutinefunction(inner) or inspect.isasyncgenfunction(inner))
 
     def begin(*arguments: Any, **keywords: Any) -> Any:
-        if (run := RUNNING.get()) is None or in_turn() is None:
+        try:
+            run = RUNNING.get()
+        except LookupError:
+            run = None if (rules := rules_around()) is None else Running(None, JsonPlusSerializer(), rules)
+        if run is None or in_turn() is None:
             return inner(*arguments, **keywords)
-        if blocks and running_loop() is run.loop:
+        if blocks and running_loop() is not None and running_loop() is run.loop:
             warn_once(
                 "an async node calls invoke() or stream(), which blocks all agents and is no step, so a crash in that node "
                 "repeats the call. Await ainvoke(), or make the node a plain function"
@@ -339,17 +444,27 @@ async def _each(chunks: Awaitable[Any]) -> AsyncIterator[Any]:
         yield chunk
 
 
-@functools.cache
 def install() -> None:
-    """Wrap LangGraph's and LangChain's functions, once."""
+    """Wrap LangGraph's and LangChain's functions."""
     for owner, names, how in (
         (_runner, ("run_with_retry", "arun_with_retry"), _node),
+        (Pregel, ("invoke", "ainvoke"), _graph),
         (BaseTool, ("run", "arun"), _tool),
         (BaseChatModel, ("_generate_with_cache", "_agenerate_with_cache"), _generate),
         (BaseChatModel, ("stream", "astream"), _chunks),
     ):
         for name in names:
             _wrap(owner, name, how)
+    with suppress(ImportError):  # LangGraph also works with a LangChain that has none
+        for name in ("invoke", "ainvoke"):
+            _wrap(import_module(_DECISIONS).BaseDecisionModel, name, _decision)
+    first = PregelLoop._first
+
+    def begin(loop: Any, **settings: Any) -> Any:
+        getattr(loop.checkpointer, "meet", id)(loop)
+        return first(loop, **settings)
+
+    PregelLoop._first = begin  # type: ignore[method-assign, assignment]
     show_results("node ", shown.node)
     show_results("tool ", lambda result: shown.tool(result[_OUTCOME]))
     show_results("model", shown.model)

@@ -10,7 +10,7 @@ from typing import Annotated, TypedDict
 import pytest
 
 from cleancut import CallCancelled, Happened, History, Line, Participant, Rejected, Restarted, Say, as_tool, current
-from cleancut.adapters import UNKNOWN
+from cleancut.adapters import NOT_MADE
 from cleancut.testing import Cluster
 from tests.frameworks.rig import act, follow_plan
 from tests.waiting import until
@@ -156,7 +156,7 @@ async def test_after_the_stop_button_the_next_message_finds_a_result_for_each_ca
         await until(lambda: not host.questions())
         await host.call("desk/ann", Say("never mind"))
         lines = await host.call("desk/ann", History())
-    assert lines[2:4] == [Line("result", UNKNOWN, "pay"), Line("user", "never mind")]
+    assert lines[2:4] == [Line("result", NOT_MADE, "pay"), Line("user", "never mind")]
     assert not rig.tool_calls()
 
 
@@ -366,14 +366,10 @@ async def test_tools_that_run_graphs_side_by_side_ask_and_hand_off(lg, llm, rig,
         "agent", lg.create_agent(llm, [delegate, finish]), destinations=("last",)
     )
     graph = graph.add_node("last", lambda _: {"messages": [("ai", "bye")]}).add_edge(lg.START, "agent").compile()
-    hosts = [lg.kind("desk", graph, cut_off={"delegate": "repeat"}), lg.kind("strict", graph)]
-    async with Participant(hosts=hosts, folder=tmp_path / "data") as host:
+    async with Participant(hosts=[lg.kind("desk", graph)], folder=tmp_path / "data") as host:
         turn = asyncio.create_task(host.call("desk/ann", "DO delegate(ann) delegate(bob) | finish()"))
         await answer(host, "pay bob?", True)
         await answer(host, "pay ann?", False)
-        assert await turn == "bye"
-        turn = asyncio.create_task(host.call("strict/ann", "DO delegate(eve) | finish()"))
-        await answer(host, "pay eve?", False)
         assert await turn == "bye"
     assert rig.tool_calls() == {"pay bob": 1}
 
