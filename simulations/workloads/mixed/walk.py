@@ -108,7 +108,9 @@ class MixedWalk(InnerWalk):
         """A step of 200 ms under a time limit that nothing catches."""
         self._asks(what := self._named(node))
         options: dict[str, Any] = {node.how: True}
-        await asyncio.wait_for(self._ctx.step(self._bank.slow, what, 0.2, **options), node.seconds)
+        # No step begins under a limit that is shorter than one write of the effect ledger.
+        seconds = max(node.seconds, self._mixed.write_seconds)
+        await asyncio.wait_for(self._ctx.step(self._bank.slow, what, 0.2, **options), seconds)
 
     # --- queues and threads -------------------------------------------------------------------------------------------
 

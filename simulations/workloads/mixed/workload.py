@@ -71,6 +71,8 @@ class Mixed(SameWay):
         self.tools = Bank(cluster, self.judged)
         self.people = People(self.options.seed, self.judged)
         self.desks = [f"{Desk.kind}/{name}" for name in names_of(self.options)]
+        self.write_seconds = 2 * self._outside.there_ns / SECOND
+        """The longest that a write of the shared effect ledger takes."""
         self.code = Code(cluster)
         self.users = Users(self)
 
