@@ -164,6 +164,7 @@ async def test_a_run_gets_the_clients_own_error_at_once_and_again_when_it_is_rep
     assert (seen, len(server.times)) == ([(openai.InternalServerError, 503), (openai.BadRequestError, 400)] * 2, 3)
 
 
+@pytest.mark.thorough
 async def test_a_recorded_refusal_comes_to_a_run_as_the_clients_error(tmp_path, server):
     server.answers = [error(400)]
 
@@ -188,6 +189,7 @@ async def test_no_request_comes_before_the_time_that_the_server_has_named(tmp_pa
     assert server.times[1] - server.times[0] >= 0.3
 
 
+@pytest.mark.thorough(but=["None"])
 @pytest.mark.parametrize("retry", [None, Retry()])
 async def test_an_expired_key_is_told_to_a_caller_and_uses_up_no_other_input(tmp_path, server, retry):
     server.answers, done = [error(401), error(401), error(402), FINE], asyncio.Event()
@@ -204,6 +206,7 @@ async def test_an_expired_key_is_told_to_a_caller_and_uses_up_no_other_input(tmp
         await asyncio.wait_for(done.wait(), 20)
 
 
+@pytest.mark.thorough(but=["raised0-False-1", "raised3-False-2", "raised5-True-None"])
 @pytest.mark.parametrize(
     ("raised", "in_request", "attempts"),
     [
@@ -254,6 +257,7 @@ async def test_listeners_forget_the_words_of_a_broken_answer_before_a_fallback(t
     assert items == ["a word", Restarted, "the fallback"]
 
 
+@pytest.mark.thorough(but=["httpx"])
 @pytest.mark.parametrize("client", ["openai", "anthropic", "httpx", "aiohttp"])
 async def test_no_key_reaches_a_caller_a_file_or_the_log(tmp_path, server, caplog, client):
     caplog.set_level(logging.INFO, "cleancut")
@@ -278,6 +282,7 @@ async def test_no_key_reaches_a_caller_a_file_or_the_log(tmp_path, server, caplo
         assert "hidden" in text
 
 
+@pytest.mark.thorough
 async def test_a_rejection_loses_a_key_that_it_quotes_and_keeps_its_own_link(tmp_path, server):
     server.answers, link = [error(400)], "log in at /login?token=yours"
 
