@@ -1,23 +1,23 @@
-"""Runs an agent to its end, with approvals as questions, and keeps its conversation as state."""
+"""Runs an agent to its end, and keeps its conversation as state."""
 
 # ruff: noqa: ANN401 - the runner's options, and any context and output
 
 from __future__ import annotations
 
-import asyncio
-import json
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, Final, Union, cast
 
 import agents
 
-from cleancut.adapters import CutOff, History, Line, Say, ToolRules, approved, in_turn, tool_failure
-from cleancut.adapters.conversation import KeepsCalls
+from cleancut.adapters import NOT_MADE, UNKNOWN, Answer, Conversation, CutOff, Say, ToolRules, in_turn, refusal, verdict
+from cleancut.adapters.models import noted_failure
+from cleancut.adapters.recording.clients import watch_model_calls
+from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
-from cleancut.openai_agents.steps import RUN, Run, check_tools
-from participant import Agent, Context, Rejected, current, handler, keyed, value
+from cleancut.openai_agents.items import message_of, output_for, waits
+from cleancut.openai_agents.steps import RUN, Run, check, team
+from participant import Agent, Context, handler, keyed, value
 from participant.state.warn_once import warn_once
 from protocol import LocalProtocolError
 
@@ -28,10 +28,10 @@ async def run(
     agent: agents.Agent[Any],
     input: str | list[Any],  # noqa: A002 - as `Runner.run` calls it
     *,
-    cut_off: CutOff | Mapping[str, CutOff] = "doubt",
+    cut_off: CutOff | Mapping[str, CutOff] | None = None,
     stream: bool = True,
     **options: Any,
-) -> agents.RunResult | agents.RunResultStreaming:
+) -> agents.RunResult:
     """`Runner.run` for a handler. Model requests and tool calls are steps, and approvals are questions.
 
     Args:
@@ -42,102 +42,40 @@ async def run(
         options: Of `Runner.run`, such as ``context`` and ``max_turns``.
 
     Raises:
-        Rejected: The model has answered with a 4xx other than 408 and 429.
+        Rejected: The model has refused a request, as `cleancut.adapters.refusal` says. The client's error is its cause.
         agents.UserError: Something cannot be made durable, such as ``session=`` or a `ComputerTool`.
     """
-    rules = ToolRules(cut_off)
-    _check(agent, rules)
-    return cast("agents.RunResult", await _finish(agent, input, Run(rules), options, stream=stream))
-
-
-async def _finish(agent: agents.Agent[Any], given: Any, durable: Run, options: dict[str, Any], *, stream: bool) -> Any:
     if in_turn() is None:
         raise LocalProtocolError("cleancut.openai_agents.run works only below a handler; elsewhere use Runner.run")
-    before = RUN.set(durable)
     try:
-        while True:
-            result: Any
-            if stream:
-                result = agents.Runner.run_streamed(agent, given, **options)
-                names: dict[str, str] = {}
-                async for event in result.stream_events():
-                    if event.type == "run_item_stream_event":
-                        for line in _lines([event.item], names):
-                            if line.tool:
-                                current().stream(line)
-            else:
-                result = await agents.Runner.run(agent, given, **options)
-            if not result.interruptions:
-                return result
-            given = result.to_state()
-            async with asyncio.TaskGroup() as group:
-                answers = {call: group.create_task(_approved(call)) for call in result.interruptions}
-            for call, answer in answers.items():
-                (given.approve if answer.result() else given.reject)(call)
-            options.pop("context", None)  # the state has it, with the approvals
-    finally:
-        with suppress(ValueError):  # the collector ends an abandoned turn in another context
-            RUN.reset(before)
+        with setting(RUN, Run(ToolRules(cut_off), stream, begun=False)):
+            return await agents.Runner.run(agent, input, **options)
+    except Exception as error:
+        if noted_failure(error) and (refused := refusal(error)):
+            raise refused from error
+        raise
 
 
-async def _approved(call: agents.ToolApprovalItem) -> bool:
-    arguments = call.arguments
-    with suppress(ValueError):
-        arguments = json.loads(arguments or "{}")
-    return await approved(call.name or "", call.call_id or "", arguments)
-
-
-def _check(first: agents.Agent[Any], rules: ToolRules) -> None:
-    """Refuse what cannot be made durable before anything is paid for. Each request is checked, too."""
-    for agent in _team(first, tools=True):
-        if any(cls.__name__ == "SandboxAgent" for cls in type(agent).__mro__):
-            raise agents.UserError(f"{agent.name!r} is a SandboxAgent, whose workspace no snapshot holds")
-        check_tools(agent.tools, rules)
-
-
-def _team(first: agents.Agent[Any], *, tools: bool = False) -> list[agents.Agent[Any]]:
-    """The agent and all that handoffs lead to; with `tools`, also the agents that are tools."""
-    team = [first]
-    for agent in team:
-        inner = [getattr(tool, "_agent_instance", None) for tool in agent.tools if tools]
-        for handoff in (*agent.handoffs, *filter(None, inner)):
-            target: Any = handoff if isinstance(handoff, agents.Agent) else handoff._agent_ref and handoff._agent_ref()  # noqa: SLF001
-            if target is not None and all(target is not each for each in team):
-                team.append(target)
-    return team
-
-
-def _lines(items: list[Any], names: dict[str, str]) -> Iterator[Line]:
-    """`names` has the tool of each call so far."""
-    for item in items:
-        raw = item.raw_item if isinstance(item.raw_item, dict) else dict(item.raw_item)
-        if item.type == "message_output_item":
-            yield Line("assistant", agents.ItemHelpers.text_message_output(item))
-        elif item.type in {"tool_call_item", "handoff_call_item"}:
-            name = names[raw.get("call_id", "")] = raw.get("name") or raw["type"]
-            yield Line("call", raw.get("arguments") or "{}", name)
-        elif item.type in {"tool_call_output_item", "handoff_output_item"}:
-            output = raw.get("output")
-            text = output if isinstance(output, str) else " ".join(part.get("text") or f"[{part['type']}]" for part in output or ())  # fmt: skip
-            yield Line("result", text, names.get(raw.get("call_id", ""), "tool"))
-
-
-def _rejection(error: agents.AgentsException) -> BaseException | None:
-    """A retry would get the recorded answers, and end the same way. Only a tool that has raised may do better."""
-    cause = error.__cause__
-    if isinstance(error, agents.UserError) and cause is not None:
-        return cause if isinstance(cause, Rejected) else None
-    guardrail = getattr(getattr(error, "guardrail_result", error), "guardrail", None)
-    name = guardrail.get_name() if guardrail else ""
-    text = f"the guardrail {name} has stopped the turn" if name else f"{type(error).__name__}: {error}"
-    return Rejected(text, error=type(error).__name__, guardrail=name)
+def _closed(answers: list[Answer], durable: Run) -> list[dict[str, Any]]:
+    """The items for the answers of a turn that has not ended well."""
+    items: list[dict[str, Any]] = []
+    for answer in answers:
+        if answer.shown_only:
+            items.append({"role": "assistant", "content": answer.text})
+        elif answer.id and (answer.text or answer.calls):
+            given, results = durable.answers[int(answer.id)][0], {call.id: call.result or "" for call in answer.calls}
+            items.extend(each for each in given if each["type"] != "mcp_approval_request")
+            for call in (each for each in given if waits(each, given)):
+                text = results[call["call_id"]]
+                items.append(output_for(call, text, ended=not text.startswith((UNKNOWN, NOT_MADE))))
+    return items
 
 
 def kind(
     name: str,
     agent: agents.Agent[Any],
     *,
-    cut_off: CutOff | Mapping[str, CutOff] = "doubt",
+    cut_off: CutOff | Mapping[str, CutOff] | None = None,
     context: Callable[[Context], Any] | None = None,
     stream: bool = True,
     history: bool | Callable[[str], str] = True,
@@ -165,13 +103,13 @@ def kind(
     if strangers := options.keys() - set(_OPTIONS):
         raise TypeError(f"kind() takes no {min(strangers)}=: it keeps the conversation itself, and passes on only {', '.join(_OPTIONS)}")  # fmt: skip
     rules = ToolRules(cut_off)
-    _check(agent, rules)
-    names = [each.name for each in _team(agent)]
+    check(team(agent, tools=True), rules, {})
+    watch_model_calls()
+    names = [each.name for each in team(agent)]
     if twice := [each for each in names if names.count(each) > 1]:
         raise agents.UserError(f"two agents are called {twice[0]!r}, so the next message could go to the wrong one")
 
-    class Conversation(KeepsCalls, kind=name, history=history):
-        lines = value(list[Line], default=[])
+    class Kind(Conversation, kind=name, history=history):
         items = value(list[dict[str, Any]], default=[])
         """What the model gets. A handoff's filter may leave out what `lines` has."""
         speaker = value(str, default="")
@@ -180,8 +118,7 @@ def kind(
 
         @handler
         async def on_say(self, ctx: Context, say: Say) -> Any:
-            self.reject_again(ctx)
-            speaker, durable, settings = self._speaker(), Run(rules), dict(options)
+            speaker, durable, settings = self._speaker(), Run(rules, stream, begun=False), dict(options)
             if speaker is not agent and agent.input_guardrails:
                 # The runner asks only the guardrails of the agent that it starts with.
                 config = settings.get("run_config") or {}
@@ -190,57 +127,53 @@ def kind(
                 settings["run_config"] = config | more if isinstance(config, dict) else replace(config, **more)
             settings["context"] = made = context(ctx) if context else None
             Changes.apply(dict(self.changed.items()), made)
-            watch, said = Changes(made), {"role": "user", "content": say.text}
-            try:
-                result = await _finish(speaker, [*self.items, said], durable, settings, stream=stream)
-            except agents.AgentsException as error:
-                if (failed := tool_failure(error)) is not None:
-                    self.changed.update(watch.found())
-                    self._keep_calls(say.text, durable)
-                    await self.commit_and_reject(ctx, failed)
-                if (rejection := _rejection(error)) is None:
-                    raise
-                raise rejection from error
-            except asyncio.CancelledError:
-                if ctx.cancelled and durable.calls:
-                    self.changed.update(watch.found())
-                    self._keep_calls(say.text, durable)
-                    await ctx.commit()
-                raise
+            watch, said = Changes(made), message_of(say)
+
+            async def remember(answers: list[Answer] | None) -> None:
+                self.changed.update(watch.found())
+                self.items.extend([] if answers is None else [said, *_closed(answers, durable)])
+
+            async with self.exchange(ctx, say, remember) as written:
+                try:
+                    with setting(RUN, durable):
+                        result: Any = await agents.Runner.run(speaker, cast("Any", [*self.items, said]), **settings)
+                except Exception as error:
+                    guardrail = getattr(getattr(error, "guardrail_result", error), "guardrail", None)
+                    if isinstance(error, agents.InputGuardrailTripwireTriggered):
+                        # Neither the message nor the words that have got ahead of the guardrail may stay.
+                        said = {"role": "user", "content": "[A guardrail has refused this message.]"}
+                        durable.take_back()
+                    # The runner wraps the error of a tool, which may do better at another attempt.
+                    lasts = not (isinstance(error, agents.UserError) and error.__cause__)
+                    if (told := verdict(error, lasting=(agents.AgentsException,) * lasts)) is None:
+                        raise
+                    vars(told).setdefault("guardrail", guardrail.get_name() if guardrail else "")
+                    told.args = (f"the guardrail {guardrail.get_name()} has stopped the turn",) if guardrail else told.args  # fmt: skip
+                    raise told from error if told is not error else error.__cause__
+                for answer in (each for each in written.entries if isinstance(each, Answer) and each.id):
+                    answer.text = durable.answers[int(answer.id)][1]
+                if result.new_items and (last := result.new_items[-1]).type == "message_output_item":
+                    text = agents.ItemHelpers.text_message_output(last)
+                    if not durable.answers or text not in durable.answers[-1][1]:
+                        written.answered(text)  # of an error handler
             items, known = result.to_input_list(mode="normalized"), len(self.items)
             if items[:known] == self.items:
                 self.items.extend(items[known:])
             else:
                 self.items = items
-            self.lines.extend([Line("user", say.text), *_lines(result.new_items, {})])
             self.changed.update(watch.found())
             self.speaker = result.last_agent.name
             return result.final_output
 
-        @handler(read_only=True)
-        def on_history(self, _ctx: Context, _history: History) -> list[Line]:
-            return self.lines
-
         def _speaker(self) -> agents.Agent[Any]:
-            found = next((each for each in _team(agent) if each.name == (self.speaker or agent.name)), None)
+            found = next((each for each in team(agent) if each.name == (self.speaker or agent.name)), None)
             if found is None:
                 warn_once(f"kind {name}: no handoff(...) leads to {self.speaker!r}, so {agent.name!r} takes its conversations")  # fmt: skip
             return found or agent
 
-        def _keep_calls(self, text: str, durable: Run) -> None:
-            """Neither the stop button nor an error undoes what tools have done, so the model must go on knowing of it."""
-            self.items.append({"role": "user", "content": text})
-            self.lines.append(Line("user", text))
-            for call_id, (call, result) in durable.calls.items():
-                self.items.append(
-                    {"type": "function_call", "call_id": call_id, "name": call.tool, "arguments": call.text}
-                )
-                self.items.append({"type": "function_call_output", "call_id": call_id, "output": result.text})
-                self.lines.extend((call, result))
-
     # A caller finds the class of a typed reply through this. With `object`, a text does not name the other classes.
     outputs = (
-        each.output_type for each in _team(agent) if not isinstance(each.output_type, agents.AgentOutputSchemaBase)
+        each.output_type for each in team(agent) if not isinstance(each.output_type, agents.AgentOutputSchemaBase)
     )
-    Conversation.on_say.__annotations__["return"] = Union[(object, *filter(None, outputs))]
-    return Conversation
+    Kind.on_say.__annotations__["return"] = Union[(object, *filter(None, outputs))]
+    return Kind

@@ -1,45 +1,91 @@
-"""Makes the runner's model requests and tool calls steps.
+"""Makes the runner's model requests and tool calls steps, and its approvals questions.
 
-The SDK has no hook around either, and copies of the user's agents would miss those that guardrails and tools run. So three
-of the runner's own functions are wrapped. They do what they did before, except below `conversation.run`.
+The SDK has no hook around these, and copies of the user's agents would miss those that guardrails and tools run. So some of
+the runner's own functions are wrapped. They do what they did before, except below `conversation.run` and any adapter's tools.
 """
 
 # ruff: noqa: ANN401, SLF001 - the SDK's own functions, with any arguments
 
 from __future__ import annotations
 
+import asyncio
+import copy
 import hashlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+import inspect
+import json
+import sys
+import traceback
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
-from dataclasses import dataclass, field, replace
-from importlib import import_module
-from typing import Any, Final
+from dataclasses import dataclass, field
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, Final, cast
 
 import agents
 import msgspec
+from agents.run import AgentRunner
+from agents.run_internal import run_loop, tool_actions, tool_execution
 from agents.tool import _FunctionToolInvocationResult
+from agents.tool import maybe_invoke_function_tool_failure_error_function as _failure_text
 from openai.types.responses import Response, ResponseCompletedEvent
 
-from cleancut.adapters import UNKNOWN, Line, ToolRules, in_turn, model_step, show_results, tool_step
+from cleancut import adapters
+from cleancut.adapters import UNKNOWN, Line, Shown, ToolRules, current_transcript, in_turn
+from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes, packed, unpacked
+from cleancut.openai_agents.items import call_of, dumped, text_of, waits
 from participant import current, report_usage
 from participant.state.warn_once import warn_once
 from protocol.history.records import without_type
 
-_HOSTED: Final = (agents.WebSearchTool, agents.FileSearchTool, agents.CodeInterpreterTool, agents.ImageGenerationTool, agents.ToolSearchTool)  # fmt: skip
-"""They run inside a model request, and change nothing of the user's if that is made again."""
+_TAKEN: Final = (
+    *(agents.FunctionTool, agents.CustomTool, agents.ShellTool, agents.LocalShellTool, agents.ApplyPatchTool),
+    # These run inside a model request, and change nothing of the user's if that is made again.
+    *(agents.WebSearchTool, agents.FileSearchTool, agents.CodeInterpreterTool, agents.ImageGenerationTool, agents.ToolSearchTool),
+)  # fmt: skip
 _USAGE: Final = ("input_tokens", "output_tokens", "total_tokens", "input_tokens_details", "output_tokens_details")
 
 
-@dataclass(frozen=True)
+@dataclass
 class Run:
-    """What `conversation.run` tells the wrapped functions."""
+    """One run of the SDK, or the inside of one of its tools."""
 
     rules: ToolRules
-    shown: bool = True
-    """False below a tool: what happens there is no part of the conversation."""
-    calls: dict[str, tuple[Line, Line]] = field(default_factory=dict)
-    """The tool calls that have begun, by their ids, each with its result so far."""
+    stream: bool = False
+    begun: bool = True
+    """False: the next run is the one that this stands for."""
+    top: bool = False
+    """It is the run of a handler."""
+    around: str = ""
+    """Inside a tool: "step", or "agent" for an agent as a tool."""
+    answers: list[tuple[list[dict[str, Any]], str]] = field(default_factory=list)
+    """The items and the text of each. An index is the id in the transcript."""
+    open: dict[str, str] = field(default_factory=dict)
+    """The tools of the calls whose output has not been seen."""
+    shown: list[Shown] = field(default_factory=list)
+
+    def see(self, items: Iterable[Any]) -> None:
+        """Take the outputs among these items into the transcript."""
+        for item in items:
+            if isinstance(item, dict) and item.get("type", "").endswith("_output") and item.get("call_id") in self.open:
+                line = Line("result", text_of(item), self.open.pop(item["call_id"]))
+                current_transcript().ended(item["call_id"], line.text)
+                self.show(line)
+
+    def take_back(self) -> None:
+        """The words of this run are void, for listeners and in the transcript."""
+        for shown in self.shown:
+            shown.take_back()
+        for answer in current_transcript().entries:
+            if isinstance(answer, adapters.Answer):
+                answer.text = ""
+
+    def show(self, line: Line) -> None:
+        """Stream it, if this run streams."""
+        if self.stream:
+            current().stream(line)
 
 
 RUN: Final[ContextVar[Run | None]] = ContextVar("cleancut run of the OpenAI Agents SDK", default=None)
@@ -50,39 +96,102 @@ def _run() -> Run | None:
     return run if run is not None and in_turn() is not None else None
 
 
-def refused(text: str) -> agents.UserError:
-    """The error for what cannot be made durable. The log has it, too: below a tool, the SDK would only tell the model."""
-    if _run() is not None:
-        warn_once(text)
-    return agents.UserError(text)
+def team(first: agents.Agent[Any], *, tools: bool = False) -> list[agents.Agent[Any]]:
+    """The agent and all that handoffs lead to; with `tools`, also the agents that are tools."""
+    found = [first]
+    for agent in found:
+        inner = [getattr(tool, "_agent_instance", None) for tool in agent.tools if tools]
+        for handoff in (*agent.handoffs, *filter(None, inner)):
+            target: Any = handoff if isinstance(handoff, agents.Agent) else handoff._agent_ref and handoff._agent_ref()
+            if target is not None and all(target is not each for each in found):
+                found.append(target)
+    return found
 
 
-def check_tools(tools: Iterable[Any], rules: ToolRules) -> None:
-    """Refuse tools whose effects cannot be recorded."""
-    for tool in tools:
-        if isinstance(tool, agents.HostedMCPTool):
-            if rules.of(tool.name) != "repeat":
-                raise refused(
-                    "HostedMCPTool acts inside a model request, which is made again after a crash. If that does no harm, "
-                    f"say cut_off={{{tool.name!r}: 'repeat'}}. Otherwise put the server into mcp_servers="
-                )
-        elif not isinstance(tool, (agents.FunctionTool, *_HOSTED)):
-            raise refused(
-                f"Cleancut cannot record the calls of {type(tool).__name__} {tool.name!r}, so a crash would have them "
-                "made twice. Do the same in a function_tool"
+def check(members: list[agents.Agent[Any]], rules: ToolRules, options: dict[str, Any]) -> None:
+    """Refuse what cannot be made durable."""
+    for name in ("session", "conversation_id"):
+        if options.get(name) is not None:
+            raise agents.UserError(
+                f"{name}= keeps the conversation where a turn that runs again writes twice, and no rollback reaches. "
+                "Leave it out, and keep the items in the agent's state"
             )
+    for agent in members:
+        if any(cls.__name__ == "SandboxAgent" for cls in type(agent).__mro__):
+            raise agents.UserError(f"{agent.name!r} is a SandboxAgent, whose workspace no snapshot holds")
+        for tool in agent.tools:
+            if isinstance(tool, agents.HostedMCPTool):
+                if rules.of(tool.name) != "repeat":
+                    raise agents.UserError(
+                        "HostedMCPTool acts inside a model request, which is made again after a crash. If that does no "
+                        f"harm, say cut_off={{{tool.name!r}: 'repeat'}}. Otherwise put the server into mcp_servers="
+                    )
+            elif not isinstance(tool, _TAKEN):
+                raise agents.UserError(
+                    f"Cleancut cannot record the calls of {type(tool).__name__} {tool.name!r}, so a crash would have them "
+                    "made twice. Do the same in a function_tool"
+                )
 
 
-def _dumped(value: Any) -> Any:
-    return value.model_dump(mode="json", by_alias=True, exclude_unset=True) if hasattr(value, "model_dump") else value
+@contextmanager
+def _begun(agent: agents.Agent[Any], options: dict[str, Any]) -> Iterator[Run | None]:
+    """Goes around each run. None: it is not made of steps."""
+    outer, rules = _run(), adapters.rules_around()
+    inside = outer.around if outer else "step"
+    run = outer if outer and not outer.begun else Run(outer.rules) if outer else Run(rules) if rules else None
+    if run is not None:
+        run.begun, run.top = True, run is outer
+        try:
+            check(team(agent, tools=True), run.rules, options)
+        except agents.UserError as error:
+            warn_once(f"the run of {agent.name!r} is not made of steps: {error}")  # the SDK would only tell the model
+            if inside != "step":
+                raise
+            run = None
+    with setting(RUN, run), nullcontext() if inside or run is outer else adapters.aside():
+        yield run
 
 
-def _record(response_id: str | None, output: list[Any], usage: Any) -> dict[str, Any]:
-    """Only what the runner reads. A whole response repeats the instructions and all tools."""
-    if usage:
-        report_usage(input_tokens=usage.input_tokens or 0, output_tokens=usage.output_tokens or 0)
-    used = usage and {name: _dumped(getattr(usage, name, None)) for name in _USAGE}
-    return {"id": response_id, "output": [_dumped(item) for item in output], "usage": used}
+def _takes_approvals() -> bool:
+    """Whether the code that has begun this run looks at its interruptions. Then it has a policy of its own for them."""
+    for frame, _ in traceback.walk_stack(sys._getframe(2)):
+        package: str = frame.f_globals.get("__name__", "").partition(".")[0]
+        if package == "cleancut" or (package != "agents" and "interruptions" in frame.f_code.co_names):
+            return package != "cleancut"
+    return False
+
+
+async def _runner(original: Any, runner: Any, agent: Any, given: Any, **options: Any) -> Any:
+    outer = RUN.get()
+    with _begun(agent, options) as run:
+        while True:
+            result = await original(runner, agent, given, **options)
+            if run is None:
+                return result
+            run.see(dumped(each.raw_item) for each in result.new_items if run.open)
+            if not result.interruptions or (outer and outer.around == "agent") or _takes_approvals():
+                return result
+            given = result.to_state()
+            async with asyncio.TaskGroup() as group:
+                answers = {call: group.create_task(_approval(call)) for call in result.interruptions}
+            for call, answer in answers.items():
+                if answer.result().approved:
+                    given.approve(call)
+                else:
+                    given.reject(call, rejection_message=answer.result().reason or None)
+            options.pop("context", None)  # the state has it, with the approvals
+
+
+def _streamed(original: Any, runner: Any, agent: Any, given: Any, **options: Any) -> Any:
+    with _begun(agent, options):
+        return original(runner, agent, given, **options)
+
+
+async def _approval(call: agents.ToolApprovalItem) -> adapters.Approval:
+    arguments = call.arguments or call_of(dumped(call.raw_item))[2]
+    with suppress(ValueError):
+        arguments = json.loads(arguments)
+    return await adapters.approval(call.name or "", call.call_id or "", arguments)
 
 
 async def _gone(_context: Any, _arguments: str) -> str:
@@ -93,74 +202,102 @@ class _Model:
     """Stands for the model of one request."""
 
     def __init__(self, model: agents.Model, agent: agents.Agent[Any], config: agents.RunConfig, run: Run) -> None:
-        self._model, self._agent, self._run = model, agent, run
+        self._model, self._agent, self._run, self._live = model, agent, run, False
         checked = agent.output_guardrails or config.output_guardrails
         # Words must not get past a guardrail that has yet to see them, and the JSON of a typed output is no words.
-        self._shown = run.shown and not checked and agent.output_type in (None, str)
+        self._shown = run.stream and not checked and agent.output_type in (None, str)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._model, name)
 
-    async def _step(self, request: Callable[[], Awaitable[Any]], given: Mapping[str, Any]) -> Response:
-        check_tools(given["tools"], self._run.rules)
-        if given.get("conversation_id"):
-            raise refused(
-                "conversation_id= keeps the conversation at OpenAI, where a request that is made again counts twice and "
-                "no rollback reaches. Leave it out, and keep the items in the agent's state"
-            )
-        offered = {tool.name for tool in given["tools"]}
+    @contextmanager
+    def _showing(self) -> Iterator[Callable[[str], None]]:
+        with adapters.showing(self._agent.name) as shown:
+            self._run.shown.append(shown)
+            yield shown if self._shown else lambda _: None
+
+    async def _streaming(self, given: dict[str, Any], events: list[Any]) -> tuple[Any, list[Any], Any]:
+        with self._showing() as show:
+            async for event in self._model.stream_response(**given):
+                events.append(event)
+                if event.type == "response.output_text.delta":
+                    show(event.delta)
+            self._live = True
+            if (end := next((each for each in events[::-1] if each.type == "response.completed"), None)) is None:
+                raise ConnectionError("the model's stream has ended before its answer was whole")
+        items = end.response.output or [each.item for each in events if each.type == "response.output_item.done"]
+        return end.response.id, items, end.response.usage
+
+    async def _step(
+        self, request: Callable[[], Awaitable[tuple[Any, list[Any], Any]]], given: dict[str, Any]
+    ) -> Response:
+        run, offered = self._run, {tool.name for tool in given["tools"]}
+        check([self._agent], run.rules, given)
+        if run.open and run.answers:
+            run.see(given["input"][-2 * len(run.answers[-1][0]) :])
 
         async def recorded() -> Any:
-            record = await request()
-            calls = (item["name"] for item in record["output"] if item.get("type") == "function_call")
-            return record | {"called": sorted(offered.intersection(calls))}
+            """Only what the runner reads. A whole response repeats the instructions and all tools."""
+            response_id, output, usage = await request()
+            if usage:
+                report_usage(input_tokens=usage.input_tokens or 0, output_tokens=usage.output_tokens or 0)
+            used, items = (
+                usage and {name: dumped(getattr(usage, name, None)) for name in _USAGE},
+                [*map(dumped, output)],
+            )
+            called = offered.intersection(item["name"] for item in items if item.get("type") == "function_call")
+            return {"id": response_id, "output": items, "usage": used, "called": sorted(called)}
 
         which = ascii((self._agent.name, given["system_instructions"], given["input"][-1:]))
         # The runner numbers its tasks by the tools that there are, so a deploy would move an unnamed lane.
         with current().lane(f"model of {self._agent.name}"):
-            record = await model_step(recorded, about=hashlib.sha256(which.encode()).hexdigest())
+            record = await adapters.model_step(recorded, about=hashlib.sha256(which.encode()).hexdigest(), retry=None)
         # The runner looks the answer's calls up in this list. A call of a tool that a deploy has taken away may have a result.
-        given["tools"].extend(
-            agents.FunctionTool(name, "", {}, _gone) for name in record["called"] if name not in offered
-        )
-        return Response.construct(**record)
+        given["tools"].extend(agents.FunctionTool(name, "", {}, _gone) for name in record["called"] if name not in offered)  # fmt: skip
+        response, items, written = Response.construct(**record), record["output"], current_transcript()
+        if self._shown and not self._live:
+            with self._showing() as show:
+                show(response.output_text)  # listeners were told to forget the words of an earlier run
+        calls = [(each, call_of(each)) for each in items if each["type"].endswith("_call")]
+        # A text that nobody has seen joins the transcript only if the run accepts it.
+        text = response.output_text if self._shown else ""
+        written.answered(text, [call for _, call in calls], answer_id=str(len(run.answers)) if run.top else "")
+        run.answers.append((items, response.output_text))
+        for item, (call_id, tool, arguments) in calls:
+            run.show(Line("call", arguments, tool))
+            if waits(item, items):
+                run.open[call_id] = tool
+            else:
+                written.ended(call_id, item.get("status") or "completed")
+        return response
 
     async def get_response(self, **given: Any) -> agents.ModelResponse:
         async def request() -> Any:
+            with suppress(NotImplementedError):  # a model of the program's own need not stream
+                if self._shown and inspect.isasyncgenfunction(self._model.stream_response):
+                    return await self._streaming(given, [])
             answer = await self._model.get_response(**given)
-            return _record(answer.response_id, answer.output, answer.usage)
+            return answer.response_id, answer.output, answer.usage
 
         response = await self._step(request, given)
         usage = agents.Usage(requests=1, **{name: getattr(response.usage, name) for name in _USAGE if response.usage})
         return agents.ModelResponse(response.output, usage, response.id)
 
     async def stream_response(self, *arguments: Any, **settings: Any) -> AsyncIterator[Any]:
-        events: list[Any] = []
-
-        async def request() -> Any:
-            events.clear()
-            async for event in self._model.stream_response(*arguments, **settings):
-                events.append(event)
-                if self._shown and event.type == "response.output_text.delta":
-                    current().stream(event.delta)
-            ends = [event for event in events if event.type in {"response.completed", "response.incomplete", "response.failed"}]  # fmt: skip
-            if not ends:
-                raise ConnectionError("the model's stream has ended before its answer was whole")
-            if ends[-1].type != "response.completed":
-                raise agents.ModelBehaviorError(f"the model's stream has ended with {ends[-1].type}")
-            whole, items = ends[-1].response, [each.item for each in events if each.type == "response.output_item.done"]
-            return _record(whole.id, whole.output or items, whole.usage)
-
-        names = ("system_instructions", "input", "model_settings", "tools")
-        response = await self._step(request, dict(zip(names, arguments, strict=False)) | settings)
-        if self._shown and not events and response.output_text:
-            current().stream(response.output_text)  # the listeners were told to forget the words of the earlier run
+        names = ("system_instructions", "input", "model_settings", "tools", "output_schema", "handoffs", "tracing")
+        given, events = dict(zip(names, arguments, strict=False)) | settings, list[Any]()
+        response = await self._step(partial(self._streaming, given, events), given)
         for event in events:
             if event.type != "response.completed":
                 yield event
         yield ResponseCompletedEvent.construct(
             type="response.completed", sequence_number=len(events), response=response
         )
+
+
+def _get_model(original: Any, agent: Any, run_config: Any) -> Any:
+    model, run = original(agent, run_config), _run()
+    return model if run is None else _Model(model, agent, run_config, run)
 
 
 @dataclass(frozen=True)
@@ -179,75 +316,109 @@ def _output_of(outcome: Any) -> Any:
     return without_type(msgspec.msgpack.decode(outcome["output"]))
 
 
-show_results("tool ", _output_of)
+async def _tool_step(run: Run, tool: Any, call_id: str, arguments: str, context: Any, invoke: Any) -> tuple[Any, bool]:
+    """`invoke` gives what this does: the output, and whether it stands for an error."""
+    made = False
+
+    async def recorded() -> Any:
+        nonlocal made
+        made, watch = True, Changes(context)
+        with setting(RUN, Run(run.rules, around="step")):
+            output, failed = await invoke()
+        # The model gets `str` of an output, so nothing is lost to it.
+        output, changes = output if packed(output) else str(output), watch.found()
+        return Outcome(packed(output) or b"", failed, changes) if changes or failed else output
+
+    rule = run.rules.of(tool.name, getattr(tool, "__wrapped__", None), hints=getattr(tool, "mcp_annotations", None))
+    unknown = Outcome(packed(UNKNOWN) or b"", failed=True, changes={})
+    with adapters.calling(call_id, tool.name, arguments) as call:
+        end = await adapters.tool_step(tool.name, call_id, arguments, recorded, cut_off=rule, unknown=unknown, rules=run.rules)  # fmt: skip
+    output, failed = (unpacked(end.output), end.failed) if isinstance(end, Outcome) else (end, False)
+    Changes.apply(end.changes if isinstance(end, Outcome) and not made else {}, context)
+    if not getattr(tool, "tool_output_guardrails", None):
+        call.result = str(output)  # until the runner has made its item
+    return output, failed
 
 
-def _get_model(original: Any) -> Any:
-    def get_model(agent: Any, run_config: Any) -> Any:
-        model, run = original(agent, run_config), _run()
-        return model if run is None else _Model(model, agent, run_config, run)
+async def _function(original: Any, *, function_tool: Any, context: Any, arguments: str) -> Any:
+    invoke = partial(original, function_tool=function_tool, context=context, arguments=arguments)
+    if (run := _run()) is None:
+        return await invoke()
 
-    return get_model
+    async def pair() -> tuple[Any, bool]:
+        ctx = current()
+        try:
+            return (result := await invoke()).output, result.is_sdk_generated_error
+        except asyncio.CancelledError as error:
+            # That of a tool with steps has most likely come from one of these.
+            own = not (ctx.calls or ctx.cancelled or cast("Any", asyncio.current_task()).cancelling())
+            if (
+                not own
+                or (text := await _failure_text(function_tool=function_tool, context=context, error=error)) is None
+            ):
+                raise
+            return text, True
 
-
-def _invoke_tool(original: Any) -> Any:
-    async def invoke_tool(*, function_tool: Any, context: Any, arguments: str) -> Any:
-        if (run := _run()) is None:
-            return await original(function_tool=function_tool, context=context, arguments=arguments)
-        name, call_id, made = function_tool.name, context.tool_call_id, False
-
-        async def invoke() -> Any:
-            RUN.set(replace(run, shown=False))  # each call has a task of its own
-            return await original(function_tool=function_tool, context=context, arguments=arguments)
-
-        async def recorded() -> Any:
-            nonlocal made
-            made, watch = True, Changes(context.context)
-            result = await invoke()
-            # The model gets `str` of an output, so nothing is lost to it.
-            output = result.output if packed(result.output) else str(result.output)
-            changes, failed = watch.found(), result.is_sdk_generated_error
-            return Outcome(packed(output) or b"", failed, changes) if changes or failed else output
-
-        if run.shown and call_id not in run.calls:
-            run.calls[call_id] = Line("call", arguments, name), Line("result", UNKNOWN, name)
-        if function_tool._is_agent_tool:
-            # No step: it returns early for an approval, and is then called again. Its own requests and calls are steps.
-            with current().lane(call_id):
-                result = await invoke()
-        else:
-            cut_off = run.rules.of(name, getattr(function_tool, "__wrapped__", None))
-            unknown = Outcome(packed(UNKNOWN) or b"", failed=True, changes={})
-            end = await tool_step(name, call_id, arguments, recorded, cut_off=cut_off, unknown=unknown)
-            if isinstance(end, Outcome):
-                Changes.apply({} if made else end.changes, context.context)
-                result = _FunctionToolInvocationResult(unpacked(end.output), end.failed)
-            else:
-                result = _FunctionToolInvocationResult(end)
-        waits = function_tool._is_agent_tool and result.output is None
-        if run.shown and not waits and not function_tool.tool_output_guardrails:
-            run.calls[call_id] = run.calls[call_id][0], Line("result", str(result.output), name)
-        return result
-
-    return invoke_tool
+    call_id = context.tool_call_id
+    if not function_tool._is_agent_tool:
+        return _FunctionToolInvocationResult(*await _tool_step(run, function_tool, call_id, arguments, context.context, pair))  # fmt: skip
+    # No step: it returns early for an approval, and is then called again. Its own requests and calls are steps.
+    inside = setting(RUN, Run(run.rules, around="agent"))
+    with adapters.calling(call_id, function_tool.name, arguments) as call, current().lane(call_id), inside:
+        call.begun, result = False, await invoke()
+    if result.output is not None and not function_tool.tool_output_guardrails:
+        call.result = str(result.output)
+    return result
 
 
-def _prepare_input(original: Any) -> Any:
-    async def prepare_input(given: Any, session: Any, *more: Any, **settings: Any) -> Any:
-        if session is not None and _run() is not None:
-            raise refused(
-                f"session= keeps the conversation in a {type(session).__name__}, where a turn that runs again writes "
-                "twice and no rollback reaches. Leave it out, and keep the items in the agent's state"
-            )
-        return await original(given, session, *more, **settings)
-
-    return prepare_input
+async def _cancelled(original: Any, **given: Any) -> Any:
+    """The runner gives a tool's cancellation to the model. One that leaves a step is Cleancut's own, and ends the run."""
+    return None if RUN.get() else await original(**given)
 
 
-for _path, _name, _wrap in (
-    ("agents.run_internal.run_loop", "get_model", _get_model),
-    ("agents.run_internal.tool_execution", "_invoke_function_tool_with_metadata", _invoke_tool),
-    ("agents.run_internal.run_loop", "prepare_input_with_session", _prepare_input),
-    ("agents.run", "prepare_input_with_session", _prepare_input),
-):
-    setattr(import_module(_path), _name, _wrap(getattr(import_module(_path), _name)))
+async def _native(field: str, original: Any, *, call: Any, **rest: Any) -> Any:
+    """Runs a shell, patch or custom tool. Its approval and its hooks stay outside of the step."""
+    if (run := _run()) is None:
+        return await original(call=call, **rest)
+    call, tool = copy.copy(call), copy.copy(getattr(call, field))
+    call_id, _, arguments = call_of(dumped(call.tool_call))
+
+    async def step(function: Any, *given: Any) -> Any:
+        async def invoke() -> tuple[Any, bool]:
+            try:
+                made = function(*given) if inspect.iscoroutinefunction(function) else await asyncio.to_thread(function, *given)  # fmt: skip
+                return await made if inspect.isawaitable(made) else made, False
+            except Exception as error:
+                if isinstance(tool, agents.LocalShellTool):
+                    raise  # it ends the run
+                return tool_execution.format_shell_error(error), True
+
+        output, failed = await _tool_step(run, tool, call_id, arguments, rest["context_wrapper"].context, invoke)
+        if failed and not isinstance(tool, agents.LocalShellTool):
+            raise RuntimeError(output)
+        return output
+
+    if isinstance(tool, agents.ApplyPatchTool):
+        editor, names = tool.editor, ("create_file", "update_file", "delete_file")
+        tool.editor = SimpleNamespace(**{name: partial(step, getattr(editor, name, None)) for name in names})
+    elif function := getattr(tool, name := "on_invoke_tool" if isinstance(tool, agents.CustomTool) else "executor"):
+        setattr(tool, name, partial(step, function))
+    setattr(call, field, tool)
+    return await original(call=call, **rest)
+
+
+def _wrap(owner: Any, name: str, how: Any) -> None:
+    original = getattr(owner, name)
+    setattr(owner, name, lambda *arguments, **keywords: how(original, *arguments, **keywords))
+
+
+adapters.show_results("tool ", _output_of)
+_wrap(AgentRunner, "run", _runner)
+_wrap(AgentRunner, "run_streamed", _streamed)
+_wrap(run_loop, "get_model", _get_model)
+_wrap(tool_execution, "_invoke_function_tool_with_metadata", _function)
+_wrap(tool_execution, "maybe_invoke_function_tool_failure_error_function", _cancelled)
+_wrap(tool_actions.ShellAction, "execute", partial(_native, "shell_tool"))
+_wrap(tool_actions.LocalShellAction, "execute", partial(_native, "local_shell_tool"))
+_wrap(tool_actions.ApplyPatchAction, "execute", partial(_native, "apply_patch_tool"))
+_wrap(tool_actions.CustomToolAction, "execute", partial(_native, "custom_tool"))

@@ -10,8 +10,22 @@ from dataclasses import dataclass
 
 import pytest
 
-from cleancut import Agent, CallCancelled, Context, History, Line, Participant, Rejected, Restarted, Say, handler, value
-from cleancut.adapters import UNKNOWN
+from cleancut import (
+    Agent,
+    Attachment,
+    CallCancelled,
+    Context,
+    Happened,
+    History,
+    Line,
+    Participant,
+    Rejected,
+    Restarted,
+    Say,
+    handler,
+    value,
+)
+from cleancut.adapters import NOT_MADE, UNKNOWN
 from cleancut.testing import Cluster
 from participant import current
 from participant.state.warn_once import warn_once
@@ -100,9 +114,10 @@ async def test_approvals_side_by_side_are_open_together_and_a_no_reaches_the_mod
         await until(lambda: len(host.questions()) == 2)
         assert await host.call(ANN, History()) == []
         for question in host.questions():
-            await host.answer(question.token, question.question == {"tool": "refund", "arguments": {"what": "tea"}})
+            is_tea = question.question == {"tool": "refund", "arguments": {"what": "tea"}}
+            await host.answer(question.token, is_tea or {"approved": False, "reason": "it is sour"})
         assert "did refund tea" in await reply
-        assert "not approved" in await reply
+        assert "it is sour" in await reply
     assert rig.tool_calls() == {"refund tea": 1}
 
 
@@ -121,18 +136,18 @@ async def test_after_the_stop_button_the_model_knows_what_its_tools_have_done(sd
     assert sum(rig.model_calls().values()) == 3
 
 
-@pytest.mark.parametrize("text", ["hello", "DO refund(tea)"])
-async def test_the_stop_button_ends_a_request_or_a_question_and_leaves_nothing(sdk, rig, hosting, text):
+@pytest.mark.parametrize(("text", "last"), [("hello", ("assistant", "You ")), ("DO refund(tea)", ("tool", NOT_MADE))])
+async def test_the_stop_button_ends_a_request_or_a_question_and_keeps_what_was_shown(sdk, rig, hosting, text, last):
     rig.hold("hello #0")
     async with hosting(sdk.desk()) as host:
-        reply = asyncio.create_task(host.call(ANN, Say(text)))
-        await until(lambda: rig.held or host.questions())
-        await host.cancel(ANN)
-        with pytest.raises(CallCancelled):
-            await reply
+        with pytest.raises(CallCancelled):  # noqa: PT012
+            async for _ in host.stream(ANN, Say(text)):
+                await until(lambda: rig.held or host.questions())
+                await host.cancel(ANN)
         await until(lambda: not rig.held and not host.questions())
         await host.call(ANN, Say("again"))
-    assert rig.model.calls[-1].messages[1:] == [("user", "again")]
+    sent = rig.model.calls[-1].messages
+    assert (sent[1], *sent[-2:]) == (("user", text), last, ("user", "again"))
 
 
 async def test_guardrails_reject_also_after_a_handoff_and_no_checked_word_gets_out(sdk, hosting):
@@ -181,13 +196,18 @@ async def test_a_tool_s_result_keeps_its_class_and_one_that_cannot_be_saved_beco
     def broken():
         raise ValueError("no")
 
+    @sdk.function_tool
+    async def gives_up():
+        raise asyncio.CancelledError
+
     def stops(_context, results):
         return sdk.agents.ToolsToFinalOutputResult(results[0].output == Receipt(3), "a receipt")
 
-    agent = sdk.agents.Agent(name="Sum", tools=[total, numbers, broken], tool_use_behavior=stops)
+    agent = sdk.agents.Agent(name="Sum", tools=[total, numbers, broken, gives_up], tool_use_behavior=stops)
     async with hosting(agent) as host:
         assert await host.call(ANN, Say("DO total()")) == "a receipt"
         assert (await host.call(ANN, Say("DO numbers() broken()"))).startswith("range(0, 3), An error occurred")
+        assert "An error occurred" in await host.call(ANN, Say("DO gives_up()"))
 
 
 @pytest.mark.parametrize(("api", "durability"), [("responses", "epoch"), ("chat", "turn")])
@@ -273,12 +293,12 @@ async def test_what_cannot_be_made_durable_is_refused_by_name(sdk, rig, tmp_path
     from cleancut.openai_agents import run
 
     agents = sdk.agents
-    shell = agents.Agent(name="Shell", tools=[agents.LocalShellTool(executor=print)])
+    shell = agents.Agent(name="Shell", tools=[agents.ComputerTool(computer=lambda **_: None)])
     hosted = agents.Agent(name="Hosted", tools=[agents.HostedMCPTool({"type": "mcp", "server_label": "shop"})])
     plain = agents.Agent(name="Plain", tools=[agents.WebSearchTool()])
     for agent, options, named in (
-        (agents.Agent(name="Desk", handoffs=[agents.handoff(shell)]), {}, "LocalShellTool"),
-        (agents.Agent(name="Desk", tools=[shell.as_tool("shell", "")]), {}, "LocalShellTool"),
+        (agents.Agent(name="Desk", handoffs=[agents.handoff(shell)]), {}, "ComputerTool"),
+        (agents.Agent(name="Desk", tools=[shell.as_tool("shell", "")]), {}, "ComputerTool"),
         (hosted, {}, "HostedMCPTool"),
         (agents.Agent(name="Plain", handoffs=[plain]), {}, "two agents are called 'Plain'"),
         (plain, {"conversation_id": "c"}, "conversation_id="),
@@ -378,3 +398,176 @@ async def test_a_refusal_below_a_tool_is_in_the_log(sdk, hosting, caplog):
         warn_once.cache_clear()
         await host.call(ANN, Say("DO inner(go)"))
     assert "conversation_id= keeps the conversation" in caplog.text
+
+
+@pytest.mark.parametrize("status", [400, 401])
+async def test_after_a_refusal_the_model_knows_of_the_payment_and_gets_no_oversized_result(sdk, rig, hosting, status):
+    @sdk.function_tool
+    def pay():
+        return "paid " * 9000
+
+    rig.model.script = lambda call: status if call.results else follow_plan(call)
+    async with hosting(sdk.agents.Agent(name="Desk", tools=[pay])) as host:
+        with pytest.raises(Rejected) as refused:
+            await host.call(ANN, Say("DO pay()"))
+        await host.call(ANN, Say(["look", Attachment.of(b"%PDF", "application/pdf", "bill.pdf")]))
+        lines = await host.call(ANN, History())
+    [result] = [text for role, text in rig.model.calls[-1].messages if role == "tool"]
+    assert (refused.value.status, result[:9], len(result) < 3000, len(lines[2].text)) == (
+        status,
+        "paid paid",
+        True,
+        45000,
+    )
+    assert rig.model.calls[-1].body["input"][-1]["content"][1] == {
+        "type": "input_file", "file_data": "data:application/pdf;base64,JVBERg==", "filename": "bill.pdf"
+    }  # fmt: skip
+
+
+def coder(sdk, done, hold=None):
+    """An agent with a model of its own, which cannot stream. It calls each of the SDK's special tools."""
+    from openai.types.responses import Response
+
+    agents, inputs = sdk.agents, []
+    calls = [
+        {"type": "shell_call", "action": {"commands": ["ls"]}},
+        {"type": "apply_patch_call", "operation": {"type": "create_file", "path": "a", "diff": "+a"}},
+        {"type": "apply_patch_call", "operation": {"type": "delete_file", "path": "b"}},
+        {"type": "custom_tool_call", "name": "query", "input": "SELECT 1"},
+        {"type": "local_shell_call", "action": {"type": "exec", "command": ["pwd"], "env": {}}},
+    ]
+
+    class Model(agents.Model):
+        async def get_response(self, **given):
+            inputs.append(given["input"])
+            at = sum(each.get("type", "").endswith("_output") for each in given["input"])
+            words = {"type": "message", "role": "assistant", "content": [{"type": "output_text", "text": "done"}]}
+            item = calls[at] | {"call_id": f"c{at}"} if at < len(calls) and given["input"][-1].get("content") != "so?" else words  # fmt: skip
+            output = Response.construct(output=[item | {"id": f"i{at}", "status": "completed"}]).output
+            return agents.ModelResponse(output, agents.Usage(), None)
+
+        def stream_response(self, *_, **__):
+            raise NotImplementedError
+
+    class Editor:
+        def create_file(self, operation):
+            done.append(f"create {operation.path}")
+            return agents.ApplyPatchResult(output="created")
+
+        async def delete_file(self, operation):
+            done.append("delete")
+            await (hold.wait() if hold else asyncio.sleep(0))
+            raise FileNotFoundError("there is no b")
+
+    async def shell(request):
+        done.append(request.data.action.commands[0])
+        return agents.ShellResult([agents.ShellCommandOutput(stdout="a.txt")])
+
+    tools = [
+        agents.ShellTool(executor=shell, needs_approval=True),
+        agents.ApplyPatchTool(editor=Editor()),
+        agents.CustomTool("query", "", lambda _, text: done.append(text) or "1"),
+        agents.LocalShellTool(executor=lambda _: done.append("pwd") or "/"),
+    ]
+    return agents.Agent(name="Coder", model=Model(), tools=tools), inputs
+
+
+async def test_shell_patch_and_custom_tools_are_steps(sdk, tmp_path):
+    done = []
+    agent, inputs = coder(sdk, done)
+    async with Cluster(hosts=sdk.hosts(agent), local=str(tmp_path)) as cluster:
+        before = await cluster.epoch()
+        await cluster.send(ANN, Say("work"))
+        [asked] = await until(cluster.questions)
+        assert asked.question == {"tool": "shell", "arguments": {"commands": ["ls"]}}
+        await cluster.answer(asked.token, True)
+        first = await until(lambda: cluster.call(ANN, History()))
+        items = (await cluster.epoch()).state(ANN)["items"]
+        await cluster.crash("p1")
+        await cluster.restore(before)
+        await cluster.idle()
+        assert (await cluster.epoch()).state(ANN)["items"] == items
+    assert [line.text for line in first if line.role == "result"] == ["a.txt", "created", "there is no b", "1", "/"]
+    assert (done, len(inputs)) == (["ls", "create a", "delete", "SELECT 1", "pwd"], 6)
+
+
+async def test_after_a_stop_each_special_call_has_an_output_of_its_own_type(sdk, hosting):
+    done, hold = [], asyncio.Event()
+    agent, inputs = coder(sdk, done, hold)
+    async with hosting(agent) as host, saying_yes(host):
+        await host.ingest(ANN, Say("work"))
+        await until(lambda: "delete" in done)
+        await host.call(ANN, Say("so?"), when_busy="cancel")
+        hold.set()
+    shell, _, cut = inputs[-1][2::2]
+    assert shell["output"][0]["stdout"] == "a.txt"
+    assert cut == {"type": "apply_patch_call_output", "call_id": "c2", "output": UNKNOWN, "status": "failed"}
+
+
+@pytest.mark.parametrize("how", ["run", "run_sync", "own policy", "session"])
+async def test_a_run_inside_a_tool_asks_its_approvals_unless_it_sees_to_them(sdk, rig, tmp_path, how):
+    clerk, session = sdk.agents.Agent(name="Clerk", tools=[sdk.refund, sdk.cart]), sdk.agents.SQLiteSession("ann")
+
+    async def run():
+        return (await sdk.Runner.run(clerk, "DO refund(tea)")).final_output
+
+    def run_sync():
+        try:
+            return sdk.Runner.run_sync(clerk, "DO refund(tea)").final_output
+        finally:
+            asyncio.get_event_loop().close()
+
+    async def own_policy():
+        result = await sdk.Runner.run(clerk, "DO refund(tea)")
+        (state := result.to_state()).approve(result.interruptions[0])
+        return (await sdk.Runner.run(clerk, state)).final_output
+
+    async def with_session():
+        return (await sdk.Runner.run(clerk, "did refund tea", session=session)).final_output
+
+    tool = {"run": run, "run_sync": run_sync, "own policy": own_policy, "session": with_session}[how]
+    agent = sdk.agents.Agent(name="Desk", tools=[sdk.function_tool(tool, name_override="work")])
+    async with Cluster(hosts=sdk.hosts(agent), local=str(tmp_path)) as cluster:
+        before = await cluster.epoch()
+        await cluster.send(ANN, Say("DO work()"))
+        if how.startswith("run"):
+            await until(cluster.questions)
+            await cluster.crash("p1")
+            await cluster.restore(before)
+            await cluster.answer((await until(cluster.questions))[0].token, True)
+        lines = await until(lambda: cluster.call(ANN, History()))
+    session.close()
+    assert [line.role for line in lines] == ["user", "call", "result", "assistant"]
+    assert "did refund tea" in lines[2].text
+    assert set(rig.model_calls().values()) == {1}
+
+
+@pytest.mark.parametrize("text", ["DO slow()", "DO clerk(slow)", "DO delegate()"])
+async def test_a_step_in_doubt_is_no_error_of_a_tool(sdk, rig, tmp_path, text):
+    errors, began = [], []
+    taking = {"failure_error_function": lambda _, error: errors.append(error) or "failed"}
+
+    async def slow():
+        began.append(1)
+        await asyncio.Event().wait()
+
+    async def delegate():
+        return (await sdk.Runner.run(clerk, "slow")).final_output
+
+    clerk = sdk.agents.Agent(name="Clerk", tools=[sdk.function_tool(slow, **taking)])
+    tools = [*clerk.tools, clerk.as_tool("clerk", "", **taking), sdk.function_tool(delegate, **taking)]
+    hosts = sdk.hosts(sdk.agents.Agent(name="Desk", tools=tools))
+    rig.model.script = lambda call: (
+        "ok" if call.results else [("clerk", {"input": "slow"})] if "clerk(" in call.said
+        else [("slow", {})] if call.said == "slow" else follow_plan(call)
+    )  # fmt: skip
+    async with Participant(hosts=hosts, folder=tmp_path / "host") as host:
+        await host.ingest(ANN, Say(text))
+        await until(lambda: began)
+        await host.abort()
+    async with Participant(hosts=hosts, folder=tmp_path / "host") as host:
+        [parked] = await until(lambda: host.parked)
+        assert parked.step.startswith("tool slow")
+        await host.settle(parked.token, Happened("done"))
+        assert (await until(lambda: host.call(ANN, History())))[-1].text == "ok"
+    assert (errors, began) == ([], [1])

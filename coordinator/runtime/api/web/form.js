@@ -80,17 +80,21 @@ function Field({ name, schema, value, set }) {
 export function Form({ schema: given, name, label, send, beside }) {
   const [value, setValue] = useState(), [run, busy, error] = useWork(), id = useId();
   if (!isOperator() || known.status.stopped) return null;
-  const schema = resolved(given, given ?? {});
+  // An approval is yes, no, or a record with the reason of a refusal.
+  const approval = given?.anyOf?.length === 2 && given.anyOf.some((each) => each.type === "boolean") && given.$defs?.Approval;
+  const schema = resolved(approval ? { type: "boolean" } : given, given ?? {});
+  const chosen = (choice) => approval && !choice && value ? { approved: false, reason: value } : choice;
   const buttons = schema.kind === "choice" && schema.enum.length <= 4 && !schema.nullable && !label;
   const submit = (event) => { event.preventDefault(); run(() => send(written(schema, value))); };
   return html`<div class="answer">
     <form id=${id} onSubmit=${submit} hidden=${buttons || given?.type === "null"}>
       ${!buttons && given?.type !== "null" && html`<${Field} name=${name} schema=${schema} value=${value} set=${setValue} />`}
     </form>
+    ${approval && html`<${Field} name="reason for a no" schema=${{ kind: "string", optional: true }} value=${value} set=${setValue} />`}
     ${error && html`<${Problem} error=${error} />`}
     <div class="row">
       ${buttons ? schema.enum.map((each) => html`<button type="button" class=${each === true ? "primary" : ""} aria-busy=${busy}
-        onClick=${(event) => event.detail > 1 || run(() => send(JSON.stringify(each)))}>${wordFor(each)}</button>`)
+        onClick=${(event) => event.detail > 1 || run(() => send(JSON.stringify(chosen(each))))}>${wordFor(each)}</button>`)
     : html`<button form=${id} class="primary" aria-busy=${busy}>${label ?? "Answer"}</button>`}
       ${beside}
     </div>
