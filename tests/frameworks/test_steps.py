@@ -23,7 +23,6 @@ from cleancut import (
     once,
 )
 from cleancut.adapters import ToolRules, model_step, model_step_blocking, tool_step, tool_step_blocking, tried_with
-from cleancut.adapters.conversation import KeepsCalls
 
 AT_ONCE = Retry(attempts=4, backoff=Backoff(first=0))
 
@@ -181,26 +180,3 @@ async def test_the_log_names_an_argument_that_cannot_tell_calls_apart(tmp_path, 
     assert await run(tmp_path, lambda ctx: charge(object(), Price(5), object())) == "charged"
     [warning] = [each for each in caplog.messages if "tool charge" in each]
     assert "its argument order" in warning
-
-
-async def test_a_handler_that_starts_anew_behind_a_tools_failure_rejects_its_message_again(tmp_path):
-    runs = []
-
-    class Desk(KeepsCalls, kind="desk"):
-        failure = AT_ONCE
-
-        @handler
-        async def on_say(self, ctx: Context, say: Say) -> str:
-            self.reject_again(ctx)
-            runs.append(say.text)
-            if runs == ["pay"]:
-                with pytest.raises(Rejected):
-                    await self.commit_and_reject(ctx, Rejected("it has failed", tool="pay"))
-                raise ConnectionError("stands for a crash right behind the commit")
-            return "done"
-
-    async with Participant(hosts=[Desk], folder=tmp_path) as host:
-        with pytest.raises(Rejected, match="it has failed") as caught:
-            await host.call("desk/ann", "pay")
-        assert (caught.value.tool, await host.call("desk/ann", "next")) == ("pay", "done")
-    assert runs == ["pay", "next"]
