@@ -27,26 +27,23 @@ _LASTING: Final = (ai.UnexpectedModelBehavior, ai.UsageLimitExceeded, ai.excepti
 _URLS: Final[dict[str, Any]] = {"image": ai.ImageUrl, "audio": ai.AudioUrl, "video": ai.VideoUrl}
 
 
-class _Memory:
-    """The stored messages as objects, from one turn to the next. So a turn reads and writes only what is new."""
+class _Stored:
+    """A message as its text and as an object. Shallow copies of its lists and dicts show a change in place at little cost."""
 
-    def __init__(self, texts: list[str]) -> None:
-        self.texts, self.messages, self._copies = [*texts], _read(texts), _read(texts)
-
-    def take(self, messages: list[ai.ModelMessage]) -> None:
-        """A history processor may have moved a message, or changed it in place. Its copy tells."""
-        known, rows = {id(each): at for at, each in enumerate(self.messages)}, list[Any]()
-        for each in messages:
-            if (at := known.get(id(each))) is not None and each == self._copies[at]:
-                rows.append((self.texts[at], each, self._copies[at]))
-            else:  # It is read back, so that the next turn gets the same as after a restart.
-                text = ai.ModelMessagesTypeAdapter.dump_json([each]).decode()
-                rows.append((text, *_read([text, text])))
-        self.texts, self.messages, self._copies = ([row[n] for row in rows] for n in range(3))
+    def __init__(self, text: str) -> None:
+        self.text, [self.message] = text, ai.ModelMessagesTypeAdapter.validate_json(text)
+        self.now: list[Any] = [vars(self.message)]
+        for holder in self.now:
+            for each in holder.values() if type(holder) is dict else holder:
+                if type(inner := getattr(each, "__dict__", each)) in {dict, list}:
+                    self.now.append(inner)
+        self.then = [each.copy() for each in self.now]
 
 
-def _read(texts: Sequence[str]) -> list[ai.ModelMessage]:
-    return ai.ModelMessagesTypeAdapter.validate_json(f"[{','.join(each[1:-1] for each in texts)}]")
+def _stored(messages: list[ai.ModelMessage], before: Sequence[_Stored]) -> list[_Stored]:
+    """Encode only what is new, or what a history processor has changed. That is read back, as it is after a restart."""
+    same = {id(each.message): each for each in before if each.now == each.then}
+    return [same.get(id(each)) or _Stored(ai.ModelMessagesTypeAdapter.dump_json([each]).decode()) for each in messages]
 
 
 def _content(part: str | Attachment, agent: AbstractAgent[Any, Any]) -> Any:
@@ -132,7 +129,8 @@ def kind(
         """What the model gets, as pydantic-ai writes it. A history processor may have shortened it."""
         changed = keyed(str, bytes)
         """What tools have changed in the conversation's own ``deps``."""
-        _memory: _Memory | None = None
+        _memory: Sequence[_Stored] = ()
+        """The same as objects, from one turn to the next."""
 
         @handler
         async def on_say(self, ctx: Context, say: Say) -> Any:
@@ -141,23 +139,25 @@ def kind(
             private = None if made is deps else made
             Changes.apply(dict(self.changed.items()), private)
             # A run that fails may have changed the objects, so they are put back only with their texts.
-            watch, memory, self._memory = Changes(private, "deps"), self._memory, None
-            memory = memory if memory and memory.texts == self.messages else _Memory(self.messages)
+            watch, memory, self._memory = Changes(private, "deps"), self._memory, ()
+            if [each.text for each in memory] != self.messages:
+                memory = [*map(_Stored, self.messages)]
+            past = [each.message for each in memory]
 
             def keep(messages: list[ai.ModelMessage]) -> None:
-                memory.take(messages)
+                self._memory = _stored(messages, memory)
                 self.changed.update(watch.found())
-                self.messages[:], self._memory = memory.texts, memory
+                self.messages[:] = [each.text for each in self._memory]
 
             async def remember(answers: list[Answer] | None) -> None:
                 if answers is not None:
-                    keep(_closed(so_far, memory.messages, answers))
+                    keep(_closed(so_far, past, answers))
 
             with ai.capture_run_messages() as so_far, setting(SHARED, shared):
                 async with self.exchange(ctx, say, remember):
                     try:
                         prompt = [_content(each, agent) for each in say.content] if say.parts else say.text
-                        result = await agent.run(prompt, message_history=memory.messages, deps=made, **run)
+                        result = await agent.run(prompt, message_history=past, deps=made, **run)
                     except Exception as error:
                         if (told := verdict(error, lasting=_LASTING)) is None or told is error:
                             raise
