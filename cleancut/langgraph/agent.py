@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import inspect
 import logging
 import reprlib
@@ -35,15 +36,15 @@ from cleancut.adapters.values import Changes
 from cleancut.langgraph.memory import ANSWERED, MESSAGES, Part, Writes, closed, message_of, messages_in, plain
 from cleancut.langgraph.saver import Local
 from cleancut.langgraph.steps import RUNNING, Running
-from cleancut.langgraph.threads import Key, Saved, Thread, Write
-from cleancut.langgraph.values import Values, ref_of
+from cleancut.langgraph.threads import Find, Key, Rows, Saved, Thread, Write
+from cleancut.langgraph.values import Recent, Values, ref_of
 from cleancut.langgraph.writes import can_keep, check_targets
 from participant import Context, Rejected, handler, keyed, message, value
 from participant.state.warn_once import warn_once
 
 log = logging.getLogger("cleancut.langgraph")
 _PRUNE_EVERY: Final = 64
-"""Supersteps of one run. Older checkpoints are deleted then, and when a run begins. Epochs keep the past."""
+"""Supersteps. Older checkpoints are deleted then, and in a short conversation when a run begins. Epochs keep the past."""
 _SHORT: Final = reprlib.Repr()
 _SHORT.maxstring = _SHORT.maxother = 200
 _LASTING: Final = {"ModelCallLimitExceededError", "ToolCallLimitExceededError", "PIIDetectionError", "ModelRefusalError", "StructuredOutputError", "OutputParserException"}  # fmt: skip
@@ -88,6 +89,12 @@ def _without_random_ids(value: Any) -> Any:
     return [*map(_without_random_ids, value)] if type(value) is list else value
 
 
+@functools.lru_cache(64)
+def _warm(_identity: int, _name: str) -> tuple[dict[bytes, bytes], Recent]:
+    """What an agent's next run need not read again. Both go by content, so a rollback cannot make them wrong."""
+    return {}, Recent()
+
+
 class _Commits(Local):
     """The checkpointer of a run. Nodes are steps, so their writes are kept only where a channel is made of them."""
 
@@ -96,8 +103,14 @@ class _Commits(Local):
         super().__init__(serde, Thread(agent.checkpoints, agent.writes, agent.blobs))
         self.serde = agent.graph._apply_checkpointer_allowlist(self).serde  # type: ignore[union-attr]  # noqa: SLF001
         self.agent, self.ctx, self.written = agent, ctx, Transcript()
-        self.run = Running(agent.graph, self.serde, ToolRules(agent.cut_off), blobs=self.known(agent.id.partition("/")[2]))  # fmt: skip
+        blobs, self.recent = _warm(id(agent), agent.id)
+        self.run, self.known = Running(agent.graph, self.serde, ToolRules(agent.cut_off), blobs=blobs), lambda _: blobs
         self.untracked = [name for name, each in agent.graph.channels.items() if isinstance(each, UntrackedValue)]
+
+    async def _find(self, thread: str, find: Find) -> Rows:
+        rows, blobs = self.thread.find(find), self.run.blobs
+        whole = all(ref[:1] != b"#" or ref in blobs for ref in rows.refs())  # a blob is never there without its children
+        return Rows(rows.checkpoints, rows.writes, blobs) if whole else await super()._find(thread, find)
 
     def meet(self, loop: Any) -> None:
         """LangGraph would count the supersteps anew after a crash."""
@@ -262,7 +275,8 @@ class GraphAgent(Conversation):
                 self.runs_digest = ref_of(self.runs_digest + more["run_id"].encode())
                 self.begun = begun = Begun(ctx.message_id.hex(), ctx.committed, saver.thread.newest())
             self.open_calls = {}
-            saver.tidy(*begun.checkpoint)
+            if len(self.checkpoints) > min(_PRUNE_EVERY, len(self.blobs) // _PRUNE_EVERY):  # it walks all blobs
+                saver.tidy(*begun.checkpoint)
             saver.begin_superstep()
             given = saver.resumption() if goes_on else _without_random_ids(input)
             output = await self._invoke(saver.run, given, merge_configs(config, self._config(saver, **more)), context)

@@ -30,7 +30,7 @@ from cleancut.langgraph.threads import (
     Which,
     Write,
 )
-from cleancut.langgraph.values import Values, reach, ref_of
+from cleancut.langgraph.values import Recent, Values, reach, ref_of
 from participant import BlockingClient, Client, Participant
 from protocol import LocalProtocolError
 
@@ -74,6 +74,7 @@ class Checkpointer(base.BaseCheckpointSaver[int]):
     """A subclass says in `ask` where threads are."""
 
     blocks = False
+    recent: Recent | None = None
 
     def __init__(self, serde: SerializerProtocol | None) -> None:
         super().__init__(serde=serde)
@@ -127,7 +128,7 @@ class Checkpointer(base.BaseCheckpointSaver[int]):
             find = Find(find.ns, find.id, rows.checkpoints[-1].key, find.limit)
 
     def _tuple(self, thread: str, saved: Saved, rows: Rows) -> base.CheckpointTuple:
-        load = Values(self.serde, rows.blobs).load
+        load = Values(self.serde, rows.blobs, self.recent).load
         checkpoint, metadata = load(saved.head)
         checkpoint["channel_values"] = {channel: load(ref) for channel, ref in saved.values.items()}
         writes = sorted((w for w in rows.writes if w.key == saved.key), key=lambda w: (w.path, w.task, w.index))
@@ -143,7 +144,8 @@ class Checkpointer(base.BaseCheckpointSaver[int]):
 
     async def aput(self, config: RunnableConfig, checkpoint: Any, metadata: Any, new_versions: Any) -> RunnableConfig:
         thread, ns, parent = _where(config)
-        values, about = Values(self.serde, known := self.known(thread)), base.get_checkpoint_metadata(config, metadata)
+        known, about = self.known(thread), base.get_checkpoint_metadata(config, metadata)
+        values = Values(self.serde, known, self.recent)
         before = next((each.values for each in self._last(thread) if each.key == (parent, ns)), {})
         refs = {
             channel: before[channel]

@@ -11,6 +11,9 @@ from __future__ import annotations
 
 import marshal
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from operator import attrgetter, is_
 from types import NoneType
 from typing import Any, Final
 
@@ -26,6 +29,7 @@ _MESSAGES: Final = {cls: set(cls.model_fields) for cls in (AIMessage, HumanMessa
 """With their fields. A message that was loaded has set them all, so all such messages share that set."""
 _EMPTY: Final[dict[type, object]] = {dict: {}, list: []}
 _MEMO_BYTES: Final = 64 << 20
+_EXTRA: Final = attrgetter("__pydantic_extra__")
 
 
 class _Memo:
@@ -79,6 +83,23 @@ class _Memo:
 _MEMO: Final = _Memo()
 
 
+@dataclass
+class Recent:
+    """The long list of messages that one thread has saved last. Its next run gets these objects, if nobody has changed them."""
+
+    ref: bytes = b""
+    messages: list[Any] = field(default_factory=list)
+    fields: list[Any] = field(default_factory=list)
+    refs: list[bytes] = field(default_factory=list)
+
+    def begins(self, messages: list[Any]) -> bool:
+        """Whether they begin with this list as it was saved. All loops here run in C."""
+        head = messages[: len(self.messages)]
+        with suppress(ValueError, TypeError):  # a message has got an array, or an item is no message
+            return all(map(is_, head, self.messages)) and [*map(vars, head)] == self.fields and not any(map(_EXTRA, head))
+        return False
+
+
 def ref_of(data: bytes) -> bytes:
     """The name of these bytes."""
     return b"#" + blake3(data).digest(15)
@@ -112,8 +133,8 @@ def _visit(refs: Iterable[bytes], blobs: Mapping[bytes, bytes], found: dict[byte
 class Values:
     """Turns values into refs and back. `new` gets the blobs that `known` lacks, each after its children."""
 
-    def __init__(self, serde: SerializerProtocol, known: Mapping[bytes, bytes]) -> None:
-        self._serde, self._known = serde, known
+    def __init__(self, serde: SerializerProtocol, known: Mapping[bytes, bytes], recent: Recent | None = None) -> None:
+        self._serde, self._known, self._recent = serde, known, recent
         self.new: dict[bytes, bytes] = {}
 
     def dump(self, value: Any) -> bytes:
@@ -123,12 +144,19 @@ class Values:
 
     def keep(self, value: Any) -> bytes:
         """The ref of a value."""
-        if type(value) is list and value and not isinstance(value[0], int | float):
-            kind, refs = b"L", [self._item(item) for item in value]
-        elif type(value) is dict and value and all(type(key) is str for key in value):
-            kind, refs = b"D", [self.keep(each) for pair in value.items() for each in pair]
-        else:
+        if type(value) is dict and value and all(type(key) is str for key in value):
+            return self._tree(b"D", [self.keep(each) for pair in value.items() for each in pair])
+        if type(value) is not list or not value or isinstance(value[0], int | float):
             return self._item(value)
+        if (recent := self._recent) is None or len(value) <= _RUN or type(value[0]) not in _MESSAGES:
+            return self._tree(b"L", [*map(self._item, value)])
+        same = len(recent.refs) if recent.ref in self._known and recent.begins(value) else 0
+        recent.ref, recent.messages, recent.refs[same:] = b"", value[:same], map(self._item, value[same:])
+        recent.fields[same:] = [_MEMO.by_ref.get(ref, (None, None))[1] for ref in recent.refs[same:]]
+        recent.ref, recent.messages = self._tree(b"L", recent.refs), [*value]
+        return recent.ref
+
+    def _tree(self, kind: bytes, refs: list[bytes]) -> bytes:
         while len(refs) > _RUN:
             refs = [self._add(b"R" + msgpack.encode(refs[at : at + _RUN])) for at in range(0, len(refs), _RUN)]
         return self._add(kind + msgpack.encode(refs))
@@ -155,6 +183,8 @@ class Values:
         """The value of a ref, or of what `dump` has returned."""
         if (value := _MEMO.message(ref)) is not None:
             return value
+        if (recent := self._recent) is not None and recent.ref == ref and recent.begins(recent.messages):
+            return [*recent.messages]
         blob = self._known[ref] if ref[:1] == b"#" else ref
         if blob[:1] == b"v":
             kind, _, data = blob[1:].partition(b"\0")

@@ -346,6 +346,33 @@ async def test_an_open_approval_whose_node_is_gone_is_told(lg, tmp_path, way):
         assert await turn == "True"
 
 
+async def test_a_long_conversation_is_not_read_again_and_follows_changes_in_place_and_rollbacks(lg, tmp_path):
+    seen = []
+
+    async def node(state):
+        first, said = state["messages"][0], state["messages"][-1].text
+        seen.append((first, first.text))
+        if said != "look":
+            first.content = said
+        if said == "fail":
+            raise Rejected("no")
+        return {"messages": [("ai", "ok")]}
+
+    async with Cluster([], hosts=[lg.kind("desk", lg.chain(node))], local=tmp_path) as cluster:
+        await cluster.call("desk/ann", lg.Run({"messages": [*map(str, range(300)), "look"]}))
+        before = await cluster.epoch()
+        for text in ("look", "changed"):
+            await cluster.call("desk/ann", text)
+        with pytest.raises(Rejected):
+            await cluster.call("desk/ann", "fail")
+        await cluster.call("desk/ann", "look")
+        await cluster.restore(before)
+        await cluster.call("desk/ann", "look")
+        assert (await cluster.call("desk/ann", lg.GetState()))["messages"][1]["content"] == "1"
+    assert [text for _, text in seen[:5]] == ["0", "0", "0", "changed", "changed"]
+    assert seen[0][0] is seen[1][0]
+
+
 async def test_pictures_and_documents_reach_the_model(lg, llm, rig):
     files = [Attachment.of(b"png", "image/png"), Attachment.of(b"pdf", "application/pdf", "bill.pdf")]
     async with Cluster([], hosts=[lg.kind("desk", lg.create_agent(llm, []))]) as cluster:
