@@ -29,7 +29,18 @@ from langgraph.runtime import Runtime
 from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command
 
-from cleancut.adapters import UNKNOWN, Conversation, CutOff, Line, Say, ToolRules, Transcript, tried_with, verdict
+from cleancut.adapters import (
+    UNKNOWN,
+    Conversation,
+    CutOff,
+    Line,
+    Say,
+    ToolRules,
+    Transcript,
+    tried_with,
+    verdict,
+    watch_model_calls,
+)
 from cleancut.adapters.transcript import Answer
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
@@ -109,7 +120,9 @@ class _Commits(Local):
 
     async def _find(self, thread: str, find: Find) -> Rows:
         rows, blobs = self.thread.find(find), self.run.blobs
-        whole = all(ref[:1] != b"#" or ref in blobs for ref in rows.refs())  # a blob is never there without its children
+        whole = all(
+            ref[:1] != b"#" or ref in blobs for ref in rows.refs()
+        )  # a blob is never there without its children
         return Rows(rows.checkpoints, rows.writes, blobs) if whole else await super()._find(thread, find)
 
     def meet(self, loop: Any) -> None:
@@ -212,6 +225,7 @@ class GraphAgent(Conversation):
                 f"graph is a {type(given).__name__}; give the compiled graph, as builder.compile() returns it"
             )
         ToolRules(cls.cut_off)
+        watch_model_calls()
         with tried_with("langgraph", "1.3.6", extra="langgraph"):
             cls._app = given.copy({"checkpointer": None, "interrupt_before_nodes": (), "interrupt_after_nodes": ()})
         for name, graph in (("", given), *given.get_subgraphs(recurse=True)):

@@ -96,7 +96,9 @@ class Recent:
         """Whether they begin with this list as it was saved. All loops here run in C."""
         head = messages[: len(self.messages)]
         with suppress(ValueError, TypeError):  # a message has got an array, or an item is no message
-            return all(map(is_, head, self.messages)) and [*map(vars, head)] == self.fields and not any(map(_EXTRA, head))
+            return (
+                all(map(is_, head, self.messages)) and [*map(vars, head)] == self.fields and not any(map(_EXTRA, head))
+            )
         return False
 
 
