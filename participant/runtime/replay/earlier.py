@@ -42,8 +42,6 @@ class Earlier(msgspec.Struct):
     """Those in the journal: by kind, name, intent, and whether the call had a key."""
     sights: int = 0
     """How much of the trail they have written."""
-    same_page: bool = False
-    """A page of the trail was written from the state that the agent has now."""
 
 
 def read_earlier(
@@ -53,7 +51,7 @@ def read_earlier(
     pages = _pages(step.result for step in journal.values() if step.kind == TRAIL)
     in_ledger = _pages(entry.result for entry in entries if entry.kind is Kind.TRAIL)
     trail = Trail(pages, in_ledger, failures, past)
-    found = Earlier(sights=len(trail.sights), same_page=bool(pages) or any(page.past == past for page in in_ledger))
+    found = Earlier(sights=len(trail.sights))
     known = {made.position: made for made in trail.calls}
     ends = {step.position: step.intent for step in journal.values() if step.kind in _OWN_RECORDS}
     by_order = False

@@ -495,11 +495,7 @@ class Run:
 
     def was_answered(self, begun: Begun) -> bool:
         """Whether an earlier run has got an answer to this call, and what it did then rests on that."""
-        return (
-            (self.order.insists or self.earlier.same_page)
-            and begun.of in self.trail.ahead
-            and begun.of not in self.trail.errors
-        )
+        return begun.of in self.trail.ahead and begun.of not in self.trail.errors
 
     def passes_steps(self, call: Call) -> bool:
         """Whether no run has finished this call, and steps are left over."""

@@ -73,6 +73,8 @@ class Mixed(SameWay):
         self.desks = [f"{Desk.kind}/{name}" for name in names_of(self.options)]
         self.write_seconds = 2 * self._outside.there_ns / SECOND
         """The longest that a write of the shared effect ledger takes."""
+        self._at_a_fee: set[bytes] = set()
+        """Messages whose turns have waited for a decision about a fee."""
         self.code = Code(cluster)
         self.users = Users(self)
 
@@ -129,7 +131,10 @@ class Mixed(SameWay):
             Violation: P11.
         """
         # A turn that is cancelled at its renamed fee does not come to its later steps, so it does not tidy those up.
-        tidies = "left over" in turn.reason and "/tidy" in turn.reason
+        if "_fee" in turn.reason:
+            self._at_a_fee.add(turn.message.id)
+        commits = "calls ctx.commit()" in turn.reason and turn.message.id in self._at_a_fee
+        tidies = "left over" in turn.reason and ("/tidy" in turn.reason or commits)
         renamed = self.options.change in {"function", "step"} and ("_fee" in turn.reason or tidies)
         if not renamed and not (turn.cause == "in-doubt" and any(name in turn.step for name in WITHOUT_RESOLVER)):
             raise Violation("P11", f"with the same code, somebody has to settle a turn: {turn.reason}")
