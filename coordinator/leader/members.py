@@ -296,7 +296,9 @@ class Members:
         rest = agents[offset:]
         command = _command(message, rest, announced=offset, standby=self._stands_by(message))
         unfit = unfit_log(context.ledger.state.participants.get(message.participant), message)
-        if (command.resumes or unfit) and message.written.lacks(self._known_written(message.participant)):
+        # A process that cannot replay a shared log has not read to its end, where a stand-in may just have written.
+        has_read_all = command.resumes or (unfit and not message.shared_log)
+        if has_read_all and message.written.lacks(self._known_written(message.participant)):
             command = msgspec.structs.replace(command, resumes=None)  # its log of turns is an older copy
         elif unfit is not None:
             command = msgspec.structs.replace(command, unfit=unfit)
