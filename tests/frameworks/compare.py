@@ -14,12 +14,12 @@ may be. A person then says that it did not happen, which is true.
 import argparse
 import ast
 import asyncio
+import contextlib
 import dataclasses
 import gc
 import importlib.util
 import json
 import os
-import pkgutil
 import re
 import shutil
 import sys
@@ -46,6 +46,7 @@ _DRAWN = re.compile(
 _TIME = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(\.\d+)?")
 _GATE = " begins"
 _talk = _books = None
+_warmed = set()
 
 
 def program(function):
@@ -131,12 +132,14 @@ def gate(tool, arguments):
 # --- in the process that has the framework ---------------------------------------------------------------------------------
 
 
-def prepare(name, work):
+def prepare(module, name, work):
     """Builds the agent once for all starts."""
     global _talk  # noqa: PLW0603
-    os.chdir(work)
     try:
-        _talk = pkgutil.resolve_name(name)()
+        programs = importlib.import_module(module)
+        programs.warm_up()
+        with contextlib.chdir(work):
+            _talk = getattr(programs, name)()
     except Exception:  # noqa: BLE001 - this process serves other programs, too
         return {"error": traceback.format_exc()}
     gc.freeze()
@@ -195,17 +198,28 @@ async def _hosted(talk, folder):
 async def play(folder, way):
     global _books  # noqa: PLW0603
     _books = Path(folder).with_name("books")
+    os.chdir(_books.with_name("work"))
     return await (_alone(_talk) if way == ALONE else _hosted(_talk, folder))
 
 
 def warm(*programs):
     """For a module's ``warm_up``: a first run imports much and builds many schemas, which each start would pay for."""
-    with StandInModel() as model, StandInModel(lambda _: "did it") as world, tempfile.TemporaryDirectory() as folder:
+    if not (programs := [each for each in programs if each not in _warmed]):
+        return
+    _warmed.update(programs)
+    environment = dict(os.environ)
+    with (
+        StandInModel() as model,
+        StandInModel(lambda _: "did it") as world,
+        tempfile.TemporaryDirectory() as folder,
+        contextlib.chdir(folder),
+    ):
         os.environ.update(model.environment, RIG_WORLD=world.url.removeprefix("http://"))
         for number, each in enumerate(programs):
             model.script = (talk := each()).answer
             asyncio.run(_alone(talk))
             asyncio.run(_hosted(talk, f"{folder}/{number}"))
+    os.environ.update(environment)
     # Cleancut's own pools start anew in a child.
     block_until(
         lambda: sum(not each.name.startswith("participant-") for each in threading.enumerate()) == 1, "no thread"
@@ -227,10 +241,12 @@ def _request(call):
 
 
 class Comparison:
-    def __init__(self, rig, module, name):
-        self.rig, self._module, self._work = rig, module, rig.folder / "work"
+    """`beside`: another module of programs for the same framework. Sharing its warm process saves seconds of imports."""
+
+    def __init__(self, rig, module, name, beside=None):
+        self.rig, self._module, self._work = rig, beside or module, rig.folder / "work"
         self._work.mkdir()
-        self._made = rig.ask(f"{module}:tests.frameworks.compare:prepare", f"{module}:{name}", str(self._work))
+        self._made = rig.ask(f"{self._module}:tests.frameworks.compare:prepare", module, name, str(self._work))
         assert "error" not in self._made, self._made["error"]
         shutil.copytree(self._work, rig.folder / "work-at-first")
         rig.model.script, rig.world.script = self._model, self._world
@@ -259,7 +275,7 @@ class Comparison:
     def _world(self, call):
         return f"did {call.said}{' again' * self._name(call)[1]}"
 
-    def run(self, way):
+    def run(self, way, only=None):
         rig, spared, outputs = self.rig, set(), []
         rig.model.calls.clear()
         rig.world.calls.clear()
@@ -269,8 +285,10 @@ class Comparison:
             shutil.rmtree(each) if each.is_dir() else each.unlink()
         shutil.copytree(rig.folder / "work-at-first", self._work, dirs_exist_ok=True)
         # Calls that are made anew at each start would never let it end.
-        most = 2 * self.runs[ALONE]["calls"] if way == KILLED else 0
-        rig.model.hold = rig.world.hold = lambda call: len(outputs) < most and call.name not in spared
+        most = 2 * len(self.runs[ALONE]["calls"]) if way == KILLED else 0
+        rig.model.hold = rig.world.hold = lambda call: (
+            len(outputs) < most and call.name not in spared and only in {None, call.name}
+        )
         while True:
             process = rig.start(f"{self._module}:tests.frameworks.compare:play", way)
             block_until(lambda: rig.held or process.ended(), "a call", PATIENCE + 60)  # noqa: B023
@@ -297,17 +315,21 @@ class Comparison:
             "tool calls": books["tool calls"] + [same_form(each) for each in acts],
             "files": [same_form([str(each.relative_to(self._work)), each.read_text("latin-1")]) for each in files],
             "answers": answers,
-            "calls": len(rig.model.calls) + len(rig.world.calls),
+            "calls": [each.name for each in (*rig.world.calls, *rig.model.calls) if each.state == "answered"],
             "cut": [each.said.split()[0] for each in rig.world.calls if each.state == "cut"],
         }
 
-    def differences(self, kills=True):
-        """Sentences. The run with kills is left out if the one without them differs."""
+    def differences(self, kills="each"):
+        """Sentences. The run with a kill in ``each`` call is left out if the one without kills differs.
+
+        ``last`` is cheap: one run, with a kill in the last request that is answered. ``none``: no kills.
+        """
         alone = self.run(ALONE)
         errors = [each["error"] for each in alone["answers"] or [{"error": "a crash"}] if "error" in each]
         assert errors == [*filter(None, [self._made["fails"]])], f"the program fails alone:\n{self.logs[ALONE]}"
-        for way in (HOSTED, KILLED)[: 1 + kills]:
-            if self.run(way)["answers"] is None:
+        last = alone["calls"][-1] if kills == "last" and alone["calls"] else None
+        for way in {"each": (HOSTED, KILLED), "last": (KILLED,), "none": (HOSTED,)}[kills]:
+            if self.run(way, last)["answers"] is None:
                 return [f"{way}: the program has not come to its end: {self.logs[way].strip()[-400:]}"]
             if found := differences(alone, self.runs[way], self._made["repeated"]):
                 return [f"{way}: {each}" for each in found]
@@ -352,6 +374,27 @@ def _where(one, two):
     return f"alone `{one[start : start + 300]}`, here `{two[start : start + 300]}`"
 
 
+def cases(module, differing):
+    """For ``parametrize``. `differing` has the cause for each program that is known to differ."""
+    import pytest
+
+    marks = {name: pytest.mark.xfail(reason=cause, strict=True, raises=Differs) for name, cause in differing.items()}
+    return [pytest.param(name, marks=marks.get(name, ())) for name in programs_of(module)]
+
+
+class Differs(AssertionError):
+    pass
+
+
+def check(request, module, name, beside, *, in_full):
+    """CI kills only the programs `in_full` in each call, and the others in their last request."""
+    comparison = Comparison(request.getfixturevalue("rig"), module, name, beside)
+    cheap = request.config.getoption("no_thorough") and name not in in_full
+    if found := comparison.differences("last" if cheap else "each"):
+        print(*comparison.logs.values(), sep="\n=====\n")
+        raise Differs("\n".join(found))
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("module")
@@ -364,7 +407,7 @@ def main():
         with tempfile.TemporaryDirectory() as folder, Rig(folder) as rig:
             try:
                 comparison = Comparison(rig, given.module, name)
-                found = comparison.differences(not given.no_kills)
+                found = comparison.differences("none" if given.no_kills else "each")
             except AssertionError as error:
                 found = [str(error)[-1500:]]
         runs = comparison.runs if comparison else {}

@@ -271,6 +271,13 @@ def swarm():
 # --- the middleware of LangChain -------------------------------------------------------------------------------------------
 
 
+def middleware_without_a_program():
+    source = Path(__file__).read_text()
+    classes = {name: each for name in m.__all__ if isinstance(each := getattr(m, name), type)}
+    wanted = [name for name, each in classes.items() if m.AgentMiddleware in each.__mro__[1:]]
+    return [name for name in wanted if f"m.{name}(" not in source] if wanted else ["none was found"]
+
+
 class Decider(BaseDecisionModel):
     """A decision model with a plain client, as those of the providers are. The stand-in does not speak their API."""
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 import agents
 from agents import Agent, GuardrailFunctionOutput, RunConfig, RunContextWrapper, Runner, function_tool, handoff
 from agents.extensions.handoff_filters import remove_all_tools
-from openai import AsyncOpenAI
+from openai import AsyncOpenAI, DefaultAsyncHttpxClient
 from pydantic import BaseModel
 
 from cleancut.openai_agents import kind
@@ -168,6 +168,33 @@ def mcp_server():
             return types.CallToolResult(content=[types.TextContent(type="text", text=text)])
 
     return SdkTalk(agent(mcp_servers=[Shop()]), "DO look(tea) | buy(tea)", repeated=["look"])
+
+
+async def as_native_calls(response):
+    """The stand-in only calls functions. This makes a call of ``shell_call`` or ``apply_patch_call`` an item of that type."""
+
+    def native(item):
+        if item.get("type") != "function_call":
+            return item
+        fields = {key: item[key] for key in ("id", "call_id", "status")}
+        return {"type": item["name"], **fields, **json.loads(item["arguments"] or "{}")}
+
+    lines = [line.partition("{") for line in (await response.aread()).decode().split("\n")]
+    lines = [head + (brace and json.dumps(json.loads(brace + rest, object_hook=native))) for head, brace, rest in lines]
+    response._content = "\n".join(lines).encode()
+
+
+@program
+def shell_and_patch_tools():
+    class Editor:
+        async def create_file(self, operation):
+            return await act(f"apply_patch {operation.path}")
+
+    client = AsyncOpenAI(http_client=DefaultAsyncHttpxClient(event_hooks={"response": [as_native_calls]}))
+    shell = agents.ShellTool(executor=lambda request: act(f"shell {request.data.action.commands[0]}"))
+    desk = agent(tools=[shell, agents.ApplyPatchTool(Editor())]).clone(model=agents.OpenAIResponsesModel("m", client))
+    patch = "apply_patch_call", {"operation": {"type": "create_file", "path": "a.txt", "diff": "+tea"}}
+    return SdkTalk(desk, "work", plans={"work": [[patch, ("shell_call", {"action": {"commands": ["ls"]}})]]})
 
 
 # --- people ----------------------------------------------------------------------------------------------------------------

@@ -28,7 +28,7 @@ class Planted(Talk):
         async def say(text):
             if text == "fail":
                 raise KeyError(text)
-            said, bought = await ask(text), await buy("tea")
+            bought, said = await buy("tea"), await ask(text)
             await asyncio.to_thread(Path("note").write_text, "tea")
             return said, bought, self.ask("Sure?")
 
@@ -42,10 +42,9 @@ class Planted(Talk):
             async def on_say(self, ctx: Context, say: Say) -> list:
                 if say.text == "fail":
                     raise Rejected("ValueError" if fault == "all" else "KeyError")
-                text = say.text + "!" * (fault == "all")
-                said = await (ask(text) if fault == "unrecorded" else ctx.step(ask, text, repeatable=True))
-                what = "gin" if fault == "all" else "tea"
-                bought = await ctx.step(buy, what, repeatable=fault == "unrecorded")
+                text, what = (say.text + "!", "gin") if fault == "all" else (say.text, "tea")
+                bought = await (buy(what) if fault == "no step" else ctx.step(buy, what, repeatable=fault == "repeats"))
+                said = await ctx.step(ask, text, repeatable=True)
                 await asyncio.to_thread(Path("note").write_text, what)
                 return [said, bought, await ctx.ask("Really?" if fault == "all" else "Sure?", answer=bool)]
 
@@ -53,7 +52,7 @@ class Planted(Talk):
 
 
 def warm_up():
-    warm(lambda: Planted("", "fail"))
+    warm(none)
 
 
 def none():
@@ -64,8 +63,12 @@ def all_without_a_kill():
     return Planted("all", "hello", "fail", fails="KeyError")
 
 
-def unrecorded():
-    return Planted("unrecorded", "hello")
+def tool_that_is_no_step():
+    return Planted("no step", "hello")
+
+
+def tool_that_is_repeated_in_silence():
+    return Planted("repeats", "hello")
 
 
 def needless_doubt():

@@ -10,7 +10,7 @@ PLANTED = {
         *(f"under Cleancut: {book}: 1 missing and 1 new" for book in ("requests", "tool calls", "questions", "files")),
         *(f"under Cleancut: answers: to message {number}" for number in (0, 1)),
     ],
-    "unrecorded": ["with kills: requests: 1 repeated", "with kills: doubts: buy was cut off, and nobody was asked"],
+    "tool_that_is_repeated_in_silence": ["with kills: doubts: buy was cut off, and nobody was asked"],
     "needless_doubt": ["with kills: doubts: buy waits for a person"],
 }
 
@@ -19,7 +19,12 @@ PLANTED = {
 def test_it_sees_each_planted_difference_and_no_other(rig, name):
     found = Comparison(rig, "tests.frameworks.compared_planted", name).differences()
     assert [each[: len(start)] for each, start in zip(found, PLANTED[name], strict=True)] == PLANTED[name]
-    assert rig.kills == {"all_without_a_kill": 0, "unrecorded": 3}.get(name, 2)
+    assert rig.kills == (0 if name == "all_without_a_kill" else 2)
+
+
+def test_one_kill_in_the_last_request_sees_a_tool_that_is_no_step(rig):
+    found = Comparison(rig, "tests.frameworks.compared_planted", "tool_that_is_no_step").differences("last")
+    assert (found[0], rig.kills) == ('with kills: tool calls: 1 repeated, such as "buy tea"', 1)
 
 
 def test_ids_may_be_drawn_anew_but_a_result_must_stay_with_its_call():

@@ -3,10 +3,31 @@
 import pytest
 
 from cleancut.adapters import UNKNOWN
+from tests.frameworks.compare import cases, check
 
 PROGRAMS = "tests.frameworks.langgraph_programs"
+COMPARED = "tests.frameworks.compared_langgraph"
+IN_FULL = {
+    "deep_default_back_end",
+    "deep_shell_back_end",
+    "deep_approval_in_a_sub_agent",
+    "deep_summary",
+    "supervisor",
+    "swarm",
+}
 
 
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("name", cases(COMPARED, {}))
+def test_a_program_behaves_as_it_does_alone(request, name):
+    check(request, COMPARED, name, PROGRAMS, in_full=IN_FULL)
+
+
+def test_no_middleware_of_langchain_is_left_out(rig):
+    assert rig.ask(f"{PROGRAMS}:{COMPARED}:middleware_without_a_program") == []
+
+
+@pytest.mark.thorough
 def test_killed_in_each_call_a_graph_makes_only_that_call_again(rig):
     text = "DO buy(tea) pay(ann)"
     notes, lines = rig.under_fire(f"{PROGRAMS}:shop", text, "turn")

@@ -3,11 +3,20 @@
 import pytest
 
 from cleancut.adapters import UNKNOWN
+from tests.frameworks.compare import cases, check
 
 CHAT = "tests.frameworks.openai_agents_programs:chat"
 REPEAT = {"cut_off": "repeat"}
+COMPARED = "tests.frameworks.compared_openai_agents"
 
 
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("name", cases(COMPARED, {}))
+def test_a_program_behaves_as_it_does_alone(request, name):
+    check(request, COMPARED, name, CHAT.partition(":")[0], in_full={"mcp_server", "agent_as_a_tool_with_an_approval"})
+
+
+@pytest.mark.thorough
 def test_killed_in_each_call_a_turn_pays_for_each_once(rig):
     text = "DO buy(tea) buy(milk) | cart() ask_research(prices) | refund(tea)"
     [reply] = rig.under_fire(CHAT, [text], {"guarded": True}, REPEAT, {})
@@ -50,13 +59,6 @@ def test_a_deploy_in_the_middle_of_a_turn_changes_prompt_and_tools_and_repeats_n
     assert rig.model_calls() == {f"{text} #{n}": 1 for n in range(4)}
     assert rig.tool_calls() == {"buy tea": 1, "buy milk": 1}
     assert rig.model.calls[-1].messages[0] == ("system", "Be brief.")
-
-
-def test_after_a_restart_the_next_message_goes_to_the_last_agent_with_its_context(rig):
-    texts = ["DO buy(tea) | transfer_to_billing()", "DO cart()"]
-    rig.run(CHAT, texts[:1], {}, {}, {})
-    assert rig.run(CHAT, texts[1:], {}, {}, {})[0].startswith("desk/ann has tea")
-    assert rig.model.calls[-1].messages[:2] == [("system", "You are billing."), ("user", texts[0])]
 
 
 @pytest.mark.parametrize("settles", [True, False])

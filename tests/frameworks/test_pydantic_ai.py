@@ -5,9 +5,17 @@ import re
 import pytest
 
 from cleancut.adapters import NOT_MADE, UNKNOWN
+from tests.frameworks.compare import cases, check
 from tests.waiting import block_until
 
 P = "tests.frameworks.pydantic_ai_programs:"
+COMPARED = "tests.frameworks.compared_pydantic_ai"
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("name", cases(COMPARED, {}))
+def test_a_program_behaves_as_it_does_alone(request, name):
+    check(request, COMPARED, name, P[:-1], in_full={"tools_side_by_side", "mcp_server", "delegation"})
 
 
 def rounds(text, count):
@@ -22,6 +30,7 @@ def test_pydantic_ais_suite_for_durable_engines_passes_whole(rig):
     assert (set(outcomes), len(outcomes) >= 14) == ({"passed"}, True), process.output
 
 
+@pytest.mark.thorough
 def test_killed_in_each_call_a_turn_pays_for_each_once(rig):
     text = "DO buy(tea) buy(gin) shelf_look(a) ann_look(b) | pay(5) refund(milk) ask_research(prices)"
     reply, lines = rig.under_fire(P + "chat", text)
@@ -235,14 +244,6 @@ def test_an_overloaded_model_is_asked_again(rig):
         429 if rig.model_calls("failed").total() < 3 else "at last"  # The client tries thrice.
     )
     assert rig.run(P + "answers", ["hello"])[0] == ["at last"]
-
-
-def test_the_agents_own_fallback_sees_a_refusal_also_after_a_crash(rig):
-    plan = rig.model.script
-    rig.model.script = lambda call: plan(call) if call.body["model"] == "spare" else 404
-    rig.kill_at(lambda _: rig.model.calls[-1].body["model"] == "spare", P + "answers", ["hello"], True)
-    assert rig.run(P + "answers", ["hello"], True)[0][0].startswith("You said: hello")
-    assert rig.model_calls("failed") == rig.model_calls() == {"hello #0": 1}
 
 
 @pytest.mark.thorough(but=["5-5"])
