@@ -73,6 +73,10 @@ class CheckpointFiles:
         self.used = folder.has(FOLDER_NAME)
         """There may be files."""
 
+    def look(self) -> None:
+        """Bring `used` up to date. Another process may have written the first file since this one started."""
+        self.used = self._folder.has(FOLDER_NAME)
+
     def put(self, name: str, data: bytes) -> None:
         """Write a file durably. It does not wait for room, since the logs need that more."""
         self._folder.check()

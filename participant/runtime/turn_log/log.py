@@ -262,7 +262,7 @@ class TurnLog(Part):
             self.disturbed = True
             if getattr(self._folder, "in_database", False):
                 # Its stand-in, or the participant itself, may have taken an epoch and dropped turns until now.
-                base = await asyncio.to_thread(read_base, self._folder) or base
+                base = await asyncio.to_thread(self._read_again) or base
 
             if self.given_up == str(base.line):
                 raise BrokenLog(f"{GIVE_UP_LOG} gives it up")
@@ -309,6 +309,10 @@ class TurnLog(Part):
         if self._observer is not None:
             self._observer.log_claimed(self._logger.position)
         return recovered
+
+    def _read_again(self) -> TurnBase | None:
+        self.checkpoints.look()
+        return read_base(self._folder)
 
     async def _by_checkpoint(
         self,
