@@ -139,8 +139,9 @@ class CoordinatorLink:
             error = RecoveryError(f"{core.id}: another process has begun a log of turns here meanwhile; start again")
             core.end(error)
             raise error
-        if self._shared_log is not None and not machine.session and machine.resumption is not None:
-            # A stand-in may have gone on meanwhile. What this process has read would then cost a rollback.
+        unfit = None if self._turn_log is None or machine.session else self._turn_log.unfit
+        if self._shared_log is not None and not machine.session and (machine.resumption or unfit):
+            # A stand-in may have gone on meanwhile. What this process has read would then cost a rollback, or its input.
             self._shared_log.check()
         return Register(
             cluster=config.cluster,
@@ -159,7 +160,7 @@ class CoordinatorLink:
             durability=config.durability,
             written=machine.found,
             resumes=machine.resumption if not machine.session else None,
-            unfit=None if self._turn_log is None or machine.session else self._turn_log.unfit,
+            unfit=unfit,
             shared_log=self._shared_log is not None,
             stands_in=program.stands_in,
             rules={rule.name: rule.otherwise == "hold" for rule in program.rules},

@@ -406,6 +406,9 @@ class InputLog(Part):
             self._index.forget(position + 1, first)
             self.position = first - 1
         if not (self._goes_on and self._index.joined_from(self._membership_from, life.incarnation)):
+            if self._relays and not 0 <= self.passed.position <= self.position:
+                # After the record below, only this note tells the next process what has still to be passed on.
+                self.note_passed(Passed(self.position, self.passed.waiting))
             # If a rollback undoes this incarnation and goes to an epoch without this participant, its input begins at
             # this record.
             record = JoinRecord(newest_epoch, self._membership_from, life.incarnation, self._of())

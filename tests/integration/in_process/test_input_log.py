@@ -500,6 +500,23 @@ async def test_a_life_that_goes_on_notes_where_its_membership_began_if_the_one_b
         assert once_more.input_log._log.next == end
 
 
+async def test_who_dies_just_after_it_has_joined_without_agents_leaves_its_input_to_the_next_process(tmp_path):
+    async with await joined(tmp_path, newest_epoch=3) as desk:
+        await desk.add("a", token="a")
+    back = Ancestry(incarnation=2, through=((1, 3),))
+
+    async def dies(*_):
+        raise RecoveryError("killed")
+
+    async with Desk(tmp_path, relays=True) as first:
+        first.input_log._write_unpassed = dies
+        with pytest.raises(RecoveryError, match="killed"):
+            await first.input_log.restore(Life(2, 2), first.input_log.hold(epoch=None, ancestry=back), newest_epoch=3)
+    async with Desk(tmp_path, relays=True) as second:
+        await second.input_log.restore(Life(2, 3), second.input_log.hold(epoch=None, ancestry=back), newest_epoch=4)
+        assert second.entered == ["a"]
+
+
 async def test_who_was_away_while_all_went_back_to_an_epoch_without_it_brings_its_input_back_and_once(tmp_path):
     """It begins anew: what it had acknowledged has not happened. What enters from then on is of this membership."""
     async with await joined(tmp_path, newest_epoch=3) as desk:
