@@ -144,7 +144,9 @@ class Cancelling:
         if cancellation is None or (error is None and cancellation.seen):
             return False
         parks = context.calls is not None and context.calls.parking is not None
-        if (parks or isinstance(error, Exception)) and (cancellation.tidies_up or run.has_come_further()):
+        # An earlier run may have begun to tidy up, while this one is parked before the first call of that.
+        tidies_up = cancellation.tidies_up or (parks and cancellation.was_seen and run.is_behind())
+        if (parks or isinstance(error, Exception)) and (tidies_up or run.has_come_further()):
             return False
         try:
             host.state.rollback()
