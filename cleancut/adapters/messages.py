@@ -88,6 +88,7 @@ class Say:
 
     text: str
     parts: tuple[str | Attachment, ...] = field(default=(), kw_only=True)
+    __cleancut_optional__ = "parts"
 
     def __init__(self, text: str | Sequence[Any], parts: Sequence[Any] = ()) -> None:
         if isinstance(text, list | tuple):

@@ -45,6 +45,8 @@ if TYPE_CHECKING:
 
     from participant.agents.agent import Agent
 
+_OPTIONAL: Final = "__cleancut_optional__"
+"""Names a tuple in a message class that is left out while it is empty."""
 _ENCODERS_MAX: Final = 4_096
 """A handler may define a new class each time it runs. They are not all remembered."""
 
@@ -150,9 +152,9 @@ class MessageRegistry:
                         self._encoders.clear()
                         self._shortcuts.clear()
                     self._encoders[cls] = entry
-                    if (shortcut := entry.schema.shortcut()) is not None:
+                    if not hasattr(cls, _OPTIONAL) and (shortcut := entry.schema.shortcut()) is not None:
                         self._shortcuts[cls] = entry.name, entry.version, *shortcut
-        body = entry.schema.encode(value, agent, entry.shown)
+        body = _without_empty(entry, entry.schema.encode(value, agent, entry.shown))
         return entry.name, entry.version, body if len(body) <= MESSAGE_BYTES_MAX else _too_long(entry, body)
 
     def _type_of(self, value: Any, agent: str) -> MessageType:  # noqa: ANN401 - any value
@@ -222,7 +224,7 @@ class MessageRegistry:
         if entry is None:
             raise UndecodableMessage(self.why_not(name, version, ""))
         try:
-            body = entry.schema.encode(entry.schema.decode_json(text, ignored), "", entry.shown)
+            body = _without_empty(entry, entry.schema.encode(entry.schema.decode_json(text, ignored), "", entry.shown))
             return entry.name, entry.version, body if len(body) <= MESSAGE_BYTES_MAX else _too_long(entry, body)
         except LimitExceeded:
             raise
@@ -342,6 +344,14 @@ def _path(cls: Any) -> str:  # noqa: ANN401 - a message type
 
 
 __all__ = ["NAME_LENGTH_MAX", "RESERVED_PREFIX", "MessageRegistry", "MessageType", "is_message_type", "message"]
+
+
+def _without_empty(entry: MessageType, body: bytes) -> bytes:
+    """Tokens and records know a message by its bytes. So ``Say("Hi")`` has those of the bare text, without its empty parts."""
+    if (name := getattr(entry.cls, _OPTIONAL, None)) is None:
+        return body
+    fields = msgspec.msgpack.decode(body, type=dict[str, msgspec.Raw])
+    return msgspec.msgpack.encode({key: each for key, each in fields.items() if (key, bytes(each)) != (name, b"\x90")})
 
 
 def _too_long(entry: MessageType, body: bytes) -> NoReturn:

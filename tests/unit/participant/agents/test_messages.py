@@ -162,6 +162,14 @@ def test_a_bare_text_arrives_as_say():
     from cleancut import Say
 
     assert MessageRegistry().encode("hello") == MessageRegistry().encode(Say("hello"))
+    registry = MessageRegistry()
+    registry.add(Say)
+    assert (
+        registry.encode_json("Say", 1, b'{"text": "hello"}')
+        == registry.encode(Say("hello"))
+        == registry.encode("hello")
+    )
+    assert registry.decode(*registry.encode(Say("hello", ["more"]))).content == ["hello", "more"]
 
 
 def test_a_type_that_is_no_message_is_refused():
