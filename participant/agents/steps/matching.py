@@ -111,7 +111,8 @@ class Matcher:
 
     def former_names(self, call: Call) -> Iterator[Made]:
         """The steps of a call's lane that are left over, and that it may be under a new name."""
-        steps = self._all((str(call.kind), call.lane))
+        in_lane = self._all((str(call.kind), call.lane))
+        steps = (made for made in in_lane if made.intent == call.intent and made.position[1] != call.name)
         return (made for made in steps if is_twin(made, call) or was_renamed(made, call))
 
     def may_come(self, made: Made, known: Iterable[Made]) -> bool:

@@ -456,9 +456,7 @@ class Run:
         follows = old.position in ahead and old.position not in self.earlier.failed
         if follows and (self.cancellation is None or self.cancellation.was_seen):
             begun.of, self._followed[old.position] = old.position, None
-            if call.position in self.earlier.ranks:
-                del self.matcher.left[old.position]  # a person has decided, and later steps need not read that again
-        if is_new and not call.repeatable and old.intent == call.intent:
+        if is_new and not call.repeatable:
             self._followed[old.position] = begun
 
     def note(self, call: Call) -> None:
