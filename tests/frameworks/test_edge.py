@@ -302,3 +302,16 @@ async def test_a_rejection_loses_a_key_that_it_quotes_and_keeps_its_own_link(tmp
             *(host.call(f"desk/{each}", "go") for each in ("ann", "bob")), return_exceptions=True
         )
     assert ("key=[hidden]" in str(ann), str(bob)) == (True, link)
+
+
+async def test_a_key_in_an_error_from_outside_of_a_models_step_does_not_reach_the_caller(tmp_path):
+    class Search(Agent, kind="search"):
+        @handler
+        async def on_say(self, ctx: Context, say: Say) -> None:
+            error = LookupError("no result for https://search.example/v1?key=AIzaSyNoRealKey0123456789")
+            raise verdict(error, lasting=(LookupError,)) or error
+
+    async with Participant(hosts=[Search], folder=tmp_path) as host:
+        with pytest.raises(Rejected, match="no result for") as told:
+            await host.call("search/ann", "tea")
+    assert "NoRealKey" not in str(told.value)

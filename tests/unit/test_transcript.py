@@ -25,13 +25,15 @@ from cleancut.testing import Cluster
 from tests.waiting import until
 
 PNG = "data:image/png;base64,iVBORw0KGgo="
+HEARD = []
+"""What the listener has got. Words can be taken back only after they were heard."""
 
 
 async def speak(text, then=""):
     with showing("clerk") as show:
         show(text)
         if then == "break":
-            await asyncio.sleep(0.01)
+            await until(lambda: text in HEARD)
             raise ConnectionError
         if then == "hang":
             await asyncio.Event().wait()
@@ -96,7 +98,8 @@ async def test_a_stop_keeps_the_words_that_were_shown_but_not_those_that_were_ta
 
         async def listen():
             async for item in cluster.stream("desk/ann", "break hang"):
-                items.append(item)  # noqa: PERF401 - the loop raises
+                items.append(item)
+                HEARD.append(item)
 
         listener = asyncio.create_task(listen())
         await until(lambda: "I hang" in items)

@@ -110,7 +110,7 @@ class Matcher:
         return filter(counts, steps)
 
     def former_names(self, call: Call) -> Iterator[Made]:
-        """The steps of a call's lane that are left over, and that it may be under a new name."""
+        """The left-over steps that a call may be a renaming of. They have its lane and arguments, and another name."""
         in_lane = self._all((str(call.kind), call.lane))
         steps = (made for made in in_lane if made.intent == call.intent and made.position[1] != call.name)
         return (made for made in steps if is_twin(made, call) or was_renamed(made, call))

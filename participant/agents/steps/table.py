@@ -98,7 +98,7 @@ class Facts(msgspec.Struct, kw_only=True):
     has_ended: bool = False
     """An earlier run has seen it end."""
     renamed: bool = False
-    """An earlier run has seen a step end that this one may be under a new name."""
+    """It may be the new name of a step whose end an earlier run has seen."""
     passes_steps: bool = False
     """The turn has not come to all steps that it has done before."""
 

@@ -126,7 +126,7 @@ class Run:
         self._unread: list[Begun] = []
         self._keyed: defaultdict[Position, int] = defaultdict(int)
         self._followed: dict[Position, Begun | None] = {}
-        """Old steps that a call may be under a new name. With that call, if a person is asked about just these two."""
+        """Old steps that seem to be renamed, each with the new step if a person is still to decide about the two."""
         self._heard: dict[int, None] = {}
         """Each value that `Traits.heard` has had in this run."""
         self._swallowed = 0

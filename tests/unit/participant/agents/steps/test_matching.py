@@ -85,3 +85,13 @@ def test_a_step_is_still_to_come_until_the_run_has_come_to_its_twin():
     old, new = named("old", 7), named("new", 7)
     assert Matcher([old, new], by_order=False).may_come(old, [old, new])
     assert not Matcher([old], by_order=False).may_come(old, [old, new])
+
+
+def test_a_call_renames_only_a_step_of_its_lane_with_its_arguments_and_another_name():
+    def gone(name, cents, lane=""):
+        owner = call(pay).owner.replace(":pay", ":no_such_function")
+        return Made(("step", name, cents, b""), call(pay, cents).intent, Traits(b"", owner, lane, False, 0, 0, 0))
+
+    old = gone("charge", 5)
+    found = Matcher([gone("charge", 7), gone("debit", 5, lane=".1"), gone("pay", 5), old], by_order=False)
+    assert list(found.former_names(call(pay, 5))) == [old]
