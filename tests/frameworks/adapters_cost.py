@@ -12,21 +12,24 @@ Each side has a process, and they take turns. All CPU of the process counts, wit
 
 import argparse
 import asyncio
+import cProfile
 import gc
 import multiprocessing
 import os
 import pickle
+import shutil
 import statistics
 import tempfile
 import time
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, nullcontext
+from pathlib import Path
 
 from cleancut import Participant
 from cleancut.testing import StandInModel
 
 TEXT, WORDS = "Tell me more about the order that I have made. " * 2, ["word "] * 50
 BARS = {"request": 1.3, "conversation": 1.2}
-CYCLES, TURNS_OF_A_CYCLE = 7, {"request": 10, "conversation": 3}
+TURNS_OF_A_CYCLE = {"request": 10, "conversation": 3}
 
 
 async def look_up(order: int) -> str:
@@ -151,7 +154,7 @@ async def grow(adapter, turns, folder):
             await host.call("desk/0", TEXT, timeout=None)
 
 
-async def side(adapter, row, turns, pipe, past):
+async def side(adapter, row, given, pipe, past):
     """`past` is None under Cleancut. It sends the messages that the bare side needs, and then its CPU for each cycle."""
     seen, hosted, number = [] if row == "conversation" else None, past is None, 0
     kind, bare = ADAPTERS[adapter](seen)
@@ -159,7 +162,13 @@ async def side(adapter, row, turns, pipe, past):
         if hosted:
             folder = stack.enter_context(tempfile.TemporaryDirectory())
             if row == "conversation":
-                await grow(adapter, turns - 2, folder)
+                kept = given.keep and given.keep / f"{adapter}-{given.turns}"
+                if kept and kept.exists():
+                    shutil.copytree(kept, folder, dirs_exist_ok=True)
+                else:
+                    await grow(adapter, given.turns - 2, folder)
+                    if kept:
+                        shutil.copytree(folder, kept)
             host = await stack.enter_async_context(Participant(hosts=[kind], folder=folder))
 
         async def turn():
@@ -175,36 +184,39 @@ async def side(adapter, row, turns, pipe, past):
             await turn()
         gc.collect()
         gc.freeze()  # one collection of all that is imported would outweigh many turns, of whichever side it hits
-        assert seen is None or len(seen) == 2 * turns + 1, f"the model has got {len(seen)} messages"
+        assert seen is None or len(seen) == 2 * given.turns + 1, f"the model has got {len(seen)} messages"
         pipe.send(seen[:-1] if seen and hosted else [])
-        before = None
+        before, profile = None, cProfile.Profile(time.thread_time) if given.profile else nullcontext()
         while await asyncio.to_thread(pipe.recv):
             before = before or time.process_time()
-            for _ in range(TURNS_OF_A_CYCLE[row]):
-                await turn()
+            with profile:
+                for _ in range(TURNS_OF_A_CYCLE[row]):
+                    await turn()
             pipe.send((now := time.process_time()) - before)
             before = now
+        if given.profile:
+            profile.dump_stats(given.profile / f"{adapter}-{row}-{'hosted' if hosted else 'bare'}.prof")
 
 
-def measure(adapter, row, turns):
+def measure(adapter, row, given):
     """Seconds of CPU in each cycle, under Cleancut and bare."""
     forking, pipes, processes, past = multiprocessing.get_context("spawn"), [], [], None
     for _ in range(2):
         ours, theirs = forking.Pipe()
-        processes.append(forking.Process(target=_run, args=(adapter, row, turns, theirs, past), daemon=True))
+        processes.append(forking.Process(target=_run, args=(adapter, row, given, theirs, past), daemon=True))
         processes[-1].start()
         theirs.close()
         pipes.append(ours)
         past = ours.recv_bytes()
-    cycles = [[pipe.send(True) or pipe.recv() for pipe in pipes] for _ in range(CYCLES)]
+    cycles = [[pipe.send(True) or pipe.recv() for pipe in pipes] for _ in range(given.cycles)]
     for pipe, process in zip(pipes, processes, strict=True):
         pipe.send(False)
         process.join()
     return cycles
 
 
-def _run(adapter, row, turns, pipe, past):
-    asyncio.run(side(adapter, row, turns, pipe, past and pickle.loads(past)))
+def _run(adapter, row, given, pipe, past):
+    asyncio.run(side(adapter, row, given, pipe, past and pickle.loads(past)))
 
 
 def main():
@@ -212,16 +224,16 @@ def main():
     parser.add_argument("adapters", nargs="*", help="default: all")
     parser.add_argument("--only", choices=BARS)
     parser.add_argument("--turns", type=int, default=2000)
+    parser.add_argument("--cycles", type=int, default=7)
+    parser.add_argument("--keep", type=Path, help="a folder for the grown conversations, which later runs start from")
+    parser.add_argument("--profile", type=Path, help="a folder for a profile of each side; the ratios then say little")
     given = parser.parse_args()
     with StandInModel(script) as model:
         os.environ.update(model.environment, LANGSMITH_TRACING="false", PYDANTIC_AI_NO_BANNER="1")
         for row in [given.only] if given.only else BARS:
             for adapter in given.adapters or ADAPTERS:
-                cycles, count = (
-                    measure(adapter, row, given.turns),
-                    TURNS_OF_A_CYCLE[row] * (3 if row == "request" else 1),
-                )
-                hosted, bare = (sum(each) / CYCLES / count * 1e3 for each in zip(*cycles, strict=True))
+                cycles, count = measure(adapter, row, given), TURNS_OF_A_CYCLE[row] * (3 if row == "request" else 1)
+                hosted, bare = (sum(each) / given.cycles / count * 1e3 for each in zip(*cycles, strict=True))
                 ratios = sorted(one / two for one, two in cycles)
                 ratio = statistics.median(ratios)
                 print(
