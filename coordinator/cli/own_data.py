@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from protocol.errors import SnapshotError, UnsupportedVersion
+from protocol.errors import ObjectCorrupt, SnapshotError, UnsupportedVersion
 from protocol.settings import read_path
 
 if TYPE_CHECKING:
@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from coordinator.cli.settings import Session
     from coordinator.config import CoordinatorConfig
     from coordinator.ledger import Ledger
+    from protocol.keys import ClusterKeys
+    from protocol.ports import ObjectStore
 
 _CONNECT_SECONDS: Final = 2.0
 
@@ -63,6 +65,25 @@ def own_ledgers(cluster: str, alone: Path | None, configs: Iterable[CoordinatorC
         except (SnapshotError, OSError):
             continue  # then the store's copy counts
     return found
+
+
+def stopped_ledger(name: str, folder: Path | None, store: ObjectStore, keys: ClusterKeys | None) -> Ledger:
+    """That of a coordinator in a cluster's folder, or else the store's copy, with the epochs that the store has got since."""
+    from coordinator.ledger import Ledger
+    from coordinator.runtime.disasters.recovery import newest_ledger, read_record
+    from protocol.epochs.ledger_copy import read_copy
+    from protocol.offline.verify import committed_epochs
+
+    own = own_ledgers(name, None, () if folder is None else coordinators_in(folder, name))
+    ledger = newest_ledger(name, own, read_copy(store, keys)) or Ledger(name)
+    state = ledger.state
+    for number in committed_epochs(store):
+        if number > state.committed:
+            with suppress(ObjectCorrupt):  # nobody could go on from it
+                state.epochs[number] = read_record(store, keys, number)
+                state.committed_count += 1
+                state.committed, state.epoch = number, max(number, state.epoch)
+    return ledger
 
 
 def first_listening(addresses: Iterable[tuple[str, int]]) -> str:

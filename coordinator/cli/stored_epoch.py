@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
 
 import click
 
 from coordinator.cli.commands.savepoints import number_of
 from coordinator.cli.kinds import named
+from coordinator.cli.output import note
+from protocol.errors import SnapshotError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -15,6 +18,8 @@ if TYPE_CHECKING:
     from coordinator.cli.settings import Session
     from protocol.offline.reader import EpochReader
     from protocol.ports import ObjectStore
+
+UNDONE: Final = "epoch {} was undone by a rollback: the present does not come from it"
 
 
 def reads_a_store(function: Callable[..., None]) -> Callable[..., None]:
@@ -29,7 +34,24 @@ def number_in(session: Session, source: ObjectStore, number: int | str) -> int:
 
     if named(number):
         number = number_of(session, number, cluster=str(getattr(source, "cluster", "")))
-    return offline.present(source, number)
+    epoch = offline.present(source, number)
+    tell_if_undone(session, source, epoch)
+    return epoch
+
+
+def tell_if_undone(session: Session, source: ObjectStore, epoch: int) -> None:
+    """Say if a rollback has undone an epoch, as far as a program's folder or the store's copy of the ledger knows."""
+    from coordinator.cli.own_data import own_ledgers
+    from coordinator.runtime.disasters.recovery import newest_ledger
+    from protocol.epochs.ledger_copy import read_copy
+    from protocol.epochs.stored import read_outline
+
+    cluster, alone = str(getattr(source, "cluster", "")), session.one_folder
+    with suppress(SnapshotError, ValueError):  # the epoch can be read without a ledger
+        own = [] if alone is None else own_ledgers(cluster, alone.path, ())
+        ledger = newest_ledger(cluster, own, read_copy(source, None))
+        if ledger is not None and ledger.lineage.ancestry.undone(read_outline(source, epoch).incarnation, epoch - 1):
+            note(UNDONE.format(epoch))
 
 
 def open_epoch(session: Session, source: ObjectStore, number: int | str, store: str | None) -> EpochReader:

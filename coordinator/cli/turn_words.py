@@ -15,29 +15,30 @@ if TYPE_CHECKING:
 VALUE_CHARACTERS_MAX: Final = 120
 
 
-def stopped_lookup(session: Session, name: str) -> Lookup | None:
+def stopped_lookup(session: Session, name: str, *, task: bool = False) -> Lookup | None:
     """What finds an agent or a token in the store, if that is known and no coordinator of its cluster is there."""
     if session.one_folder is not None or session.given.coordinators:
         return None
     if not (session.description.get("store") or session.env.get("CLEANCUT_STORE")):
         return None
-    from coordinator.cli.own_data import first_listening
+    from coordinator.cli.own_data import first_listening, stopped_ledger
 
     if first_listening((each.host, each.port) for each in session.places):
         return None
-    from coordinator.runtime.disasters.recovery import newest_ledger
-    from protocol.epochs.ledger_copy import read_copy
     from protocol.offline.history import Lookup
     from protocol.storage.listing import list_sizes
-    from protocol.system.folder import LOCAL_NAME
+    from protocol.system.folder import LOCAL_NAME, local_root
 
     store = session.open_store(None, None)
     note("no coordinator answers, so this is read from the store")
-    copy = read_copy(store, session.keys)
-    ledger = None if copy is None else newest_ledger(json.loads(copy.ledger)["state"]["cluster"], (), copy)
-    lookup = Lookup(store, list_sizes, {} if ledger is None else ledger.lineage.ancestry.links())
+    cluster = str(getattr(store, "cluster", ""))
+    ledger = stopped_ledger(cluster, session.folder, store, session.keys)
+    lookup = Lookup(store, list_sizes, ledger.lineage.ancestry.links())
     if session.folder is not None:
-        lookup.unstored += reader().history_records(session.folder / LOCAL_NAME, name)
+        lookup.unstored += reader().history_records(local_root(session.folder / LOCAL_NAME, cluster), name)
+    if task:
+        where = {"cluster": cluster, "epoch": ledger.lineage.recovery_epoch, "incarnation": ledger.state.incarnation}
+        reader("stored_turns").add_open_turns(lookup, session.folder, store, **where, origin=name)
     return lookup
 
 

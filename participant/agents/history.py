@@ -90,9 +90,14 @@ def redactor_of(cls: type[Agent]) -> Callable[[Turn], Turn] | None:
         return None
     if any(field.declared is not str for field in redacting):
         # Such a function cannot take a message, and the secret has come in one.
-        return partial(mapped, value=left_out, text=lambda _: "(left out)")
+        return without_values
     functions: list[Any] = [field.redact for field in redacting]
     return partial(_redacted, lambda text: reduce(lambda kept, function: function(kept), functions, text))
+
+
+def without_values(turn: Turn) -> Turn:
+    """A record that has only names, states and times."""
+    return mapped(turn, value=left_out, text=lambda _: "(left out)")
 
 
 def _redacted(function: Callable[[str], str], turn: Turn) -> Turn:

@@ -88,6 +88,12 @@ class DryRunEffects:
             return False
         return decode_traits(entry.traits).repeatable
 
+    def original_token(self, entry: Entry) -> str:
+        """The token that a step or question has in the original cluster."""
+        return effect_token(
+            self._identity, entry.agent, entry.message_id, entry.kind, entry.name, entry.ordinal, entry.key
+        )
+
     async def open(self, fence: FencingToken) -> None:
         """See `EffectBackend.open`."""
         await self._inner.open(fence)
@@ -102,10 +108,7 @@ class DryRunEffects:
             return await self._inner.claim(entry, fence)
         found = await self._inner.entry(entry.token)
         if found is None or not found.ended:
-            place = effect_token(
-                self._identity, entry.agent, entry.message_id, entry.kind, entry.name, entry.ordinal, entry.key
-            )
-            found = await self._known.entry(place)
+            found = await self._known.entry(self.original_token(entry))
         if found is not None and found.ended:
             return Known(found)
         if self._is_done(entry):

@@ -18,13 +18,15 @@ _NAME: Final = "program.json"
 
 
 class LastProgram(msgspec.Struct, frozen=True, kw_only=True):
-    """What `protocol.restore.plan.restore_plan` needs to know of a program."""
+    """What commands need to know of a program's code."""
 
     codes: tuple[AgentCode, ...]
     here: dict[str, str]
     """Agent -> participant."""
     hosts: tuple[str, ...] = ()
     """Kinds whose agents begin on demand."""
+    history: dict[str, bool] = {}
+    """Kind -> whether it has a history. Kinds that redact theirs are missing, since only their code can do that."""
 
 
 def read_last_program(folder: Path) -> LastProgram | None:

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -34,6 +35,7 @@ from coordinator.cli.output import (
 )
 from coordinator.cli.settings import looks_at_cluster
 from coordinator.cli.state_words import ENTRIES_SHOWN, tell_agents, tell_state
+from coordinator.cli.stored_epoch import UNDONE, tell_if_undone
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -91,7 +93,7 @@ def list_epochs(session: Session, *, limit: int, before: int | None, at: str | N
         [
             (
                 field(each, "epoch"),
-                field(each, "state"),
+                "undone" if field(each, "undone") and not field(each, "abort") else field(each, "state"),
                 moment(field(each, "started_at_ms")),
                 span(field(each, "duration_ms")),
                 _reported(each),
@@ -126,6 +128,7 @@ def show(session: Session, *, number: int | str) -> None:
         ("epoch", field(document, "epoch")),
         ("savepoint", listed(field(document, "names")) or None),
         ("state", field(document, "state")),
+        ("undone", "by a rollback: the present does not come from it" if field(document, "undone") else None),
         ("removed", "by retention: it cannot be restored" if field(document, "retired") else None),
         ("started because", field(document, "reason")),
         ("started", moment(field(document, "started_at_ms"))),
@@ -355,7 +358,8 @@ def fork(
     """Make an epoch the beginning of another cluster, with its own name, secret and incarnations.
 
     --dir names the original, which is only read. A coordinator is asked only if EPOCH is a savepoint's name. Participants of the
-    fork do no steps outside (dry-run): a step has its result if the original has done it, and fails otherwise. Outputs are written to
+    fork do no steps outside (dry-run): a step that had ended before the epoch keeps its result. A later one raises DryRun, unless
+    the fork shares the original's effect ledger and finds it there. Outputs are written to
     local files and not to sinks. Savepoints are not copied.
 
     \b
@@ -491,6 +495,7 @@ def state(
                 opened, number, agent, keys, Page(field=name, key=key, offset=offset, limit=limit)
             )
         )
+        tell_if_undone(session, opened, document["epoch"])
     elif agent is None:
         document = session.client.read("epochs", number, "agents")
     else:
@@ -500,6 +505,10 @@ def state(
         )
         if field(document, "more") is None and (name or key or offset):
             raise Failure(Exit.REFUSED, "this coordinator's older build has no pages", "upgrade it, or use --offline")
+    if not (store or offline or session.as_json):
+        with suppress(Failure):  # the state has come, and is worth showing
+            if field(session.client.read("epochs", number), "undone"):
+                note(UNDONE.format(number))
     if session.as_json:
         print_json(document)
     elif agent is None:

@@ -10,11 +10,10 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from coordinator.cli.commands.savepoints import number_of
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.holding import holding
-from coordinator.cli.kinds import named
 from coordinator.cli.output import note, print_json, say, size
+from coordinator.cli.stored_epoch import number_in
 from protocol.errors import ConfigError
 from protocol.system.folder import read_description
 from protocol.system.fsync import sync_file
@@ -58,14 +57,13 @@ def fork(
         ConfigError: The place is taken, or is the original's own.
         StoreError: The epoch is damaged, or a store failed.
     """
-    from coordinator.cli import offline
     from protocol.ids import cluster_name
     from protocol.restore.forks import make_fork
 
     name = cluster_name(place.cluster)
     source = session.open_store(from_store, from_cluster)
     whose = str(getattr(source, "cluster", ""))
-    epoch = offline.present(source, number_of(session, number, cluster=whose) if named(number) else number)
+    epoch = number_in(session, source, number)
     if whose == name:
         raise ConfigError("--cluster", f"{name} is the original's own name; a fork needs another one")
     source_keys = session.keys_of_store(from_store)

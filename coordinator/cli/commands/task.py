@@ -37,7 +37,7 @@ def show(session: Session, *, token: str) -> None:
     """
     if not token:
         raise click.UsageError("TOKEN is empty")
-    if (lookup := stopped_lookup(session, token)) is not None:
+    if (lookup := stopped_lookup(session, token, task=True)) is not None:
         import msgspec
 
         found = lookup.task(token)

@@ -19,16 +19,12 @@ from coordinator.cli.client import Client, Place
 from coordinator.cli.commands.restore_check import offline_plan
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.one_folder import OneFolder, serve_here
-from coordinator.cli.own_data import coordinators_in, first_listening, own_ledgers
+from coordinator.cli.own_data import first_listening, stopped_ledger
 from coordinator.cli.settings import Session
 from coordinator.cli.stopped import Stopped
-from coordinator.ledger import Ledger
-from coordinator.runtime.disasters.recovery import newest_ledger, read_record
 from coordinator.runtime.embedded import api_socket
 from protocol.control.operator_requests import ListAgents
-from protocol.epochs.ledger_copy import read_copy
 from protocol.ids import cluster_name
-from protocol.offline.verify import committed_epochs
 from protocol.system.folder import COORDINATOR_NAME, LOCAL_NAME, local_root
 
 if TYPE_CHECKING:
@@ -149,7 +145,11 @@ class _Files:
         self._session = session
         self._get = lru_cache(_KEPT_ANSWERS)(lambda path, query: self._answer("GET", path, dict(query), None))
         self._stopped = Stopped(session, local_root(folder / LOCAL_NAME, session.description["cluster"]))
-        ledger = _ledger_of(session, folder) if session.one_folder is None else None
+        ledger = None
+        if session.one_folder is None:
+            ledger = stopped_ledger(
+                session.description["cluster"], folder, session.open_store(None, None), session.keys
+            )
         with self._context.scope(cleanup=False):  # what serves the files ends with the context
             session.places = (Place(host=str(folder), port=0, connect=serve_here(folder, ledger=ledger)),)
         self._client = session.client
@@ -197,21 +197,6 @@ class _Files:
                 return plan.document(allow_unclaimed=bool((body or {}).get("allow_unclaimed")), brief=True)
             case _:
                 return client.call(method, *path, query=query, body=body, timeout=ANSWER_SECONDS_MAX)
-
-
-def _ledger_of(session: Session, folder: Path) -> Ledger:
-    """That of a coordinator in this folder, or else the store's copy, with the epochs that the store has got since."""
-    name, store, keys = session.description["cluster"], session.open_store(None, None), session.keys
-    assert keys is not None
-    own = own_ledgers(name, None, coordinators_in(folder, name))
-    ledger = newest_ledger(name, own, read_copy(store, keys)) or Ledger(name)
-    state = ledger.state
-    for number in committed_epochs(store):
-        if number > state.committed:
-            state.epochs[number] = read_record(store, keys, number)
-            state.committed_count += 1
-            state.committed, state.epoch = number, max(number, state.epoch)
-    return ledger
 
 
 def _stamp(folder: Path) -> list[tuple[str, int, int]]:

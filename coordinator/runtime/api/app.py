@@ -188,8 +188,7 @@ class Api:
         record = self._reader.record(request)
         if record.open and (answer := await self._reader.of_leader(request)) is not None:
             return answer
-        names = self._service.ledger.savepoints.names_of(record.epoch)
-        return json_answer(views.epoch_full(record, self._service.live, names))
+        return json_answer(views.epoch_full(record, self._service.live, self._service.ledger))
 
     async def savepoints(self, request: web.Request) -> web.Response:
         """Epochs that are named and kept.

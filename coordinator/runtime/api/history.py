@@ -135,7 +135,9 @@ class HistoryRoutes:
         elif config.data_dir.name == COORDINATOR_NAME and (config.data_dir.parent / LOCAL_NAME).is_dir():
             local = local_root(config.data_dir.parent / LOCAL_NAME, config.cluster)
         else:
-            lookup.unanswered.append(Unanswered("the leader", "none answers, so the newest turns may be missing"))
+            lookup.unanswered.append(
+                Unanswered("the leader", "none answers, so open turns and the newest ones may be missing")
+            )
 
         def read() -> _T:
             for each in answers:
@@ -143,6 +145,16 @@ class HistoryRoutes:
             if local is not None and (name := what.agent or what.origin):
                 reader = importlib.import_module("participant.runtime.operators.folder_reader")
                 lookup.unstored += reader.history_records(local, name)
+            if local is not None and what.origin:
+                importlib.import_module("participant.runtime.operators.stored_turns").add_open_turns(
+                    lookup,
+                    config.data_dir.parent,
+                    service.store,
+                    cluster=config.cluster,
+                    epoch=service.ledger.lineage.recovery_epoch,
+                    incarnation=service.ledger.state.incarnation,
+                    origin=what.origin,
+                )
             return find(lookup)
 
         try:

@@ -114,7 +114,7 @@ class Operations:
         ledger = self._service.ledger
         record = ledger.epochs.get(number)
         assert record is not None
-        return json_answer(views.epoch_full(record, self._service.live, ledger.savepoints.names_of(number)), status=201)
+        return json_answer(views.epoch_full(record, self._service.live, ledger), status=201)
 
     async def _wait_end(self, number: int) -> None:
         ledger = self._service.ledger

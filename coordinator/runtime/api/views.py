@@ -17,7 +17,7 @@ from protocol.channels.addresses import without_key
 from protocol.shards import NO_SHARDS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Mapping
     from typing import TypeAlias
 
     from coordinator.ledger import EpochRecord, Ledger, MemberRecord, OriginRecord, ParticipantRecord, RollbackRecord
@@ -82,16 +82,19 @@ def milliseconds(ns: int) -> int:
     return ns // NS_PER_MS
 
 
-def epoch_short(record: EpochRecord, live: LiveView | None = None, names: Sequence[str] = ()) -> dict[str, Any]:
+def epoch_short(record: EpochRecord, live: LiveView | None = None, ledger: Ledger | None = None) -> dict[str, Any]:
     """One row of the list of epochs."""
     duration: int | None = milliseconds(record.took_ns) if not record.open else None
     if record.open and live is not None:
         record = live.with_reports(record)
         duration = live.elapsed_ms(record.epoch)
+    names = () if ledger is None else ledger.savepoints.names_of(record.epoch)
+    undone = ledger is not None and ledger.lineage.ancestry.undone(record.incarnation, record.epoch - 1)
     return {
         "epoch": record.epoch,  # its number
         "names": list(names),  # that it has as a savepoint
         "state": record.state,  # started, sealed, committed or aborted
+        "undone": undone,  # whether a rollback has gone back to before it, so that the present does not come from it
         "retired": record.retired,  # whether retention has removed it; lists leave such epochs out
         "reason": record.reason,  # why it was started
         "started_at_ms": milliseconds(record.started_at),  # by the wall clock
@@ -111,13 +114,13 @@ def epoch_short(record: EpochRecord, live: LiveView | None = None, names: Sequen
     }
 
 
-def epoch_full(record: EpochRecord, live: LiveView | None = None, names: Sequence[str] = ()) -> dict[str, Any]:
+def epoch_full(record: EpochRecord, live: LiveView | None = None, ledger: Ledger | None = None) -> dict[str, Any]:
     """All that is known of one epoch."""
     if live is not None:
         record = live.with_reports(record)
     phases = {name: round(ns / NS_PER_MS, 3) for name, ns in sorted(record.phases.items())}
     return {
-        **epoch_short(record, live, names),
+        **epoch_short(record, live, ledger),
         "deadline_ms": milliseconds(record.deadline_ns),  # it aborts if it is not sealed after this long
         "sealed_at_ms": milliseconds(record.sealed_at) if record.sealed_at else None,  # null before the seal
         "previous": record.previous or None,  # digest of the committed epoch before it
@@ -189,9 +192,7 @@ def epochs(ledger: Ledger, live: LiveView | None, *, limit: int, before: int, na
         ),
         reverse=True,
     )
-    rows = [
-        epoch_short(ledger.state.epochs[number], live, ledger.savepoints.names_of(number)) for number in numbers[:limit]
-    ]
+    rows = [epoch_short(ledger.state.epochs[number], live, ledger) for number in numbers[:limit]]
     return {"epochs": rows, "more": len(numbers) > limit}
 
 

@@ -56,8 +56,8 @@ def newest_ledger(cluster: str, own: Iterable[Ledger], copy: LedgerCopy | None) 
     return max((each for each in ledgers if each.state.session), key=lambda each: numbers_of(each.state), default=None)
 
 
-def read_record(store: ObjectStore, keys: ClusterKeys, epoch: int) -> EpochRecord:
-    """The record of an epoch, from its manifest.
+def read_record(store: ObjectStore, keys: ClusterKeys | None, epoch: int) -> EpochRecord:
+    """The record of an epoch, from its manifest. Without `keys` its signature is not checked.
 
     Raises:
         ObjectMissing: The store has no such epoch.
@@ -66,7 +66,7 @@ def read_record(store: ObjectStore, keys: ClusterKeys, epoch: int) -> EpochRecor
     key = manifest_key(epoch)
     data = store.get(key, size_max=MANIFEST_BYTES_MAX)
     manifest = decode_manifest(data, name=key)
-    if manifest.epoch != epoch or not verify_signature(data, manifest, keys):
+    if manifest.epoch != epoch or (keys is not None and not verify_signature(data, manifest, keys)):
         raise ObjectCorrupt("get", key, "it was changed, or signed with another secret")
     members = sum(not row.left for row in with_members(store, manifest).members)
     record = stored_record(epoch, digest(data), manifest.incarnation, manifest.started_at, members=members)

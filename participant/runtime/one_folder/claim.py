@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
+from participant.agents.history import redactor_of
 from protocol.errors import ConfigError
 from protocol.restore.last_program import LastProgram, write_last_program
 from protocol.system.folder import COORDINATOR_NAME, STORE_NAME, FolderLock, begin_folder, how_to_grow
@@ -66,6 +67,11 @@ def set_up(folder: NamedFolder, config: ParticipantConfig, program: Program) -> 
         (path / name).mkdir(mode=0o700, exist_ok=True)
     sync(path)
     codes = tuple(cls.__cleancut_code__() for cls in program.classes)
-    write_last_program(
-        path, LastProgram(codes=codes, here=dict.fromkeys(program.declared, config.id), hosts=program.hosted)
-    )
+    history = {cls.kind: True for cls in program.classes}
+    for cls in program.classes:  # several classes may have one kind
+        if redactor_of(cls) is not None:
+            history.pop(cls.kind, None)
+        elif cls.__cleancut_history__ is False:
+            history[cls.kind] = False
+    here = dict.fromkeys(program.declared, config.id)
+    write_last_program(path, LastProgram(codes=codes, here=here, hosts=program.hosted, history=history))

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from participant.effects.entries import Kind, State
 from participant.effects.ledger import EffectLedger, decode_changes
 from participant.effects.shown import cursor, shown_effect, shown_question, standing
+from participant.logs import inputs
 from participant.logs.parts import PartName
 from participant.logs.segment import CorruptLog
 from participant.logs.turns.history import agent_history
@@ -235,18 +236,33 @@ def logged_agents(folder: Path) -> list[dict[str, Any]]:
     return found
 
 
-def records_after(participant: Path, position: int) -> list[Record]:
-    """Records of a participant's log of turns after this number, without the turns themselves. Raises as `history_page`."""
+def records_after(participant: Path, position: int, *, turns: bool = False) -> list[Record]:
+    """Records of a participant's log of turns after this number; the turns themselves only with `turns`. Raises as `history_page`."""
+    left_out = HistoryRecord if turns else (TurnRecord, HistoryRecord)
 
     def read(files: _Records) -> list[Record]:
         return [
             record
             for batch in files.batches()
             for number, record in enumerate(decode_records(batch.body), batch.first)
-            if number > position and not isinstance(record, TurnRecord | HistoryRecord)
+            if number > position and not isinstance(record, left_out)
         ]
 
     return _read(participant, TURNS, read)
+
+
+def inputs_after(participant: Path, position: int) -> list[bytes]:
+    """The encoded messages in a participant's input log after this position. Raises as `history_page`."""
+
+    def read(files: _Records) -> list[bytes]:
+        return [
+            record.envelope
+            for batch in files.batches()
+            for number, record in enumerate(inputs.decode_records(bytes(batch.body), files.where), batch.first)
+            if number > position and isinstance(record, inputs.InputRecord)
+        ]
+
+    return _read(participant, PartName.INPUTS, read)
 
 
 def logged_sinks(participant: Path) -> set[str]:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from participant.logs.turns.records import DecidedRecord, EndedRecord, ForgottenRecord, Record, UndeliveredRecord
 from participant.runtime.operators.failure_answers import letters_page
 from participant.runtime.operators.folder_reader import participants_in, records_after
-from participant.runtime.turn_log.base import BASE_NAME, decode_base
+from participant.runtime.turn_log.base import BASE_NAME, TurnBase, decode_base
 from protocol.epochs.contents import decode_letters
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.stored import StoredEpoch, read_outline
@@ -22,12 +22,17 @@ if TYPE_CHECKING:
     from protocol.ports import ObjectStore
 
 
+def base_of(own: Path, incarnation: int) -> TurnBase | None:
+    """Where the next process in this incarnation would begin to replay a participant's log; None: it would replay none."""
+    file = own / BASE_NAME
+    base = decode_base(read_large(file), str(file)) if file.exists() else None
+    return base if base is not None and not base.left and base.incarnation == incarnation else None
+
+
 def logged_since_base(local: Path, incarnation: int) -> Iterator[tuple[str, Record]]:
     """The records, but for turns, that the next processes in this incarnation would replay; each behind its participant."""
     for own in participants_in(local) if local.is_dir() else ():
-        file = own / BASE_NAME
-        base = decode_base(read_large(file), str(file)) if file.exists() else None
-        if base is not None and not base.left and base.incarnation == incarnation:
+        if (base := base_of(own, incarnation)) is not None:
             yield from ((own.name, record) for record in records_after(own, base.position))
 
 

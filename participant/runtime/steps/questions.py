@@ -71,7 +71,8 @@ class Questions:
             entry = await self._ledger.ask(partial(self._ledger.backend.entry, question.token))
             if entry is not None and entry.ended:
                 _unlist(host, question.token)
-            question.unsure = False
+            # One that this ledger does not know, as in a fork, takes no answer until its turn has asked it again.
+            question.unsure &= entry is None
 
         async def check_all() -> None:
             for first in range(0, len(asked), _CHECKED_AT_ONCE):
@@ -129,6 +130,8 @@ class Questions:
     async def _answer_of(self, host: AgentHost, context: Context, calls: TurnSteps, call: AskCall, token: str) -> Entry:
         entry = self._ledger.new_entry(host.id, context, call, token)
         entry.payload = call.question
+        if host.questions and (original := getattr(self._ledger.backend, "original_token", None)):
+            _inherit(host, _last_wording(host, original(entry)), token)
         if (shown := host.questions.get(token)) is not None and shown.question != call.question:
             # People have seen this token with another text, perhaps at a participant with another ledger.
             entry.payload, entry.intent = shown.question, intent_digest(shown.question)
@@ -243,6 +246,13 @@ class Questions:
 def _unlist(host: AgentHost, token: str) -> None:
     if host.questions.pop(token, None) is not None:
         host.touch()
+
+
+def _inherit(host: AgentHost, original: str, token: str) -> None:
+    """A fork asks the original's question under a token of its own, with the time that was left."""
+    if (question := host.questions.pop(original, None)) is not None:
+        question.token, question.unsure = token, True
+        host.questions[token] = question
 
 
 def _last_wording(host: AgentHost, token: str) -> str:

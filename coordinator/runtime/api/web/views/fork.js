@@ -24,7 +24,8 @@ export function View({ epoch }) {
         <${Commands} lines=${start(made.folder)} /></div><//>`
       : html`<${Card} title="What would happen"><div class="item">
         <p>The epoch is copied to <code>${folder}</code>, which gets a secret of its own. Its agents write their outputs to local files, and not to sinks.
-          ${" "}A step that ${cluster} has done gets its recorded result. Any other${repeatable && " that is not repeatable"} raises <code>DryRun</code>.</p>
+          ${" "}A step that had ended before this epoch keeps its result. A later one${repeatable && " that is not repeatable"} is not done: it raises <code>DryRun</code>, also if ${cluster} has done it since,
+          ${" "}unless the fork shares its effect ledger. Open questions are asked again.</p>
         ${!original && html`<label class="short"><span>Folder of ${cluster}, with its secret</span><input value=${source} onInput=${(event) => setSource(event.target.value)} /></label>`}
         <label class="short"><span>Name of the fork</span><input value=${name} onInput=${(event) => setName(event.target.value)} /></label>
         <label class="check"><input type="checkbox" checked=${repeatable} onChange=${() => setRepeatable(!repeatable)} /><span>Do repeatable steps for real, such as a model's calls</span></label>
