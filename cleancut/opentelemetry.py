@@ -27,6 +27,11 @@ _STEP: Final[ContextVar[trace.Span]] = ContextVar("span of the step", default=tr
 _ROOT: Final = ContextVar("id of the trace that begins", default=0)
 _OUTCOMES: Final = ((asyncio.CancelledError, "cancelled"), (Parking, "parked"), (Rejected, "rejected"))
 """Ends that are no errors."""
+_USAGE: Final = {
+    "model": "gen_ai.response.model",
+    "input_tokens": "gen_ai.usage.input_tokens",
+    "output_tokens": "gen_ai.usage.output_tokens",
+}
 
 
 class Tracing(Hook):
@@ -99,6 +104,10 @@ class Tracing(Hook):
             if span.is_recording():  # a step may outlive its turn
                 span.add_event("attempt failed", {"error.type": type(error).__qualname__, **counted})
             raise
+        finally:
+            used = {attribute: step.usage[name] for name, attribute in _USAGE.items() if name in step.usage}
+            if used and span.is_recording():
+                span.set_attributes({"gen_ai.operation.name": "chat", **used})
 
     @contextmanager
     def _span(

@@ -69,6 +69,8 @@ class StepInfo(Plain, frozen=True, kw_only=True):
     """Its arguments by name."""
     attempt: int
     """From 1, under the step's own ``retry=``. It is 0 for the resolver."""
+    usage: Mapping[str, Any] = msgspec.field(default_factory=dict)
+    """What the step has given to `report_usage` so far, by the names of its arguments. Read it after the call."""
 
     @property
     def resolving(self) -> bool:

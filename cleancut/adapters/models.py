@@ -17,25 +17,25 @@ from participant import Backoff, Codec, Context, Rejected, Restarted, Retry, cur
 from participant.agents.failures.pauses import asked_pause_ns, errors_in
 from participant.state.fields import TURN_CONTEXT
 from protocol.errors import SnapshotError
+from protocol.limits import EFFECT_SHOWN_CHARS_MAX
 
 T = TypeVar("T")
 
 RETRY: Final = Retry(attempts=4, backoff=Backoff(first=0.25))
 """Within the turn. A longer outage is left to the agent's failure policy."""
-_CAUSES_MAX: Final = 8
 _NOTE: Final = "cleancut_model_failure"
 """An attribute of an error that has left a model's step. It is recorded with the error, whose response is not."""
 _WAIT_IN_TURN_NS: Final = 60_000_000_000
 """A turn holds its agent. So a longer pause is left to the failure policy, which lets other messages go on."""
 
 
-def with_causes(error: BaseException | None) -> Iterator[BaseException]:
-    """The error, and those that frameworks have wrapped in it."""
-    for _ in range(_CAUSES_MAX):
-        if error is None:
-            return
-        yield error
-        error = error.exceptions[0] if isinstance(error, BaseExceptionGroup) else error.__cause__
+def shown_request(asked: str) -> str:
+    """What people see of a request, in place of its step's arguments. No word is cut, so a secret is still recognised."""
+    text = asked
+    if len(asked) > EFFECT_SHOWN_CHARS_MAX:
+        half = EFFECT_SHOWN_CHARS_MAX // 2 - 50
+        text = " ".join([*asked[:half].split()[:-1], f"... ({len(asked)} characters) ...", *asked[-half:].split()[1:]])
+    return f"({text!r})" if text else "()"
 
 
 def noted_failure(error: BaseException) -> Failure | None:
@@ -68,8 +68,8 @@ def refusal(error: BaseException) -> Rejected | None:
 class _Request(Work):
     """A step tries again after any error. But one that is no outage, such as a bug, must not be paid for again."""
 
-    def __init__(self, run: Callable[[], Any], name: str, codec: Codec | None, retry: Retry | None) -> None:
-        super().__init__(run)
+    def __init__(self, run: Callable[[], Any], name: str, codec: Codec | None, retry: Retry | None, asked: str) -> None:
+        super().__init__(run, shown=shown_request(asked))
         self._given, self._attempts = retry, 0
         # A copy for this step alone, which looks at it after each error.
         self._retry = retry and msgspec.structs.replace(retry)
@@ -132,6 +132,7 @@ async def model_step(
     request: Callable[[], Awaitable[T]],
     *,
     about: object = None,
+    asked: str = "",
     name: str = "model",
     codec: Codec | None = None,
     retry: Retry | None = RETRY,
@@ -145,6 +146,7 @@ async def model_step(
         request: Makes the request, and reads a stream to its end. It shows words with ``current().stream(word)``.
         about: Plain data that says which request this is, such as a digest of its messages. With it, the answer is also
             found if the request has moved to another lane.
+        asked: What the model is asked, for the history. Give the part that is new, such as the last message.
         name: Of the step.
         codec: For an answer that cannot be saved as it is.
         retry: For outages, with no pause shorter than the server asks for. After the last attempt the client's error is
@@ -154,7 +156,7 @@ async def model_step(
     Raises:
         Rejected: As by `refusal`. Let it through to the caller.
     """
-    ctx, work = current(), _Request(request, name, codec, retry)
+    ctx, work = current(), _Request(request, name, codec, retry, asked)
     with work.own_errors():
         return cast("T", await awaited(ctx.step, work.awaiting, _about(ctx, about), **work.settings))
 
@@ -163,11 +165,12 @@ def model_step_blocking(
     request: Callable[[], T],
     *,
     about: object = None,
+    asked: str = "",
     name: str = "model",
     codec: Codec | None = None,
     retry: Retry | None = RETRY,
 ) -> T:
     """`model_step` for a thread and a plain function."""
-    ctx, work = current(), _Request(request, name, codec, retry)
+    ctx, work = current(), _Request(request, name, codec, retry, asked)
     with work.own_errors():
         return cast("T", ctx.blocking.step(work.blocking, _about(ctx, about), **work.settings))

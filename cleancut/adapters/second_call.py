@@ -1,90 +1,104 @@
-"""A tool that was cut off after it had begun to run an agent is called again, so that this run goes on.
+"""Lets a tool that was cut off in the run of an agent be called again, where that certainly repeats no act (P7, P14).
 
-What the tool has done by itself, beside that run, is in no step. So the second call is watched until it has come as far as
-the first one, through Python's audit events. These come before the act. A tool that is about to write a file, to connect or
-to start a program is stopped there, and is in doubt (P7). Not all acts have an event, so the log names the tool (P14).
+What a tool does by itself is in no step. `tool_code` says how many runs end before its first act, and two empty steps
+record that stretch: one before the tool's function begins, and one before the last of these runs returns. The tool is
+called again only if the first is recorded and the second is not. So the code that has run decides, also after a deploy.
 """
 
 from __future__ import annotations
 
-import functools
-import os
-import sys
-from contextlib import suppress
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
-from typing import Any, Final
+from typing import Final
 
+from cleancut.adapters.tool_code import Reading
+from cleancut.adapters.turns import awaited, setting
+from participant import InDoubt, current
 from participant.agents.steps.rules import INNER
-from participant.state.warn_once import warn_once
 
-_ACTS: Final = frozenset({
-    "open", "os.link", "os.remove", "os.rename", "os.rmdir", "os.symlink", "os.truncate", "sqlite3.connect",
-    "os.exec", "os.fork", "os.kill", "os.killpg", "os.posix_spawn", "os.spawn", "os.system", "subprocess.Popen",
-    "socket.connect", "socket.sendmsg", "socket.sendto", "ftplib.sendcmd", "http.client.send", "smtplib.send",
-})  # fmt: skip
-_WATCH: Final[ContextVar[Watch | None]] = ContextVar("cleancut second call", default=None)
+HARMLESS: Final = "the tool only runs agents from here"
+MAY_ACT: Final = "the tool may act from here"
+"""The names of the two steps. They are stored."""
+_STRETCH: Final[ContextVar[Stretch | None]] = ContextVar("cleancut harmless stretch of a tool", default=None)
 
 
-def has_run_an_agent(steps: list[str]) -> bool:
-    """Whether a tool with these steps has. Other steps say nothing for the rest of it."""
+def goes_on(steps: list[str]) -> bool:
+    """Whether a tool that has begun these steps is called again."""
+    return HARMLESS in steps and MAY_ACT not in steps and _has_run_an_agent(steps)
+
+
+def _has_run_an_agent(steps: list[str]) -> bool:
     return any(name.startswith(("model", "node ")) for name in steps)
 
 
-def acts(event: str, arguments: tuple[Any, ...]) -> bool:
-    """Whether an audit event may change something outside."""
-    if event in {"open", "os.rename"}:
-        path = arguments[0]
-        # An import writes bytecode. Of a descriptor, the event for its path has come before.
-        if isinstance(path, int) or "__pycache__" in str(path) or path == os.devnull:
+class Stretch:
+    """The part of one tool call in which it has not acted. `reading`: None if the tool has a rule of its own."""
+
+    def __init__(self, tool: str, reading: Reading | None) -> None:
+        self._tool, self._has_rule, self._reading = tool, reading is None, reading or Reading()
+        self._runs_left = self._reading.runs_ended
+        self._context: object = None
+        self._has_opened = self.is_open = False
+
+    def again(self, steps: list[str]) -> bool | InDoubt:
+        """For `WithSteps`."""
+        if self._has_rule:
             return False
-    return event in _ACTS and (event != "open" or bool(arguments[2] & (os.O_WRONLY | os.O_RDWR)))
-
-
-class _Stopped(BaseException):
-    """No ``except Exception`` of the tool or its framework takes it."""
-
-
-class Watch:
-    """Goes around the second call, in its step. If it has stopped that call, the ``with`` block ends without a result."""
-
-    def __init__(self, tool: str) -> None:
-        self._tool = tool
-        self._context: Any = None
-        self.reason = ""
-        """Why the call was stopped."""
-
-    def __enter__(self) -> None:
-        _listen()
-        self._context, self._before = INNER.get(), _WATCH.set(self)
-        warn_once(
-            f"tool {self._tool} was cut off after it had begun to run an agent, so it is called again, and that run goes on. "
-            "It is stopped if it writes a file, connects or starts a program on its way there. What it does otherwise, as "
-            f"over an open connection, happens twice: put that into a function with @once, or say cut_off={{{self._tool!r}: 'doubt'}}"
+        self._has_opened = self.is_open = goes_on(steps)
+        if self.is_open or not _has_run_an_agent(steps):
+            return self.is_open
+        where = f" ({self._reading.act})" if self._reading.act else ""
+        return InDoubt(
+            f"beside running an agent, the tool may have acted by itself{where}. If you say that it did not happen, it is "
+            f"called again and that agent goes on. If a second call never does harm, say cut_off={{{self._tool!r}: 'repeat'}}"
         )  # fmt: skip
 
-    def __exit__(self, *_: object) -> bool:
-        with suppress(ValueError):  # the collector ends an abandoned turn in another context
-            _WATCH.reset(self._before)
-        return bool(self.reason)
+    def entered(self) -> AbstractContextManager[None]:
+        """Goes around the tool's function, inside its step."""
+        self._context = INNER.get()
+        return setting(_STRETCH, self)
 
-    def see(self, event: str, arguments: tuple[Any, ...]) -> None:
-        """Raise if the tool's own code is about to do what it may have done before."""
-        context = self._context
-        watched = not context.closed and (self.reason or not context.goes_on)
-        if watched and INNER.get() is context and acts(event, arguments):
-            self.reason = self.reason or (
-                f"beside running an agent it acts by itself ({event}), which it may have done before. With --did-not-happen "
-                f"it does so again, and the agent's run goes on. If that never does harm, say cut_off={{{self._tool!r}: 'repeat'}}"
-            )  # fmt: skip
-            raise _Stopped
+    def first_step(self) -> str:
+        """The step to take before the function; "": none."""
+        if self._reading.runs_an_agent and (self._runs_left or not self._reading.act):
+            self._has_opened = self.is_open = True
+            return HARMLESS
+        return self.step_after_run(recorded=False)  # earlier code may have opened the stretch
+
+    def step_after_run(self, *, recorded: bool) -> str:
+        """The step to take before the tool's own code goes on; "": none."""
+        if not self._has_opened or INNER.get() is not self._context:
+            return ""
+        self._runs_left -= 1
+        if recorded and (self._runs_left > 0 or not self._reading.act):
+            return ""
+        self.is_open = False
+        return MAY_ACT
 
 
-@functools.cache
-def _listen() -> None:
-    """A hook stays for good, so only a process that makes such a call gets one."""
+async def _nothing() -> None:
+    pass
 
-    def hook(event: str, arguments: tuple[Any, ...]) -> None:
-        if event in _ACTS and (watch := _WATCH.get()) is not None:
-            watch.see(event, arguments)
 
-    sys.addaudithook(hook)
+async def record(name: str) -> None:
+    """Take the step that a `Stretch` has named."""
+    if name:
+        await awaited(current().step, _nothing, name=name, repeatable=True)
+
+
+def record_blocking(name: str) -> None:
+    """`record` for a thread."""
+    if name:
+        current().blocking.step(_nothing, name=name, repeatable=True)
+
+
+async def run_has_ended(*, recorded: bool = True) -> None:
+    """Call it before a run returns its result. Call it with ``recorded=False`` before one begins that is not made of steps."""
+    if (stretch := _STRETCH.get()) is not None:
+        await record(stretch.step_after_run(recorded=recorded))
+
+
+def run_has_ended_blocking() -> None:
+    """`run_has_ended` for a thread."""
+    if (stretch := _STRETCH.get()) is not None:
+        record_blocking(stretch.step_after_run(recorded=True))

@@ -11,7 +11,7 @@ import logging
 import re
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from importlib import import_module
@@ -20,13 +20,15 @@ from typing import Any, Final, Literal, TypeAlias, TypeVar, cast, get_args, over
 import msgspec
 
 from cleancut.adapters.messages import Say
-from cleancut.adapters.models import noted_failure, with_causes
-from cleancut.adapters.second_call import Watch, has_run_an_agent
+from cleancut.adapters.models import noted_failure
+from cleancut.adapters.second_call import Stretch, record, record_blocking
+from cleancut.adapters.tool_code import MADE_OF_STEPS, Reading, read
 from cleancut.adapters.turns import Work, awaited, in_turn, setting
-from participant import CallFailed, CallTimeout, Codec, InDoubt, NotDone, Rejected, current
+from participant import CallFailed, CallTimeout, Codec, NotDone, Rejected, current
 from participant.agents.failures.pauses import errors_in
 from participant.agents.steps.arguments import values_bound_to
 from participant.agents.steps.rules import PLAIN, Parking, WithSteps
+from participant.effects.entries import shown_arguments
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
 from protocol import LocalProtocolError
@@ -45,19 +47,15 @@ the model gets `UNKNOWN` as the result. ``repeat``: the call is made again."""
 UNKNOWN: Final = "The call was interrupted. It may or may not have taken effect: check before you repeat it."
 """What the model is told of a tool call that was cut off."""
 _RAISED_BY: Final = "raised by the tool "
-_MADE_OF_STEPS: Final = "__cleancut_made_of_steps__"
 _ADAPTERS: Final = {"agents.run_config": "openai_agents", "pydantic_ai": "pydantic_ai", "langgraph.pregel": "langgraph"}
 """By a module of their frameworks."""
 _RULES: Final[ContextVar[ToolRules | None]] = ContextVar("cleancut rules of tools", default=None)
 
 
-class _Unsaid(str):
-    """A default that can be told from the same word, given."""
+class _Unsaid(str):  # noqa: SLOT000 - a str can have no slots
+    """The rule ``doubt`` where nobody has given one. Such a tool goes on if its code has only run agents."""
 
-    __slots__ = ()
-
-
-_UNSAID: Final = cast("CutOff", _Unsaid("doubt"))
+    reading: Reading
 
 
 def _checked(rule: object) -> CutOff:
@@ -71,7 +69,7 @@ class ToolRules:
 
     Args:
         cut_off: One `CutOff` for all tools, or one for each name: ``{"search": "repeat", "*": "tell"}``. A tool without a
-            rule is repeated if it is harmless, goes on if it has run an agent, and is in doubt otherwise.
+            rule is repeated if it is harmless, goes on if it has only run agents, and is in doubt otherwise.
 
     Raises:
         ValueError: A rule is none of the three.
@@ -86,16 +84,23 @@ class ToolRules:
 
         Args:
             name: The tool's name.
-            function: The tool's function. One from `as_tool` or `once` is made of steps, so it is always repeated.
+            function: The tool's function. One from `as_tool` or `once` is made of steps, so it is always repeated. The
+                source of any other says whether it acts beside the agents that it runs.
             harmless: Its framework knows that it can be repeated, as of a handoff.
             hints: Its annotations from MCP, as a dict or an object. It is harmless if it is read-only or idempotent.
         """
-        if getattr(function, _MADE_OF_STEPS, False):
+        if getattr(function, MADE_OF_STEPS, False):
             return "repeat"
         said = hints if isinstance(hints, Mapping) else getattr(hints, "__dict__", {})
         marks = ("readOnlyHint", "idempotentHint", "read_only_hint", "idempotent_hint")
         harmless = harmless or any(said.get(mark) is True for mark in marks)
-        return self._rules.get(name) or self._rules.get("*") or ("repeat" if harmless else _UNSAID)
+        if rule := self._rules.get(name) or self._rules.get("*"):
+            return rule
+        if harmless or (reading := read(function)).only_steers:
+            return "repeat"
+        unsaid = _Unsaid("doubt")
+        unsaid.reading = reading
+        return cast("CutOff", unsaid)
 
 
 def rules_around() -> ToolRules | None:
@@ -125,10 +130,12 @@ def _settings(name: str, cut_off: CutOff, unknown: object, codec: Codec | None) 
 class _Call(Work):
     """The function of a tool's step."""
 
-    def __init__(self, name: str, run: Callable[[], Any], cut_off: CutOff, rules: ToolRules | None) -> None:
-        super().__init__(run)
+    def __init__(
+        self, name: str, arguments: object, run: Callable[[], Any], cut_off: CutOff, rules: ToolRules | None
+    ) -> None:
+        super().__init__(run, shown=f"({shown_arguments(arguments)})")
         self._name, self._cut_off, self._rules = name, cut_off, rules or _RULES.get() or ToolRules()
-        self._watch: Watch | None = None
+        self._stretch = Stretch(name, getattr(cut_off, "reading", None))
         for framework, adapter in _ADAPTERS.items():
             if framework in sys.modules:
                 _load(adapter)
@@ -136,31 +143,18 @@ class _Call(Work):
     def settings(self, unknown: object, codec: Codec | None) -> dict[str, Any]:
         settings = _settings(self._name, self._cut_off, unknown, codec)
         if self._cut_off != "repeat":
-            settings["resolve"] = WithSteps(self._again, settings.get("resolve"))
+            settings["resolve"] = WithSteps(self._stretch.again, settings.get("resolve"))
         return settings
 
-    def _again(self, steps: list[str]) -> bool:
-        if self._cut_off is _UNSAID and has_run_an_agent(steps):
-            self._watch = Watch(self._name)
-        return self._watch is not None
-
-    @contextmanager
-    def _inside(self) -> Iterator[None]:
-        with setting(_RULES, self._rules), self._watch or nullcontext():
-            yield
-
     def blocking(self, *_: object) -> Any:
-        with self._inside():
+        with setting(_RULES, self._rules), self._stretch.entered():
+            record_blocking(self._stretch.first_step())
             return self._run()
-        return self._doubt()  # type: ignore[unreachable]  # the watch has stopped it
 
     async def awaiting(self, *_: object) -> Any:
-        with self._inside():
+        with setting(_RULES, self._rules), self._stretch.entered():
+            await record(self._stretch.first_step())
             return await self._run()
-        return self._doubt()  # type: ignore[unreachable]  # as above
-
-    def _doubt(self) -> InDoubt:
-        return InDoubt(cast("Watch", self._watch).reason)
 
     @contextmanager
     def around(self) -> Iterator[None]:
@@ -174,7 +168,7 @@ class _Call(Work):
             raise
         except Exception as error:
             # After an error of its agent's model, a further attempt can call the tool again, as after a crash.
-            goes_on = self._cut_off is _UNSAID and any(map(noted_failure, errors_in(error)))
+            goes_on = self._stretch.is_open and any(map(noted_failure, errors_in(error)))
             if self._cut_off == "doubt" and not goes_on:
                 error.add_note(_RAISED_BY + self._name)
             raise
@@ -185,7 +179,7 @@ def tool_failure(error: BaseException) -> Rejected | None:
 
     A further attempt could not call that tool again. It would wait for a person, and hold up the whole conversation.
     """
-    for each in with_causes(error):
+    for each in errors_in(error):
         for note in getattr(each, "__notes__", ()):
             if note.startswith(_RAISED_BY):
                 tool = note.removeprefix(_RAISED_BY)
@@ -202,7 +196,7 @@ async def tool_step(
     arguments: object,
     run: Callable[[], Awaitable[T]],
     *,
-    cut_off: CutOff = _UNSAID,
+    cut_off: CutOff = "doubt",
     unknown: object = UNKNOWN,
     codec: Codec | None = None,
     rules: ToolRules | None = None,
@@ -222,7 +216,7 @@ async def tool_step(
         codec: For a result that cannot be saved as it is.
         rules: For the runs inside the tool: see `rules_around`.
     """
-    ctx, call = current(), _Call(name, run, cut_off, rules)
+    ctx, call = current(), _Call(name, arguments, run, cut_off, rules)
     with ctx.lane(call_id), call.around():
         return cast("T", await awaited(ctx.step, call.awaiting, arguments, call_id, **call.settings(unknown, codec)))
 
@@ -233,13 +227,13 @@ def tool_step_blocking(
     arguments: object,
     run: Callable[[], T],
     *,
-    cut_off: CutOff = _UNSAID,
+    cut_off: CutOff = "doubt",
     unknown: object = UNKNOWN,
     codec: Codec | None = None,
     rules: ToolRules | None = None,
 ) -> T:
     """`tool_step` for a thread and a plain function."""
-    ctx, call = current().blocking, _Call(name, run, cut_off, rules)
+    ctx, call = current().blocking, _Call(name, arguments, run, cut_off, rules)
     with ctx.lane(call_id), call.around():
         return cast("T", ctx.step(call.blocking, arguments, call_id, **call.settings(unknown, codec)))
 
@@ -346,7 +340,7 @@ def once(function: Any = None, /, *, cut_off: CutOff = "doubt", ignore: tuple[st
         return work.blocking() if ctx is None else ctx.blocking.step(work.blocking, counts, **settings)
 
     tool = functools.wraps(function)(awaiting if inspect.iscoroutinefunction(function) else blocking)
-    setattr(tool, _MADE_OF_STEPS, True)
+    setattr(tool, MADE_OF_STEPS, True)
     return tool
 
 
@@ -384,5 +378,5 @@ def as_tool(
 
     tool.__name__ = tool.__qualname__ = name
     tool.__doc__ = description or f"Ask the agent {kind}, and get its answer."
-    setattr(tool, _MADE_OF_STEPS, True)
+    setattr(tool, MADE_OF_STEPS, True)
     return tool

@@ -55,11 +55,17 @@ class Work:
         run: Does the work.
         objects: What tells it from another turn's step with the same arguments, such as the object of a method.
         function: The program's own function behind it, so that it shows if new code has renamed that.
+        shown: What people see in place of the step's arguments, if those are only ids.
     """
 
     def __init__(
-        self, run: Callable[[], Any], objects: tuple[object, ...] = (), function: Callable[..., Any] | None = None
+        self,
+        run: Callable[[], Any],
+        objects: tuple[object, ...] = (),
+        function: Callable[..., Any] | None = None,
+        shown: str | None = None,
     ) -> None:
+        self.__cleancut_shown__ = shown
         self._run = run
         self._objects = objects
         self._function = function

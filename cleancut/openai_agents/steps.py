@@ -33,6 +33,8 @@ from openai.types.responses import Response, ResponseCompletedEvent
 
 from cleancut import adapters
 from cleancut.adapters import UNKNOWN, Line, Shown, ToolRules, current_transcript, in_turn
+from cleancut.adapters.recording.shown import asked
+from cleancut.adapters.second_call import run_has_ended
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes, packed, unpacked
 from cleancut.openai_agents.items import call_of, dumped, text_of, waits
@@ -164,12 +166,15 @@ def _takes_approvals() -> bool:
 async def _runner(original: Any, runner: Any, agent: Any, given: Any, **options: Any) -> Any:
     outer = RUN.get()
     with _begun(agent, options) as run:
+        if run is None:
+            await run_has_ended(recorded=False)
         while True:
             result = await original(runner, agent, given, **options)
             if run is None:
                 return result
             run.see(dumped(each.raw_item) for each in result.new_items if run.open)
             if not result.interruptions or (outer and outer.around == "agent") or _takes_approvals():
+                await run_has_ended()
                 return result
             given = result.to_state()
             async with asyncio.TaskGroup() as group:
@@ -240,7 +245,11 @@ class _Model:
             """Only what the runner reads. A whole response repeats the instructions and all tools."""
             response_id, output, usage = await request()
             if usage:
-                report_usage(input_tokens=usage.input_tokens or 0, output_tokens=usage.output_tokens or 0)
+                report_usage(
+                    input_tokens=usage.input_tokens or 0,
+                    output_tokens=usage.output_tokens or 0,
+                    model=getattr(self._model, "model", ""),
+                )
             used, items = (
                 usage and {name: dumped(getattr(usage, name, None)) for name in _USAGE},
                 [*map(dumped, output)],
@@ -251,7 +260,9 @@ class _Model:
         which = ascii((self._agent.name, given["system_instructions"], given["input"][-1:]))
         # The runner numbers its tasks by the tools that there are, so a deploy would move an unnamed lane.
         with current().lane(f"model of {self._agent.name}"):
-            record = await adapters.model_step(recorded, about=hashlib.sha256(which.encode()).hexdigest(), retry=None)
+            record = await adapters.model_step(
+                recorded, about=hashlib.sha256(which.encode()).hexdigest(), asked=asked(given), retry=None
+            )
         # The runner looks the answer's calls up in this list. A call of a tool that a deploy has taken away may have a result.
         given["tools"].extend(agents.FunctionTool(name, "", {}, _gone) for name in record["called"] if name not in offered)  # fmt: skip
         response, items, written = Response.construct(**record), record["output"], current_transcript()

@@ -50,6 +50,7 @@ from cleancut.adapters import (
     rules_around,
     tried_with,
 )
+from cleancut.adapters.second_call import run_has_ended
 from cleancut.adapters.turns import awaited, setting
 from cleancut.pydantic_ai.steps import CALL, REQUEST, RUN, SHARED, Run, Steps, count_for_tools, place
 from participant import Rejected, current
@@ -288,4 +289,13 @@ async def _prepare_inner_run(agent: Agent[Any, Any], *prompt: Any, **given: Any)
     return await _prepare_run(agent, *prompt, **given)
 
 
+@functools.wraps(AbstractAgent.run)
+async def _run(*given: Any, **named: Any) -> Any:
+    """No capability sees each result, since one around it may make a result of an error."""
+    result = await _run.__wrapped__(*given, **named)
+    await run_has_ended()
+    return result
+
+
+AbstractAgent.run = _run  # type: ignore[method-assign,assignment]
 Agent._prepare_run = _prepare_inner_run  # type: ignore[method-assign,assignment]  # noqa: SLF001

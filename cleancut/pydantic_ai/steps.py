@@ -154,7 +154,7 @@ class _Direct(WrapperModel):
         async def recorded() -> Any:
             return _JSON.dump(ModelResponse, _report(await self.wrapped.request(*given, **named)))
 
-        return _JSON.load(ModelResponse, await model_step(recorded, retry=None))
+        return _JSON.load(ModelResponse, await model_step(recorded, asked=_asked(given[0]), retry=None))
 
 
 def _prepare_direct(*given: Any, prepare: Any = direct._prepare_model) -> Model:  # noqa: SLF001 - it has no hook
@@ -162,6 +162,13 @@ def _prepare_direct(*given: Any, prepare: Any = direct._prepare_model) -> Model:
 
 
 direct._prepare_model = _prepare_direct  # type: ignore[assignment]  # noqa: SLF001
+
+
+def _asked(sent: Sequence[messages.ModelMessage]) -> str:
+    """What is new in a request. A file counts by its class."""
+    contents = [getattr(part, "content", "") for last in sent[-1:] for part in last.parts]
+    pieces = (each for content in contents for each in (content if isinstance(content, list) else [content]))
+    return "\n".join(f"[{type(each).__name__}]" if hasattr(each, "media_type") else str(each) for each in pieces)
 
 
 def _report(answer: ModelResponse) -> ModelResponse:
@@ -190,7 +197,9 @@ async def _step(operation: Any, params: Any, *, config: object = None) -> Any:
     name = "model" if operation.config_role == "model" else getattr(what, "operation", "check of arguments")
     about = [ctx.run_id, ctx.run_step, ctx.tool_call_id, getattr(what, "capability_id", "")]
     with current().lane(repr(about)):  # pydantic-ai need not start the same tasks in each run.
-        record = await model_step(body, about=about, name=name, retry=None)
+        record = await model_step(
+            body, about=about, asked=_asked(getattr(params, "messages", ())), name=name, retry=None
+        )
     if request is None:
         return operation.result_codec.load(record)
     # The record may be that of a streamed request, which has the answer inside it.

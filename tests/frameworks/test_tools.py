@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import os
 import threading
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -12,7 +11,6 @@ import pytest
 
 from cleancut import Agent, Context, DidNotHappen, Happened, Participant, Say, current, handler, once
 from cleancut.adapters import UNKNOWN, ToolRules, in_turn, model_step, tool_step, tool_step_blocking, verdict
-from cleancut.adapters.second_call import acts
 from cleancut.adapters.tools import Approval, approval, rules_around, shortened
 from cleancut.adapters.values import Changes
 from participant.state.warn_once import warn_once
@@ -49,16 +47,22 @@ async def in_doubt(host, caplog):
 class Research:
     """A tool that runs an agent, which asks a model, pays, and waits for an approval. There the process ends."""
 
-    def __init__(self, before=lambda: None, after=lambda: None, cut_off=None, blocking=False):
-        self.made, self.errors = [], []
-        self.before, self.after, self.rules, self.blocking = before, after, ToolRules(cut_off), blocking
+    def __init__(self, mails_first=False, cut_off=None, blocking=False):
+        self.made, self.errors, self.mails = [], [], []
+        self.before, self.rules, self.blocking = self.mail if mails_first else self.think, ToolRules(cut_off), blocking
+
+    def think(self):
+        pass
+
+    def mail(self):
+        self.mails.append("x")  # as over a connection that is open, of which Python tells nobody
 
     async def note(self, what):
+        assert what != "paid" or rules_around() is self.rules
         self.made.append(what)
         return what
 
     async def agent(self):
-        assert rules_around() is self.rules
         await model_step(lambda: self.note("request"))
         await tool_step("pay", "call-2", {}, lambda: self.note("paid"))
         answer = await approval("ship", "call-3", {})
@@ -67,12 +71,10 @@ class Research:
 
     async def tool(self):
         self.before()
-        result = await self.agent()
-        self.after()
-        return result
+        return await self.agent()
 
     async def turn(self):
-        settings = {"cut_off": self.rules.of("research"), "rules": self.rules}
+        settings = {"cut_off": self.rules.of("research", self.tool), "rules": self.rules}
         try:
             if self.blocking:
                 work = lambda: asyncio.run(self.tool())  # noqa: E731
@@ -87,36 +89,43 @@ class Research:
             return (await until(host.questions))[0].token
 
 
-def append(path):
-    with path.open("a") as file:
-        file.write("x")
-
-
 @pytest.mark.parametrize("blocking", [False, True])
-async def test_a_run_inside_a_tool_goes_on_after_a_restart_and_the_log_names_the_tool(tmp_path, caplog, blocking):
-    warn_once.cache_clear()
-    tool = Research(after=lambda: append(tmp_path / "report"), blocking=blocking)
+async def test_a_run_inside_a_tool_goes_on_after_a_restart(tmp_path, blocking):
+    tool = Research(blocking=blocking)
     token = await tool.cut(tmp_path / "team")
     async with desk(tmp_path / "team", tool.turn) as (host, reply):
         await until(host.questions)
         await host.answer(token, True)
         assert await reply is True
-    assert (tool.made, (tmp_path / "report").read_text()) == (["request", "paid", "last request"], "x")
-    assert sum("tool research was cut off" in each for each in caplog.messages) == 1
+    assert tool.made == ["request", "paid", "last request"]
 
 
 @pytest.mark.parametrize(("decision", "mails", "end"), [(Happened("done"), "x", "done"), (DidNotHappen(), "xx", True)])
 async def test_a_tool_that_acts_beside_its_run_is_in_doubt_before_it_acts_again(tmp_path, caplog, decision, mails, end):
-    tool = Research(before=lambda: append(tmp_path / "mails"))
+    tool = Research(mails_first=True)
     token = await tool.cut(tmp_path / "team")
     async with desk(tmp_path / "team", tool.turn) as (host, reply):
         step = await in_doubt(host, caplog)
-        assert (tmp_path / "mails").read_text() == "x"
-        assert "acts by itself (open)" in caplog.text
+        assert "".join(tool.mails) == "x"
+        assert "may have acted by itself (`self.before` in line" in caplog.text
         await host.answer(token, True)
         await host.settle(step.token, decision)
         assert await reply == end
-    assert ((tmp_path / "mails").read_text(), tool.made.count("paid"), tool.errors) == (mails, 1, [])
+    assert ("".join(tool.mails), tool.made.count("paid"), tool.errors) == (mails, 1, [])
+
+
+async def test_the_code_that_has_run_decides_and_not_that_of_a_later_deploy(tmp_path, caplog):
+    await Research(mails_first=True).cut(tmp_path)
+    async with desk(tmp_path, Research().turn) as (host, _):
+        await in_doubt(host, caplog)
+
+
+async def test_an_act_that_a_deploy_has_added_happens_once(tmp_path, caplog):
+    await Research().cut(tmp_path)
+    await (tool := Research(mails_first=True)).cut(tmp_path)
+    async with desk(tmp_path, tool.turn) as (host, _):
+        await in_doubt(host, caplog)
+    assert tool.mails == ["x"]
 
 
 async def test_a_rule_that_is_given_holds_for_a_tool_with_a_run(tmp_path, caplog):
@@ -138,9 +147,12 @@ async def test_an_outage_of_the_model_inside_a_tool_is_no_failure_of_the_tool(tm
             raise ConnectionError("down")
         return "answer"
 
+    async def tool():
+        return await model_step(request, retry=None)
+
     async def turn():
         try:
-            return await tool_step("research", "call-1", {}, lambda: model_step(request, retry=None))
+            return await tool_step("research", "call-1", {}, tool, cut_off=ToolRules().of("research", tool))
         except ConnectionError as error:
             raise verdict(error) or error from None
 
@@ -181,13 +193,6 @@ async def test_what_a_tool_has_left_running_goes_on_without_steps(tmp_path):
 
     async with desk(tmp_path, turn) as (_, reply):
         assert await reply is True
-
-
-def test_reading_and_importing_are_no_acts():
-    assert acts("open", ("a", "a", os.O_WRONLY | os.O_APPEND))
-    assert acts("socket.connect", (None, None))
-    assert not acts("open", ("a", "r", os.O_RDONLY))
-    assert not acts("open", ("a/__pycache__/b.pyc.1", None, os.O_WRONLY))
 
 
 def test_a_harmless_tool_is_repeated_unless_a_rule_is_given():

@@ -122,7 +122,7 @@ def _in_task(
     async def run() -> None:
         answer = None
         while not exchange.ends_with(answer):
-            with exchange.step() as settings:
+            with exchange.step(model) as settings:
                 answer = await awaited(ctx.step, model, **settings)
 
     async def model(digest: str) -> Answer | None:
@@ -175,7 +175,7 @@ def _in_thread(
         answer = None
         try:
             while not exchange.ends_with(answer):
-                with exchange.step() as settings:
+                with exchange.step(model) as settings:
                     answer = ctx.blocking.step(model, **settings)
         except BaseException as error:  # noqa: BLE001 - the client's thread raises it
             exchange.given_up = True

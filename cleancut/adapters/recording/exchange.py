@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, cast
 import msgspec
 
 from cleancut.adapters.keys import hide_keys, without_keys
+from cleancut.adapters.models import shown_request
 from cleancut.adapters.recording import answers, shown
 from cleancut.adapters.recording.requests import Request, only_today_differs
 from participant import Context, report_usage
@@ -91,9 +92,10 @@ class Exchange:
         """Nobody waits for the step any more. A thread cannot be cancelled, so it stops at its next chunk."""
 
     @contextmanager
-    def step(self) -> Iterator[dict[str, Any]]:
+    def step(self, function: object) -> Iterator[dict[str, Any]]:
         """The settings of the step. Its lane is one with a name, since frameworks start their tasks in any order."""
         self._steps += 1
+        vars(function)["__cleancut_shown__"] = shown_request(without_keys(self._request.asked, self._keys))
         with self._ctx.lane(_LANE):
             yield {"name": self._name, "repeatable": True, "digest": self._request.timeless}
 
@@ -136,10 +138,10 @@ class Exchange:
             return None
         body = bytes(self._body)
         reading = answers.read(self._head.headers.get("content-type", ""), body)
-        report_usage(input_tokens=reading.input_tokens, output_tokens=reading.output_tokens)
+        report_usage(input_tokens=reading.input_tokens, output_tokens=reading.output_tokens, model=self._request.model)
         if self._error is None and self._head.status < 300:
             if reading.whole:
-                exact, timeless, _, dates, _ = self._request
+                exact, timeless, _, dates, *_ = self._request
                 return Answer(exact, timeless, dates, self._from, *self._head, body)
             warn_once(
                 "a model has answered with the status 200, but with an error or only a part of its answer. That is not "

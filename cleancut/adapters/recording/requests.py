@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 
 from blake3 import blake3
 
+from cleancut.adapters.recording import shown
 from cleancut.adapters.recording.answers import json_of
 
 _MODEL: Final = re.compile(
@@ -64,6 +65,9 @@ class Request(NamedTuple):
     dates: list[str]
     call: str
     """The id of the tool call with whose result it ends; "": it ends otherwise."""
+    asked: str = ""
+    """The words of its last message, for the history."""
+    model: str = ""
 
 
 def goes_to_a_model(url: str, body: bytes, more: re.Pattern[str] | None) -> bool:
@@ -103,6 +107,8 @@ def model_request(url: str, body: bytes, now: datetime) -> Request:
         _digest(place + "".join([shape for shape, _, _ in seen])),
         [each for _, dates, _ in seen for each in dates],
         _last_call(document),
+        shown.asked(document),
+        str(document.get("model", "")) if isinstance(document, dict) else "",
     )
 
 

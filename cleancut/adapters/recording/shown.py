@@ -1,4 +1,4 @@
-"""A model's recorded answer as people read it in the history, whichever API has given it."""
+"""A request to a model and its answer as people read them in the history, whichever API it is."""
 
 # ruff: noqa: ANN401 - any JSON
 
@@ -11,6 +11,14 @@ import msgspec
 from cleancut.adapters.recording import answers
 
 _WORDS: Final = frozenset({"content", "text", "response", "arguments", "partial_json"})
+
+
+def asked(request: Any) -> str:
+    """The words of the last message in a request's body."""
+    fields = request if isinstance(request, dict) else {}
+    said = next(filter(None, map(fields.get, ("messages", "input", "contents", "prompt"))), "")
+    last = said[-1] if isinstance(said, list) else said
+    return " ".join(_words(last.get("output", last) if isinstance(last, dict) else last, "text", [])).strip()
 
 
 def answer(recorded: Any) -> Any:

@@ -155,11 +155,12 @@ class DidNotHappen:
 class WithSteps(msgspec.Struct, frozen=True):
     """Given as ``resolve=``, it lets the function of a step that must not be repeated take steps, call and ask.
 
-    If that function is called again, it finds what it had done. It may return `InDoubt` to leave its step to a person.
+    If that function is called again, it finds what it had done.
     """
 
-    again: Callable[[list[str]], bool]
-    """Whether a function that was cut off is called again. It gets the names of the steps that this has begun."""
+    again: Callable[[list[str]], bool | InDoubt]
+    """Whether a function that was cut off is called again. It gets the names of the steps that this has begun, and is
+    not asked if records may be lost. `InDoubt` gives the reason why a person has to decide."""
     resolve: Callable[[str], Any] | None = None
     """The step's resolver, if it is not."""
 
@@ -530,6 +531,9 @@ def step_call(
     declared = encoded_intent(agent, shown_name, counts)
     digests = compared(function, arguments, keywords, declared=intent is not EVERYTHING, fixtures=fixtures)
     wants_token = signature.wants_token and "token" not in keywords
+    shown = None if name is None else getattr(getattr(function, "__self__", function), "__cleancut_shown__", None)
+    if type(shown) is not str:
+        shown = shown_arguments((*arguments, *keywords.values()) if intent is EVERYTHING else intent)
     return StepCall(
         name=shown_name,
         ordinal=calls.place(Kind.STEP, shown_name, known_by),
@@ -557,7 +561,7 @@ def step_call(
         repeatable=repeats,
         harmless=repeats or (idempotent and not wants_token),
         tells=bool(arguments or keywords) if intent is EVERYTHING else tells(declared),
-        shown=shown_arguments((*arguments, *keywords.values()) if intent is EVERYTHING else intent),
+        shown=shown,
         diverged="replay" if diverged == "again" else diverged,
         again=diverged == "again",
     )

@@ -26,6 +26,7 @@ from participant.agents.steps.rules import (
     Parking,
     StepFailed,
     StepUndecided,
+    WithSteps,
     encode_result,
     is_async,
 )
@@ -149,6 +150,8 @@ class StepCaller:
         claim, moved = verdict.claim, facts is not None and bool(facts.unheard)
         if lease is not None and (moved or (ledger.backend.shared and claim.session != entry.session)):
             await lease.outwait_others(moved=moved or claim.participant != entry.participant)
+        if moved or (facts is not None and facts.gap is not None):
+            call.with_steps = call.with_steps and WithSteps(lambda _: False)  # a step inside it may be unknown here
         found = await self._reconcile(step, context, claim.claim_id, verdict.doubt)
         return await self._attempts(step, context, found, _LONG_AGO) if isinstance(found, bytes) else found
 
@@ -203,7 +206,7 @@ class StepCaller:
             try:
                 nests = call.idempotent or call.with_steps is not None
                 around = InnerSteps(context, call, token, self.inner) if nests else _NO_HOOKS
-                with self._hooked(context, call, token, attempt), around as inner, source:
+                with self._hooked(context, call, token, attempt, source.usage), around as inner, source:
                     function, keywords = self._own(call.function, call, context, token), self._keywords(call, token)
                     try:
                         value = await self._limited(call, function, call.arguments, keywords, check, inner)
@@ -224,8 +227,6 @@ class StepCaller:
             except Exception as error:  # noqa: BLE001 - the user's code, or what it calls
                 failure = error
             else:
-                if call.with_steps is not None and isinstance(value, InDoubt):
-                    raise self._undecided(step.agent, call, token, "was cut off", value.reason)
                 notes = noted("", source.usage, "", ()) if inner is None else inner.notes(source.usage)
                 return await self._record(step, claim_id, value, notes)
             finally:
@@ -328,12 +329,15 @@ class StepCaller:
     async def _resolve(self, agent: str, context: Context, call: StepCall, token: str, what: str) -> object:
         if call.with_steps is not None:
             claimed = await self._ledger.ask(lambda: self._ledger.backend.entries((State.CLAIMED,)))
-            if call.with_steps.again(begun_inside(context, call, claimed)):
+            again = call.with_steps.again(begun_inside(context, call, claimed))
+            if isinstance(again, InDoubt):
+                raise self._undecided(agent, call, token, what, again.reason)
+            if again:
                 return DidNotHappen()
         if call.resolve is None:
             raise self._undecided(agent, call, token, what, "it has no resolve=... that could be asked")
         try:
-            with self._hooked(context, call, token, attempt=0):
+            with self._hooked(context, call, token, attempt=0, usage={}):
                 value = await self._limited(call, self._own(call.resolve, call, context, token), (token,), {})
         except Exception as error:
             why = f"its resolver raised {describe(error)}; it is asked again, with pauses, until it answers"
@@ -349,7 +353,9 @@ class StepCaller:
         """A step's function or resolver; where a recorded moment goes on, its stand-in."""
         return function if self._instead is None else self._instead(function, call, context.self_id, token)
 
-    def _hooked(self, context: Context, call: StepCall, token: str, attempt: int) -> AbstractContextManager[None]:
+    def _hooked(
+        self, context: Context, call: StepCall, token: str, attempt: int, usage: dict[str, Any]
+    ) -> AbstractContextManager[None]:
         if self._hooks is None:
             return _NO_HOOKS
         return self._hooks.step(
@@ -361,6 +367,7 @@ class StepCaller:
                 arguments=call.arguments,
                 keywords=dict(call.keywords),
                 attempt=attempt,
+                usage=usage,
             )
         )
 

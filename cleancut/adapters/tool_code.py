@@ -1,0 +1,469 @@
+"""Reads a tool's source, to find how far it certainly does nothing but compute and run agents (P14).
+
+A call is harmless only if `known_calls` lists it, or if it goes to a function that is harmless when read in the same way.
+Any other call is an *act*, and so is a change of an object that the tool has not made. Reading an attribute or an item
+is no act, and neither is an operator on the tool's arguments.
+
+Names are looked up as they are bound now. A local name stands for all that was ever assigned to it.
+"""
+
+# ruff: noqa: ANN401 - any object that a tool can name
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import dataclasses
+import functools
+import inspect
+import linecache
+import pkgutil
+import sys
+import typing
+import warnings
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from enum import Enum
+from types import CodeType, FunctionType, MethodType, ModuleType, NoneType, UnionType
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from cleancut.adapters import known_calls as known
+from cleancut.adapters.known_calls import is_among, name_of
+
+MADE_OF_STEPS: Final = "__cleancut_made_of_steps__"
+"""An attribute of the functions from `once` and `as_tool`."""
+_NODES_MAX: Final = 5_000
+"""Reading so many holds the event loop for about 10 ms."""
+_DEPTH_MAX: Final = 6
+_PLAIN: Final = (str, bytes, int, float, bool, NoneType)
+_COLLECTIONS: Final = (list, tuple, set, frozenset, dict)
+_Definition: TypeAlias = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
+_Values: TypeAlias = list[Any]
+"""All that an expression may be: real objects, and the stand-ins below."""
+
+
+class _Some(Enum):
+    DATA = "texts, numbers and results of runs, or collections of these"
+    OWN = "a collection, task or coroutine that the tool has made, which may hold anything"
+    OBJECT = "anything"
+
+
+class _Instance(NamedTuple):
+    of: type
+
+
+class _Chain(NamedTuple):
+    members: _Values
+
+
+class _Local(NamedTuple):
+    definition: _Definition
+    around: _Scope
+
+
+@dataclasses.dataclass
+class Reading:
+    """What a tool does up to its first act."""
+
+    act: str = ""
+    """The place and the text of that act; "": there is none."""
+    runs_an_agent: bool = False
+    takes_steps: bool = False
+    runs_ended: int = 0
+    """So many runs have certainly returned before the act."""
+    calls: set[str] = dataclasses.field(default_factory=set)
+    nodes: int = 0
+
+    @property
+    def only_steers(self) -> bool:
+        """Whether the tool does nothing but make a ``Command`` of LangGraph, which changes the graph's state."""
+        return "langgraph.types.Command" in self.calls and not (self.act or self.runs_an_agent or self.takes_steps)
+
+
+class _Act(Exception):
+    """Ends the reading."""
+
+
+def read(function: object) -> Reading:
+    """Read a tool's function or method, without calling it."""
+    reading = Reading()
+    try:
+        _Scope(reading, None, 0).apply(function, None, {}, awaited=True)
+    except Exception:  # noqa: BLE001 - any object may raise when it is looked at, and then nothing is known of it
+        reading.act = reading.act or "its source cannot be read"
+    return reading
+
+
+@functools.lru_cache(16)
+def _parsed(source: str) -> tuple[ast.Module, list[CodeType]]:
+    with warnings.catch_warnings(action="ignore"):  # the import has shown them
+        codes = [compile(tree := ast.parse(source), "", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)]
+    for code in codes:
+        codes.extend(each for each in code.co_consts if isinstance(each, CodeType))
+    return tree, codes
+
+
+@functools.lru_cache(4096)
+def _definition(code: CodeType, file: str) -> _Definition | None:
+    """A deploy may have changed the file since the import. So the source counts only if it compiles to this very code."""
+    tree, codes = _parsed("".join(linecache.getlines(file)))
+    found = [
+        each
+        for each in ast.walk(tree)
+        if isinstance(each, _Definition)
+        and getattr(each, "name", "<lambda>") == code.co_name
+        and [*getattr(each, "decorator_list", ()), each][0].lineno == code.co_firstlineno
+    ]
+    return found[0] if len(found) == 1 and code in codes else None
+
+
+def _is_data(hint: Any) -> bool:
+    origin, members = typing.get_origin(hint), typing.get_args(hint)
+    if origin is typing.Annotated:  # a framework may fill such a parameter with any object
+        marks = [name_of(each if isinstance(each, type) else type(each)) for each in members[1:]]
+        return any(each.endswith(".InjectedState") for each in marks) or _is_data(members[0])
+    if origin in {*_COLLECTIONS, typing.Union, UnionType}:
+        return all(map(_is_data, members))
+    return hint in _PLAIN or origin is typing.Literal
+
+
+def _is_record(cls: type) -> bool:
+    """Whether making an instance runs no code of the program."""
+    own = [
+        each for each in cls.__mro__ if name_of(each).partition(".")[0] not in {"builtins", "pydantic", "pydantic_ai"}
+    ]
+    if hasattr(cls, "__pydantic_decorators__"):
+        checks = cls.__pydantic_decorators__
+        if checks.field_validators or checks.model_validators:
+            return False
+    elif not (dataclasses.is_dataclass(cls) or issubclass(cls, BaseException | dict)):
+        return False
+    hooks = [
+        vars(each).get(name) for each in own for name in ("__new__", "__init__", "__post_init__", "model_post_init")
+    ]
+    return all(each is None or "__create_fn__" in each.__code__.co_qualname for each in hooks)
+
+
+def _need(harmless: object) -> None:
+    if not harmless:
+        raise _Act
+
+
+def _distinct(values: Iterable[Any]) -> _Values:
+    some = (_Some.DATA if type(each) in _PLAIN else each for each in values)
+    return list({id(each): each for each in some}.values())
+
+
+def _items(value: Any) -> _Values:
+    if type(value) in _COLLECTIONS:
+        _need(len(value) <= _NODES_MAX)
+        return _distinct([*value, *value.values()] if isinstance(value, dict) else value) or [_Some.OBJECT]
+    return [value if value is _Some.DATA else _Some.OBJECT]
+
+
+def _bases(value: Any) -> list[str]:
+    return [*map(name_of, (value.of if isinstance(value, _Instance) else type(value)).__mro__)]
+
+
+class _Scope:
+    """One call of a function."""
+
+    def __init__(self, reading: Reading, function: Any, depth: int) -> None:
+        self._reading, self._function, self._depth = reading, function, depth
+        self.names: dict[str, _Values] = {}
+        self.returns: _Values = []
+        self.certain = True
+        """Whatever runs later in the tool has come through this place."""
+        self.on_loop = False
+
+    @contextmanager
+    def _perhaps(self, *, only: bool = True) -> Iterator[None]:
+        before, self.certain = self.certain, self.certain and not only
+        yield
+        self.certain = before
+
+    def all(self, nodes: Iterable[ast.AST | None]) -> _Values:
+        return _distinct(value for node in nodes if node is not None for value in self.of(node))
+
+    def of(self, node: ast.AST, *, awaited: bool = False) -> _Values:
+        try:
+            self._reading.nodes += 1
+            _need(self._reading.nodes <= _NODES_MAX)
+            if isinstance(node, ast.Call):
+                return _distinct(self._call(node, awaited=awaited))
+            return _distinct(self._expression(node) if isinstance(node, ast.expr) else self._statement(node) or ())
+        except Exception:
+            if self._depth == 1 and not self._reading.act:
+                text = ast.unparse(getattr(node, "func", node)).partition("\n")[0][:80]
+                self._reading.act = f"`{text}` in line {getattr(node, 'lineno', '?')}"
+            raise
+
+    def _statement(self, node: ast.AST) -> Any:
+        match node:
+            case ast.Assign([ast.Tuple(targets)], ast.Tuple(parts)) if not any(
+                isinstance(each, ast.Starred) for each in parts
+            ):
+                for one, values in zip(targets, [*map(self.of, parts)], strict=True):
+                    self._bind([one], values)
+            case ast.Assign(targets, value):
+                self._bind(targets, self.of(value))
+            case ast.AnnAssign(target, _, given):
+                self._bind([target], self.all([given]))
+            case ast.AugAssign(target, _, value):
+                _need(all(each is _Some.DATA or each is _Some.OWN for each in self.of(target)))
+                self._bind([target], [each if each is _Some.DATA else _Some.OWN for each in self.of(value)])
+            case ast.Return(given):
+                self.returns += self.all([given]) or [_Some.DATA]
+            case ast.For(target, over) | ast.AsyncFor(target, over) | ast.comprehension(target, over):
+                self._bind([target], self._each(over))
+                self._loop(node.ifs if isinstance(node, ast.comprehension) else [*node.body, *node.orelse])
+            case ast.While(test, body, otherwise):
+                self._loop([test, *body, *otherwise])
+            case ast.withitem(ast.Call() as manager, name):
+                _need(all(each is _Some.DATA or each is _Some.OWN for each in self.of(manager)))
+                self._bind([name] if name else [], [_Some.DATA])
+            case ast.FunctionDef(name, decorator_list=[]) | ast.AsyncFunctionDef(name, decorator_list=[]):
+                self._bind([ast.Name(name)], self._local(node))
+            case ast.Import(names) | ast.ImportFrom(_, names, 0):
+                for each in names:
+                    found = sys.modules[getattr(node, "module", each.name)]  # a first import runs any code
+                    found = getattr(found, each.name) if isinstance(node, ast.ImportFrom) else found
+                    self._bind([ast.Name(each.asname or each.name)], [found])
+            case ast.If() | ast.Try() | ast.ExceptHandler() | ast.Assert() | ast.With() | ast.AsyncWith():
+                self._bind([ast.Name(getattr(node, "name", None) or "")], [_Some.OBJECT])
+                with self._perhaps():
+                    self.all(ast.iter_child_nodes(node))
+            case _:
+                _need(isinstance(node, ast.Expr | ast.Raise | ast.Pass | ast.Break | ast.Continue))
+                self.all(ast.iter_child_nodes(node))
+
+    def _loop(self, body: Iterable[ast.AST]) -> None:
+        """A later round sees what an earlier one has assigned."""
+        before = -1
+        with self._perhaps():
+            while before < (before := sum(map(len, self.names.values()))):
+                self.all(body)
+
+    def _bind(self, targets: Iterable[ast.expr], values: _Values) -> None:
+        for target in targets:
+            if isinstance(target, ast.Name):
+                self.names[target.id] = _distinct([*self.names.get(target.id, ()), *values])
+            elif isinstance(target, ast.Tuple | ast.List):
+                self._bind(target.elts, [item for each in values for item in _items(each)])
+            else:
+                _need(isinstance(target, ast.Subscript) and all(each is _Some.OWN for each in self.of(target.value)))
+                self.of(target)
+
+    def _each(self, over: ast.expr) -> _Values:
+        values = self.of(over)
+        _need(all(isinstance(each, _Some) or type(each) in _COLLECTIONS for each in values))
+        return [item for each in values for item in _items(each)]
+
+    def _local(self, definition: _Definition) -> _Values:
+        self.all([*definition.args.defaults, *definition.args.kw_defaults])
+        return [_Local(definition, self)]
+
+    def _name(self, name: str) -> _Values:
+        code, function = self._function.__code__, self._function
+        if name in self.names or name in code.co_varnames or name in code.co_cellvars:
+            return self.names.get(name) or [_Some.OBJECT]
+        if name in code.co_freevars:
+            return [function.__closure__[code.co_freevars.index(name)].cell_contents]
+        return [function.__globals__[name] if name in function.__globals__ else function.__builtins__[name]]
+
+    def _expression(self, node: ast.expr) -> _Values:
+        parts = [each for each in ast.iter_child_nodes(node) if isinstance(each, ast.expr)]
+        match node:
+            case ast.Name(name):
+                return self._name(name)
+            case ast.Attribute(owner, name):
+                return [found for each in self.of(owner) for found in self._attribute(each, name)]
+            case ast.Subscript(owner, index):
+                owners, _ = self.of(owner), self.of(index)
+                if isinstance(index, ast.Slice):
+                    return owners
+                return [item for each in owners for item in self._values(each)]
+            case ast.Starred(over):
+                return self._each(over)
+            case ast.Await(made):
+                values = self.of(made, awaited=True)
+                _need(isinstance(made, ast.Call) or all(each is _Some.OWN or each is _Some.DATA for each in values))
+                return [_Some.OBJECT if each is _Some.OWN else each for each in values]
+            case ast.NamedExpr(target, value):
+                self._bind([target], values := self.of(value))
+                return values
+            case ast.Lambda():
+                return self._local(node)
+            case ast.ListComp() | ast.SetComp() | ast.DictComp() | ast.GeneratorExp():
+                _need(not any(isinstance(each, ast.NamedExpr) for each in ast.walk(node)))
+                around, self.names = self.names, dict(self.names)
+                with self._perhaps():
+                    self.all([*node.generators, *parts])
+                self.names = around
+                return [_Some.OWN]
+        with self._perhaps(only=isinstance(node, ast.BoolOp | ast.IfExp | ast.Compare)):
+            values = self.all(parts)
+        match node:
+            case ast.BoolOp() | ast.IfExp():
+                return values
+            case ast.List() | ast.Tuple() | ast.Set() | ast.Dict():
+                return [_Some.OWN]
+            case ast.BinOp() if not all(isinstance(each, _Some) or type(each) in _COLLECTIONS for each in values):
+                _need(isinstance(node.op, ast.BitOr) and any("langchain_core" in str(_bases(each)) or isinstance(each, _Chain) for each in values))  # fmt: skip
+                return [_Chain(values)]
+            case ast.BinOp() | ast.UnaryOp():
+                return [each if isinstance(each, _Some) else _Some.OWN for each in values]
+        _need(isinstance(node, ast.Constant | ast.JoinedStr | ast.FormattedValue | ast.Compare | ast.Slice))
+        return [_Some.DATA]
+
+    @staticmethod
+    def _values(collection: Any) -> _Values:
+        return _items([*collection.values()] if type(collection) is dict else collection)
+
+    def _attribute(self, owner: Any, name: str) -> _Values:
+        if isinstance(owner, _Some):
+            return _items(owner)
+        if isinstance(owner, ModuleType | type):
+            return [getattr(owner, name)]
+        if isinstance(owner, _Instance) and (owner.of.__name__, name) == ("ToolRuntime", "state"):
+            return [_Some.DATA]
+        cls = owner.of if isinstance(owner, _Instance) else type(owner)
+        found = inspect.getattr_static(cls if isinstance(owner, _Instance) else owner, name, _Some.OBJECT)
+        if isinstance(found, FunctionType) and found is inspect.getattr_static(cls, name, None):
+            return [MethodType(found, owner)]
+        if isinstance(found, property):
+            return self.apply(found.fget, [[owner]], {}, awaited=False)
+        return [_Some.OBJECT if isinstance(owner, _Instance) else found]
+
+    # --- calls ------------------------------------------------------------------------------------------------------------
+
+    def _call(self, node: ast.Call, *, awaited: bool) -> _Values:
+        method = node.func.attr if isinstance(node.func, ast.Attribute) else ""
+        owners = self.of(node.func.value if isinstance(node.func, ast.Attribute) else node.func)
+        given, named = [*map(self.of, node.args)], {each.arg or "**": self.of(each.value) for each in node.keywords}
+        if any(isinstance(each, ast.Starred) for each in node.args):
+            given = [[*each, _Some.OBJECT] for each in given]  # nobody knows which parameter gets which
+        with self._perhaps(only=len(owners) > 1):
+            if method:
+                return [found for each in owners for found in self._method(each, method, given, named, awaited=awaited)]
+            return [found for each in owners for found in self.apply(each, given, named, awaited=awaited)]
+
+    def _method(
+        self, owner: Any, name: str, given: list[_Values], named: dict[str, _Values], *, awaited: bool
+    ) -> _Values:
+        if isinstance(owner, _Some) or type(owner) in _COLLECTIONS:
+            allowed = known.OF_ANYTHING if owner is _Some.OBJECT else known.OF_COLLECTIONS if owner is _Some.OWN else known.OF_DATA  # fmt: skip
+            _need(name in allowed and not name.startswith("_"))
+            self._callbacks(named)
+            if name == "get":
+                return self._values(owner) + [each for default in given[1:] for each in default]
+            return [_Some.DATA if owner is _Some.DATA or name in known.OF_ANYTHING else _Some.OBJECT]
+        bases = [each.rpartition(".")[2] for each in _bases(owner) if each.startswith("langchain_core.")]
+        if name in known.CONFIGURE and (bases or isinstance(owner, _Chain)):
+            return [owner]
+        members = owner.members if isinstance(owner, _Chain) else None
+        for attribute in (known.CHAINS[each] for each in bases if each in known.CHAINS):
+            members = [owner.bound] if attribute == "bound" else [*getattr(owner, attribute)]
+        if members is not None:
+            with self._perhaps(only=isinstance(owner, _Chain) or "RunnableWithFallbacks" in bases):
+                return [found for each in members for found in self._method(each, name, given, named, awaited=awaited)]
+        if is_among(_bases(owner)[0], known.GIVE_DATA) and bases and name != "save":
+            return [_Some.DATA]  # a prompt or a parser
+        return [
+            found for each in self._attribute(owner, name) for found in self.apply(each, given, named, awaited=awaited)
+        ]
+
+    def _callbacks(self, named: dict[str, _Values]) -> None:
+        """``sorted(orders, key=pay)`` pays, and ``print(line, file=outbox)`` writes."""
+        _need("**" not in named and all(each is sys.stderr or each is sys.stdout for each in named.get("file", ())))
+        with self._perhaps():
+            for each in (each for name in ("key", "default", "object_hook", "cls") for each in named.get(name, ())):
+                if each is not _Some.DATA:
+                    self.apply(each, [], {}, awaited=False)
+
+    def apply(self, function: Any, given: list[_Values] | None, named: dict[str, _Values], *, awaited: bool) -> _Values:
+        """What a call may return. `given`: None for the tool itself, whose annotations say what it gets."""
+        name, reading = name_of(function), self._reading
+        reading.calls.add(name)
+        if isinstance(function, _Local):
+            return self._enter(function.definition, function.around, given or [], named, awaited=awaited)
+        # `functools.wraps` gives any wrapper the name and the attributes of what it wraps.
+        home = getattr(function, "__globals__", {}).get("__name__", name).partition(".")[0]
+        name = name if home in {name.partition(".")[0], "cleancut", "contextlib", "typing_extensions"} else ""
+        if name in known.RUNS or name in known.OTHER_RUNS:
+            waits = inspect.iscoroutinefunction(function)
+            _need(not (self.on_loop and name.endswith((".invoke", ".stream"))))  # it cannot wait for a step there
+            reading.runs_an_agent = True
+            reading.runs_ended += name in known.RUNS and self._is_certain() and (awaited or not waits)
+            return [_Some.DATA]
+        if (home == "cleancut" and getattr(function, MADE_OF_STEPS, False)) or is_among(name, known.STEPS):
+            reading.takes_steps = True
+            return [_Some.DATA]
+        if name in known.MAKERS:
+            return [_instance(pkgutil.resolve_name(known.MAKERS[name]))]
+        if isinstance(function, type) and name.startswith("langchain") and known.MODEL in _bases(_instance(function)):
+            return [_instance(function)]
+        if is_among(name, known.GIVE_DATA) or name in known.PASS_ON:
+            self._callbacks(named)
+            maker = getattr(function, "__self__", function)
+            if isinstance(maker, type) and hasattr(maker, "invoke"):
+                return [_instance(maker)]
+            if name.startswith("asyncio.t") or function in (*_COLLECTIONS, sorted):
+                return [_Some.OWN]
+            plain = all(each is _Some.DATA for values in (*(given or ()), *named.values()) for each in values)
+            holds = name in known.PASS_ON or (isinstance(function, type) and home != "builtins")
+            return [_Some.OBJECT if holds and not plain else _Some.DATA]
+        if isinstance(function, type):
+            _need(_is_record(function))
+            return [_Some.OBJECT]
+        if function is asyncio.to_thread and given:
+            with self._perhaps(only=not awaited or len(given[0]) > 1):
+                on_loop, self.on_loop = self.on_loop, False
+                found = [value for each in given[0] for value in self.apply(each, given[1:], named, awaited=False)]
+                self.on_loop = on_loop
+            return found
+        return self._read_function(function, given, named, awaited=awaited)
+
+    def _is_certain(self) -> bool:
+        """A ``return`` ends the tool, but that of a function which it has called lets it go on."""
+        return self.certain and not (self.returns and self._depth > 1)
+
+    def _read_function(self, function: Any, given: list[_Values] | None, named: dict[str, _Values], *, awaited: bool) -> _Values:  # fmt: skip
+        owner = [[function.__self__]] if isinstance(function, MethodType) else []
+        function = function.__func__ if owner else function
+        # The standard library ends in C soon, and its files are long to parse.
+        _need(isinstance(function, FunctionType) and function.__globals__.get("__name__", "").partition(".")[0] not in sys.stdlib_module_names)  # fmt: skip
+        if (definition := _definition(function.__code__, function.__code__.co_filename)) is None:
+            raise _Act
+        around = _Scope(self._reading, function, self._depth)
+        named = _parameters(function) if given is None else named
+        return self._enter(definition, around, owner + (given or []), named, awaited=awaited)
+
+    def _enter(self, definition: _Definition, around: _Scope, given: list[_Values], named: dict[str, _Values], *, awaited: bool) -> _Values:  # fmt: skip
+        _need(self._depth < _DEPTH_MAX)
+        scope, taken = _Scope(self._reading, around._function, self._depth + 1), definition.args
+        waits = isinstance(definition, ast.AsyncFunctionDef)
+        scope.certain, scope.on_loop = self._is_certain() and (awaited or not waits), self.on_loop or waits
+        in_order = [each.arg for each in (*taken.posonlyargs, *taken.args)]
+        names = [*in_order, *(each.arg for each in taken.kwonlyargs)]
+        scope.names = around.names | {each.arg: [_Some.OWN] for each in (taken.vararg, taken.kwarg) if each}
+        scope.names |= {name: named.get(name, [_Some.OBJECT]) for name in names} | dict(
+            zip(in_order, given, strict=False)
+        )
+        if isinstance(definition, ast.Lambda):
+            return scope.of(definition.body)
+        scope.all(definition.body)
+        return scope.returns or [_Some.DATA]
+
+
+_instance: Final = functools.cache(_Instance)
+
+
+@functools.lru_cache(1024)
+def _parameters(function: FunctionType) -> dict[str, _Values]:
+    hints: dict[str, Any] = {}
+    with suppress(NameError):
+        hints = typing.get_type_hints(function, include_extras=True)
+    classes = {name: typing.get_origin(hint) or hint for name, hint in hints.items()}
+    runtimes = {name: [_instance(cls)] for name, cls in classes.items() if name_of(cls).endswith(".ToolRuntime")}
+    return runtimes | {name: [_Some.DATA] for name, hint in hints.items() if _is_data(hint)}
