@@ -90,6 +90,10 @@ DEAD_LETTERS_BYTES_MAX: Final = 64 * MIB
 """The same in bytes of messages, reasons and results of steps."""
 REASON_CHARS_MAX: Final = 2_000
 """Length of the reason that is saved with a dead letter or a stopped agent."""
+TRACEBACK_CHARS_MAX: Final = 4_000
+"""Of a dead letter's traceback: some thirty frames. A longer one loses its middle."""
+TRACEBACKS_MAX: Final = 10_000
+"""An agent with so many dead letters keeps further ones without a traceback, so that these take 40 MB at most."""
 DECISION_SECONDS: Final = 6.0
 """So long a retry, drop or resume waits to be durable. The coordinators wait longer for its answer."""
 ASKED_PAUSE_SECONDS_MAX: Final = 3_600

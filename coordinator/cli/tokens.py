@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.output import field, items, listed
+from coordinator.cli.stopped import Stopped
 from protocol.limits import CONSULT_ROWS_MAX
 from protocol.settings import bare
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
     from coordinator.cli.settings import Session
 
@@ -37,16 +38,12 @@ def whole_tokens(session: Session, route: str, typed: Sequence[str], **query: ob
             hint = f"`cleancut {route} list` shows them; give at least the first {_BEGINNING_MIN} digits"
             raise Failure(Exit.USAGE, f"{each[:80]!a} is no {key}", hint)
     fitting: dict[str, set[str]] = {each: set() for each in tokens if len(each) < _WHOLE}
-    before = None
-    while fitting:
-        page = session.client.get(route, query={**query, "limit": CONSULT_ROWS_MAX, "before": before})
+    for page in _pages(session, route, query) if fitting else ():
         if silent := [field(each, "participant") for each in items(page, "unanswered")]:
             problem = f"{listed(silent)} did not answer, so it is not known whether the beginning fits only one {what}"
             raise Failure(Exit.FAILED, problem, f"give the whole {key}", code="unanswered")
         for beginning, found in fitting.items():
             found.update(row[key] for row in items(page, route.replace("-", "_")) if row[key].startswith(beginning))
-        if not (before := field(page, "before")):
-            break
     for beginning, found in fitting.items():
         if not found:
             raise Failure(
@@ -55,3 +52,24 @@ def whole_tokens(session: Session, route: str, typed: Sequence[str], **query: ob
         if len(found) > 1:
             raise Failure(Exit.USAGE, f"{beginning} fits {listed(sorted(found))}", "give more digits", code="ambiguous")
     return [min(fitting[each]) if each in fitting else each for each in tokens]
+
+
+def row_of(session: Session, route: str, token: str, **query: object) -> Any:  # noqa: ANN401 - JSON
+    """The row with this whole token in the list of `route`; None: it has none."""
+    rows = (row for page in _pages(session, route, query) for row in items(page, route.replace("-", "_")))
+    return next((row for row in rows if row[_LISTS[route][1]] == token), None)
+
+
+def _pages(session: Session, route: str, query: dict[str, object]) -> Iterator[Any]:
+    before = None
+    while True:
+        if route == "dead-letters" and session.stopped_local is not None:
+            stopped = Stopped(session, session.stopped_local)
+            page = stopped.dead_letters(
+                agent=str(query.get("agent") or ""), before=before or "", limit=CONSULT_ROWS_MAX
+            )
+        else:
+            page = session.client.get(route, query={**query, "limit": CONSULT_ROWS_MAX, "before": before})
+        yield page
+        if not (before := field(page, "before")):
+            return

@@ -133,6 +133,8 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
     """That have had it, oldest first, each in its own history (`participant.effects.undone`); empty: its own alone."""
     traits: bytes = b""
     """See `participant.agents.trail.Traits`; empty: they were not recorded."""
+    origin: str = ""
+    """`Envelope.origin` of its turn's message; empty: it comes from no input, or data format 3 has written this."""
 
     @property
     def had_by(self) -> tuple[Place, ...]:
@@ -274,3 +276,10 @@ def shown_arguments(values: object) -> str:
     if length > EFFECT_SHOWN_CHARS_MAX:
         text = f"{text[: EFFECT_SHOWN_CHARS_MAX - 40]}... ({length} characters)"
     return text
+
+
+def shown_call(name: str, arguments: str) -> str:
+    """A step as people write a call, from `shown_arguments`."""
+    if not arguments.startswith("("):
+        return f"{plain_name(name)}({arguments})"
+    return plain_name(name) + (f"{arguments[:-2]})" if arguments.endswith(",)") else arguments)

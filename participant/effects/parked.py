@@ -31,3 +31,7 @@ class Parked(Plain, frozen=True, kw_only=True):
     """How often in a row a resolver has raised that could decide; 0: none did."""
     again_at: int = 0
     """Instant at which the turn runs again by itself, to ask it once more; 0: only somebody's decision ends the wait."""
+    why: str = ""
+    """What has happened. `reason` adds the agent and the commands to it."""
+    call: str = ""
+    """What the turn calls if somebody says that the step did not happen; empty: that step."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from participant.effects.entries import Kind, State
+from participant.effects.entries import Kind, State, shown_call
 from protocol.control.operator_requests import CLAIMED, DIVERGED, IN_DOUBT, OPEN, UNDER_WAY, Cursor
 from protocol.epochs.contents import decode_value
 from protocol.epochs.journal import result_for_people
@@ -61,12 +61,15 @@ def shown_effect(entry: Entry, stands: str, turn: Parked | None = None, schema: 
         "token": entry.token,  # by which it is settled
         "kind": entry.kind.value,  # step or question
         "agent": entry.agent,  # whose step it is
+        "task": (entry.origin if turn is None else turn.message.origin) or None,  # its token; null: none is known
         "name": entry.name,  # of the step
         "ordinal": entry.ordinal,  # from 0, among steps of this name in one turn
         "message": entry.message_id.hex(),  # id of the message that the turn handles
         "state": entry.state.value,  # claimed, done, failed or released
         "standing": stands,  # under-way, in-doubt, diverged, or claimed by another participant; "": it has ended
         "arguments": entry.shown,  # as text
+        # for people: what is called if somebody says that it did not happen
+        "call": (turn and turn.call) or shown_call(entry.name, entry.shown),
         "claimed_by": entry.participant,  # participant
         "incarnation": entry.incarnation,  # of the claim
         "session": entry.session,  # of the claim
@@ -74,7 +77,7 @@ def shown_effect(entry: Entry, stands: str, turn: Parked | None = None, schema: 
         "ended_at_ms": entry.ended_at // NS_PER_MS if entry.ended_at else None,  # null if it has no end
         "settled": entry.settled,  # whether an operator said so
         "waits": turn is not None,  # whether a turn waits for a decision
-        "why": entry.reason if turn is None else turn.reason,  # reason of the doubt, or of the failure
+        "why": entry.reason if turn is None else turn.why or turn.reason,  # reason of the doubt, or of the failure
         # JSON Schema of the result that a waiting turn wants; null if that is not known
         "result_schema": schema,
     }
@@ -99,6 +102,7 @@ def shown_question(
         "cursor": str(cursor(entry)),  # its place in the list
         "token": entry.token,  # by which it is answered
         "agent": entry.agent,  # that asks
+        "task": entry.origin or None,  # its token; null: none is known
         "input_token": input_token or None,  # of the input that it belongs to, while a turn waits
         "question": _shown(entry.payload),  # what it asks
         "answer_schema": schema,  # JSON Schema of an answer; null if that is not known

@@ -40,7 +40,21 @@ _SHAPES: Final = re.compile(
     r"|(?<=Bearer )[\w.~+/=-]{8,}|(?<=://)[^/\s:@]*:[^/\s@]+(?=@)|-----BEGIN [A-Z ]*PRIVATE KEY-----[^-]+"
 )
 _OURS: Final = frozenset(
-    ("id", "token", "source", "target", "agent", "participant", "type", "sink", "kind", "name", "state", "message_id")
+    (
+        "id",
+        "task",
+        "token",
+        "source",
+        "target",
+        "agent",
+        "participant",
+        "type",
+        "sink",
+        "kind",
+        "name",
+        "state",
+        "message_id",
+    )
 )
 """What a row has beside the user's values. With other names, the moment could not go on."""
 _SHORT: Final = 8

@@ -22,3 +22,5 @@ class Letter(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The same moment on the clock of the process that put it aside."""
     steps: tuple[FinishedStep, ...] = ()
     """The journal with which a retry begins, so that finished steps are not done again."""
+    traceback: str = ""
+    """Of its last attempt, for people."""

@@ -408,6 +408,8 @@ def shown_letter(agent: str, letter: Letter) -> dict[str, Any]:
         **shown_message(letter.message),
         "attempts": letter.attempts,  # 0: no handler ran
         "at_ms": letter.at // 1_000_000,  # when it was put aside
+        "task": letter.message.origin or None,  # its token; null: it comes from no input
+        "traceback": letter.traceback,  # of the last attempt; empty: none is kept
     }
 
 

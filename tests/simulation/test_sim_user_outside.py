@@ -146,7 +146,9 @@ def test_a_step_in_doubt_waits_for_the_function_that_settles_it_and_is_named_wit
 
     under_crashes(services, booking(services, resolve=None), settle=settle)
     assert settled
-    with pytest.raises(AssertionError, match=r"(?s)all_planned is broken \(liveness\).*put aside: .*no resolve="):
+    with pytest.raises(
+        AssertionError, match=r"(?s)all_planned is broken \(liveness\).*put aside: .*may or may not have happened"
+    ):
         under_crashes(services, booking(services, resolve=None), patience=10)
 
 

@@ -1,20 +1,21 @@
-"""``cleancut dead-letters list | retry | drop`` and ``cleancut agent resume | forget``: what a person decides."""
+"""``cleancut dead-letters list | show | retry | drop`` and ``cleancut agent resume | forget``: what a person decides."""
 
 from __future__ import annotations
 
 import json
 import shlex
+import sys
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from coordinator.cli.commands.effects import WORD_SECONDS, tell_more, tell_unanswered
+from coordinator.cli.commands.effects import WORD_SECONDS, task_command, tell_more, tell_unanswered
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.kinds import AGENT
-from coordinator.cli.output import field, items, moment, note, plural, print_json, print_table, say
+from coordinator.cli.output import field, items, moment, note, plural, print_json, print_pairs, print_table, safe, say
 from coordinator.cli.settings import looks_at_cluster
 from coordinator.cli.stopped import Stopped
-from coordinator.cli.tokens import whole_tokens
+from coordinator.cli.tokens import row_of, whole_tokens
 
 if TYPE_CHECKING:
     from coordinator.cli.settings import Session
@@ -52,11 +53,12 @@ def list_letters(session: Session, *, agent: AgentId | None, limit: int, before:
         print_json(document)
     elif rows:
         print_table(
-            ("ID", "AGENT", "FROM", "PUT ASIDE", "ATTEMPTS", "MESSAGE", "REASON"),
+            ("ID", "AGENT", "TASK", "FROM", "PUT ASIDE", "ATTEMPTS", "MESSAGE", "REASON"),
             [
                 (
                     field(each, "id"),
                     field(each, "agent"),
+                    field(each, "task"),
                     field(each, "source"),
                     moment(field(each, "at_ms")),
                     field(each, "attempts"),
@@ -66,12 +68,40 @@ def list_letters(session: Session, *, agent: AgentId | None, limit: int, before:
                 for each in rows
             ],
             numbers=("ATTEMPTS",),
-            spare=("ATTEMPTS", "FROM", "PUT ASIDE"),
+            spare=("ATTEMPTS", "FROM", "PUT ASIDE", "TASK"),
         )
+        if sys.stdout.isatty():
+            note(f"the first, with its traceback: `cleancut dead-letters show {rows[0]['id']}`")
         tell_more(document, f"dead-letters list --agent {shlex.quote(agent)}" if agent else "dead-letters list")
     else:
         say("no dead letters")
     tell_unanswered(document)
+
+
+@dead_letters.command()
+@click.argument("identity", metavar="ID")
+@looks_at_cluster
+def show(session: Session, *, identity: str) -> None:
+    """One dead letter, with its message, its task and the traceback of its last attempt."""
+    (identity,) = whole_tokens(session, "dead-letters", [identity])
+    if (row := row_of(session, "dead-letters", identity)) is None:
+        problem, hint = f"no dead letter {identity} is listed", "see `cleancut dead-letters list`"
+        raise Failure(Exit.NOT_FOUND, problem, hint, code="no-dead-letter")
+    if session.as_json:
+        print_json(row)
+        return
+    print_pairs(
+        [
+            ("agent", row["agent"]),
+            ("message", f"{row['type']} {json.dumps(row['body'], ensure_ascii=False)} from {row['source']}"),
+            ("put aside", f"{moment(row['at_ms'])}, after {plural(row['attempts'], 'attempt')}"),
+            ("reason", row["reason"]),
+            ("task", field(row, "task") and task_command(row["task"])),
+            ("try again", f"`cleancut dead-letters retry {identity}`"),
+        ]
+    )
+    if traceback := field(row, "traceback"):
+        click.echo("".join(f"\n  {safe(line, scripts=True)}" for line in traceback.split("\n")))
 
 
 @dead_letters.command()

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import shlex
+import sys
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -12,7 +14,7 @@ from coordinator.cli.kinds import AGENT
 from coordinator.cli.local import local_option, reader
 from coordinator.cli.output import field, items, moment, note, print_json, print_table, say
 from coordinator.cli.settings import looks_at_cluster
-from coordinator.cli.tokens import whole_tokens
+from coordinator.cli.tokens import row_of, whole_tokens
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -61,11 +63,12 @@ def list_effects(
         rows = items(document, "effects")
         if rows:
             print_table(
-                ("TOKEN", "AGENT", "STEP", "STATE", "CLAIMED", "BY", "ARGUMENTS", "CAME TO"),
+                ("TOKEN", "AGENT", "TASK", "STEP", "STATE", "CLAIMED", "BY", "ARGUMENTS", "CAME TO"),
                 [
                     (
                         field(each, "token"),
                         field(each, "agent"),
+                        field(each, "task"),
                         f"{field(each, 'name') or 'question'}#{field(each, 'ordinal')}",
                         state_of(each),
                         moment(field(each, "claimed_at_ms")),
@@ -75,8 +78,9 @@ def list_effects(
                     )
                     for each in rows
                 ],
-                spare=("BY", "CLAIMED", "ARGUMENTS"),
+                spare=("BY", "CLAIMED", "TASK", "ARGUMENTS"),
             )
+            tell_task(rows)
         else:
             say("nothing is in doubt" if in_doubt else "no effects")
         tell_more(document, "effects list")
@@ -90,8 +94,11 @@ def list_effects(
 )
 @click.option("--did-not-happen", is_flag=True, help="It certainly did not happen: it is done now.")
 @click.option("--take-recorded", is_flag=True, help="It has diverged: take the result that is recorded.")
+@click.option("--yes", "-y", is_flag=True, help="Do not ask. Without a terminal, and with --json, nobody is asked.")
 @looks_at_cluster
-def settle(session: Session, *, token: str, result: str | None, did_not_happen: bool, take_recorded: bool) -> None:
+def settle(
+    session: Session, *, yes: bool, token: str, result: str | None, did_not_happen: bool, take_recorded: bool
+) -> None:
     """Say what became of a step that is in doubt or has diverged. Its agent then continues.
 
     First find out at the other side what happened: it was sent the token. The first decision counts.
@@ -107,6 +114,8 @@ def settle(session: Session, *, token: str, result: str | None, did_not_happen: 
     if result is not None:
         body = {"result": parse_json("--result", result)}
     (token,) = whole_tokens(session, "effects", [token], in_doubt=1)
+    if not (yes or session.as_json) and sys.stdin.isatty() and sys.stderr.isatty():
+        _confirm(row_of(session, "effects", token, in_doubt=1), result, did_not_happen=did_not_happen)
     document = session.client.call(
         "POST", "effects", token, "settle", body=body, timeout=session.given.timeout or WORD_SECONDS
     )
@@ -117,6 +126,23 @@ def settle(session: Session, *, token: str, result: str | None, did_not_happen: 
     again = " already" if field(document, "duplicate") else ""
     what = "its recorded result is taken" if take_recorded else f"{state_of(row)}{again}"
     say(f"{field(row, 'name') or 'question'} of {field(row, 'agent')}: {what}")
+
+
+def _confirm(row: Any, result: str | None, *, did_not_happen: bool) -> None:  # noqa: ANN401 - JSON
+    """Say what the decision leads to, and ask. `row` is None if the step is not listed: its host may just have been silent."""
+    agent, call = field(row, "agent") or "Its agent", field(row, "call") or "the step's function"
+    if row is None:
+        note("This step is not listed as one that needs a decision.")
+    elif field(row, "why"):
+        note(f"{agent}: {row['why']}.")
+    if did_not_happen:
+        note(f"{agent} will call {call} now. If it has happened before, it then happens twice.")
+    elif result is None:
+        note(f"{agent} will not call {call}. It goes on with the recorded result.")
+    else:
+        note(f"{agent} will not call {field(row, 'name') or call} again. It goes on as if that had returned {result}.")
+    if not click.confirm("Go on?", default=False, err=True):
+        raise Failure(Exit.REFUSED, "nothing was done", code="not-confirmed")
 
 
 @effects.command(name="close-gap")
@@ -171,6 +197,17 @@ def parse_json(what: str, text: str) -> Any:  # noqa: ANN401 - JSON
         return exact_json.loads(text)
     except (ValueError, RecursionError) as error:
         raise Failure(Exit.USAGE, f"{what} is not JSON: {error}", "a text needs its quotes: '\"paid\"'") from None
+
+
+def tell_task(rows: list[Any]) -> None:
+    """Lead a person to the task of the first row. A pipe gets only the table."""
+    if (task := field(rows[0], "task")) and sys.stdout.isatty():
+        note(f"what has led to the first: {task_command(task)}")
+
+
+def task_command(task: str) -> str:
+    """The command that shows a task."""
+    return f"`cleancut task show {'-- ' * task.startswith('-')}{shlex.quote(task)}`"
 
 
 def tell_more(document: Any, command: str) -> None:  # noqa: ANN401 - JSON

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from coordinator.cli.commands.effects import WORD_SECONDS, parse_json, tell_more, tell_unanswered
+from coordinator.cli.commands.effects import WORD_SECONDS, parse_json, tell_more, tell_task, tell_unanswered
 from coordinator.cli.kinds import AGENT
 from coordinator.cli.local import local_option, reader
 from coordinator.cli.output import field, items, moment, print_json, print_table, say, span
@@ -49,19 +49,21 @@ def list_questions(
         rows = items(document, "questions")
         if rows:
             print_table(
-                ("TOKEN", "AGENT", "ASKED", "EXPIRES IN", "QUESTION"),
+                ("TOKEN", "AGENT", "TASK", "ASKED", "EXPIRES IN", "QUESTION"),
                 [
                     (
                         field(each, "token"),
                         field(each, "agent"),
+                        field(each, "task"),
                         moment(field(each, "claimed_at_ms")),
                         span(field(each, "expires_in_ms")),
                         _text(field(each, "question")),
                     )
                     for each in rows
                 ],
-                spare=("ASKED",),
+                spare=("ASKED", "TASK"),
             )
+            tell_task(rows)
         else:
             say("no question is open")
         tell_more(document, "questions list")

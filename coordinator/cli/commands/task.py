@@ -55,11 +55,18 @@ def show(session: Session, *, token: str) -> None:
     say(f"task {token}: {plural(len(turns), 'turn')} of {agents} in {took}, from {moment(int(began))}")
     if used:
         say(f"used: {used}")
-    for at, depth, text in _tree(turns):
-        say(f"{f'+{span(at - began)}' if at else '':>13}  {'  ' * min(depth, _INDENTS_MAX)}{text}")
+    for line in tree_lines(turns, began):
+        say(line)
     if document["more"]:
         say("later turns are left out; `cleancut agent history AGENT` has them")
     tell_unanswered(document)
+
+
+def tree_lines(turns: list[Any], began: float) -> Iterator[str]:
+    """The turns of a task, with their times since `began`."""
+    for at, depth, text in _tree(turns):
+        when = f"{'+' if at >= began else '-'}{span(abs(at - began))}" if at else ""
+        yield f"{when:>13}  {'  ' * min(depth, _INDENTS_MAX)}{text}"
 
 
 def _tree(turns: list[Any]) -> Iterator[tuple[float, int, str]]:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from coordinator.ledger import Ledger
-    from coordinator.ledger.records import VerdictSpan
+    from coordinator.ledger.records import RuleRecord, VerdictSpan
     from coordinator.runtime.api.ledger_reader import LedgerReader
     from coordinator.runtime.api.running import RunningCoordinator
 
@@ -96,6 +96,22 @@ def rule(ledger: Ledger, name: str) -> dict[str, Any]:
         "released_through": record.let_go or None,  # an operator has let outputs go up to this epoch; null: never
         "savepoint": saved and savepoint_of(name),  # the last epoch in which it held before a breach; null: none
         "verdicts": [span(each) for each in record.spans],  # the newest 50 runs of equal verdicts, oldest first
+        "breach": breach(ledger, record),  # the newest one; null: there is none
+    }
+
+
+def breach(ledger: Ledger, record: RuleRecord) -> dict[str, Any] | None:
+    """When a rule was broken. One of the tasks that had a turn in this time has done it."""
+    broken = max((each.first for each in record.spans if each.state == BROKEN), default=0)
+    held = max((each.last for each in record.spans if each.state == HELD and each.last < broken), default=0)
+    first = next((each for each in record.spans if each.state == BROKEN and each.first > held), None)
+    if first is None:
+        return None
+    before, after = ledger.epochs.get(held), ledger.epochs.get(first.first)
+    return {
+        "epoch": first.first,  # the first in which it was broken
+        "since_ms": before.started_at // 1_000_000 if before else None,  # when it has last held; null: not known
+        "until_ms": (after.ended_at if after else first.since) // 1_000_000 + 1,  # when it was broken at the latest
     }
 
 

@@ -127,6 +127,8 @@ class DeadLettered(Plain, frozen=True, kw_only=True):
     """Instant, on the clock of the process that put it aside."""
     steps: tuple[FinishedStep, ...] = ()
     """Finished steps of its turn. A retry does not do them again."""
+    traceback: str = ""
+    """Of its last attempt, without Cleancut's own frames; empty: no handler has raised."""
 
     @property
     def id(self) -> str:

@@ -37,7 +37,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from inspect import Parameter
 from types import MappingProxyType, MethodType
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, NamedTuple, Protocol, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, NamedTuple, Protocol, Self, cast
 
 import msgspec
 
@@ -50,7 +50,7 @@ from participant.agents.steps.options import OPTIONS, Taken, goes_to_function, t
 from participant.agents.steps.owners import owner_of
 from participant.agents.steps.results import encode_unannotated, read_result, schema_of_result, unsavable_class
 from participant.agents.trail import Traits
-from participant.effects.entries import Kind, State, intent_digest, shown_arguments
+from participant.effects.entries import Kind, State, intent_digest, shown_arguments, shown_call
 from participant.state.encoding.lenient import encode_equal, encode_plain
 from participant.state.encoding.schema import Schema, type_name
 from protocol.epochs.journal import FinishedStep
@@ -202,14 +202,26 @@ class Parking(SnapshotError):
     cause: Literal["in-doubt", "diverged"]
     passing = False
     """The resolver raised. The turn runs again by itself after a pause, and asks it once more."""
+    why = ""
+    """What has happened, without the agent and the way out."""
+    call = ""
+    """What the turn calls if the step did not happen; empty: that step."""
 
-    def __init__(self, agent: str, step: str, token: str, intent: bytes, result: Schema, sentence: str) -> None:
+    def __init__(self, agent: str, step: str, token: str, intent: bytes, result: Schema, sentence: str = "") -> None:
         self.agent = agent
         self.step = step
         self.token = token
         self.intent = intent
         self.result = result
         super().__init__(sentence)
+
+    def saying(self, why: str, way_out: str = "", call: str = "") -> Self:
+        """Give it its words. The page shows only `why`, since it has buttons for the way out."""
+        way_out = way_out or (
+            f"Check, then run `cleancut effects settle {self.token} --did-not-happen`, or give --result with what it returned"
+        )
+        self.why, self.call, self.args = why, call, (f"agent {self.agent}: {why}. {way_out}",)
+        return self
 
 
 class StepUndecided(Parking):
@@ -234,14 +246,12 @@ class StepDiverged(Parking):
     ) -> None:
         self.recorded = recorded
         self.wanted = wanted
-        super().__init__(
-            agent,
-            step,
-            token,
-            intent,
-            result,
-            f"agent {agent}: step {step} was done with {recorded}, and the same place now wants {wanted}. Take the recorded "
-            f"result (`cleancut effects settle {token} --take-recorded`), or leave out of intent=... what may differ",
+        super().__init__(agent, step, token, intent, result)
+        self.saying(
+            f"step {step} was done with {recorded}, and the same place now wants {wanted}",
+            f"Take the recorded result (`cleancut effects settle {token} --take-recorded`), or leave out of intent=... what "
+            "may differ",
+            shown_call(step, wanted),
         )
 
 

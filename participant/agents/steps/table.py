@@ -48,7 +48,7 @@ from participant.agents.steps.rules import (
     finished_of,
 )
 from participant.agents.trail import owner_in
-from participant.effects.entries import Entry, State, intent_digest
+from participant.effects.entries import Entry, State, intent_digest, shown_call
 from participant.effects.ledger import Known
 from participant.effects.reach import shown
 from protocol.control.gaps import Gap
@@ -250,7 +250,7 @@ def _claimed_before(call: Call, facts: Facts) -> Verdict | None:
         return Park(_unclear(facts.agent, call, entry))
     asks_first = call.resolve is not None and not call.idempotent
     if call.intent in {entry.intent, entry.accepted} or (call.diverged == "replay" and (asks_first or call.repeatable)):
-        return Resolve(entry, facts.claimed.doubt or "was begun, and no end of it is known")
+        return Resolve(entry, facts.claimed.doubt or "was begun, and its end is not recorded")
     if facts.failed_before and call.harmless and not call.key:
         # The attempt after a failure may have seen something else, such as another error of the first service.
         return Move(call.name, call.key, _as_if_done(entry))
@@ -407,13 +407,12 @@ def before_commit(agent: str, commit: StepCall, left_over: list[Entry]) -> Parki
         return None
     parking = _is_left_over(agent, left, commit, LEFT_OVER + commit.intent)
     if left.state is State.DONE:
-        sentence = (
-            f"agent {agent}: step {left.name}{left.shown} was done and is left over: the handler has started again, and "
-            "calls ctx.commit() before it comes to that step. After the commit, the step would be done once more. Put "
-            "what was committed before under `if not ctx.committed:`, or commit all the same (`cleancut effects settle "
-            f"{left.token} --did-not-happen`)"
+        parking.saying(
+            f"step {left.name}{left.shown} was done and is left over: the handler has started again, and calls ctx.commit() "
+            "before it comes to that step. After the commit, the step would be done once more",
+            "Put what was committed before under `if not ctx.committed:`, or commit all the same (`cleancut effects settle "
+            f"{left.token} --did-not-happen`)",
         )
-        parking.args = (sentence,)
     return parking
 
 
@@ -430,25 +429,20 @@ def _diverged(agent: str, call: Call, token: str, recorded: str) -> StepDiverged
 
 
 def _unclear(agent: str, call: StepCall, entry: Entry) -> StepUndecided:
-    sentence = (
-        f"agent {agent}: step {call.name} {entry.reason}. Find out whether it is one of them, and settle {entry.token}: "
-        "with its result, or as not done, to have it done. A step with key=... is known wherever it comes"
-    )
-    return StepUndecided(agent, call.name, entry.token, call.intent, call.result, sentence)
+    why = f"step {call.name} {entry.reason}. It may be one of them; a step with key=... is known wherever it comes"
+    return StepUndecided(agent, call.name, entry.token, call.intent, call.result).saying(why)
 
 
 def _is_left_over(agent: str, left: Entry, call: StepCall, mark: bytes) -> Parking:
     recorded, wanted = f"{left.name}{left.shown}", f"{call.name}{call.shown}"
     now = f"is left over: the turn runs again, does not come to it, and wants {wanted}"
+    then = shown_call(call.name, call.shown)
     if left.state is State.CLAIMED:
-        sentence = (
-            f"agent {agent}: step {recorded} was begun and {now}. Find out whether it happened, and settle {left.token}"
-        )
-        return StepUndecided(agent, left.name, left.token, mark, PLAIN, sentence)
-    error = StepDiverged(agent, left.name, left.token, mark, call.result, recorded=recorded, wanted=wanted)
-    sentence = (
-        f"agent {agent}: step {recorded} was done and {now}. If both are one step, take the recorded result (`cleancut "
-        f"effects settle {left.token} --take-recorded`). If the new one is still to be done, say --did-not-happen"
+        why = f"step {recorded} was begun and {now}. The first may or may not have happened"
+        return StepUndecided(agent, left.name, left.token, mark, PLAIN).saying(why, call=then)
+    return StepDiverged(agent, left.name, left.token, mark, call.result, recorded=recorded, wanted=wanted).saying(
+        f"step {recorded} was done and {now}",
+        f"If both are one step, take the recorded result (`cleancut effects settle {left.token} --take-recorded`). If the "
+        "new one is still to be done, say --did-not-happen",
+        then,
     )
-    error.args = (sentence,)
-    return error

@@ -121,7 +121,15 @@ class Failures(Part):
                 host, outcome.message, "dead-letter" if dead else "stopped", reason, outcome.attempts, steps
             )
         if isinstance(outcome, DeadLettered):
-            letter = Letter(outcome.message, reason, outcome.attempts, read_clocks().wall, outcome.at, outcome.steps)
+            letter = Letter(
+                outcome.message,
+                reason,
+                outcome.attempts,
+                read_clocks().wall,
+                outcome.at,
+                outcome.steps,
+                outcome.traceback,
+            )
             if turn_log is not None:
                 turn_log.put_aside(letter)
             self._keep(host, letter)
@@ -386,6 +394,7 @@ def dead_lettered(host: AgentHost, letter: Letter) -> DeadLettered:
         attempts=letter.attempts,
         at=letter.instant,
         steps=letter.steps,
+        traceback=letter.traceback,
     )
 
 

@@ -335,7 +335,7 @@ class StepCaller:
             if again:
                 return DidNotHappen()
         if call.resolve is None:
-            raise self._undecided(agent, call, token, what, "it has no resolve=... that could be asked")
+            raise self._undecided(agent, call, token, what)
         try:
             with self._hooked(context, call, token, attempt=0, usage={}):
                 value = await self._limited(call, self._own(call.resolve, call, context, token), (token,), {})
@@ -454,16 +454,11 @@ class StepCaller:
             fp("effect.recorded")
         return Known(found.entry)
 
-    def _undecided(self, agent: str, call: StepCall, token: str, what: str, why: str) -> StepUndecided:
+    def _undecided(self, agent: str, call: StepCall, token: str, what: str, why: str = "") -> StepUndecided:
         self.counts["steps_in_doubt"] += 1
-        return StepUndecided(
-            agent,
-            call.name,
-            token,
-            call.intent,
-            call.result,
-            f"agent {agent}: step {call.name} {what}, and {why}. Find out whether it happened, and settle {token}",
-        )
+        doubt = what if what.startswith("may ") else f"{what.rstrip('.')}, so it may or may not have happened"
+        undecided = StepUndecided(agent, call.name, token, call.intent, call.result)
+        return undecided.saying(f"`{plain_name(call.name)}` {doubt}{why and '; '}{why}")
 
 
 def _look_at(task: asyncio.Task[Any]) -> None:

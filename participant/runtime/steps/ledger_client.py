@@ -194,6 +194,7 @@ class LedgerClient:
             after=self._epoch(),
             places=() if token == call.place else (self.place(agent, context, call),),
             traits=encode(call.traits),
+            origin=context.origin,
         )
 
     def new_page(self, context: Context, trail: Trail, token: str, number: int, page: bytes) -> Entry:

@@ -43,10 +43,11 @@ from participant.runtime.turns.cancelling import Cancelling
 from participant.runtime.turns.commits import Commits
 from participant.runtime.turns.exits import EXITS, contained
 from participant.runtime.turns.guarded_tasks import guard_tasks
+from participant.runtime.turns.tracebacks import traceback_of
 from participant.runtime.turns.watch import WATCH
 from participant.state.fields import TURN_CONTEXT
 from protocol.errors import NoHost, SnapshotError
-from protocol.limits import TURN_SLICE_NS
+from protocol.limits import TRACEBACKS_MAX, TURN_SLICE_NS
 from protocol.measures import Times, TimesByName
 from protocol.shards import NO_SHARDS, Shards
 
@@ -773,6 +774,8 @@ class TurnScheduler(Part):
             return
         if isinstance(outcome, DeadLettered):
             self.mailbox_bytes -= len(outcome.data)
+            if len(runner.host.letters) < TRACEBACKS_MAX:
+                outcome = replace(outcome, traceback=traceback_of(error))
         self._given_up(runner.host, outcome)
 
     def _postpone(self, runner: _Runner, turn: Turn) -> bool:

@@ -123,7 +123,7 @@ async def test_a_step_in_doubt_is_seen_settled_once_and_its_agent_goes_on(tmp_pa
         (row,) = await world.in_doubt()
         assert (row["agent"], row["name"], row["standing"], row["host"]) == ("buyer/a", "charge", "in-doubt", "p1")
         assert "o1" in row["arguments"]
-        assert "no resolve" in row["why"]
+        assert "may or may not have happened" in row["why"]
 
         async def waiting() -> Any:
             _, found = await world.call("GET", "/v1/status")

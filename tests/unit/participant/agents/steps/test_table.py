@@ -120,7 +120,7 @@ def test_no_past():
 def test_claimed_before_is_resolved():
     call = step()
     claim = entry(call, State.CLAIMED)
-    assert verdict(call, claimed=Known(claim)) == Resolve(claim, "was begun, and no end of it is known")
+    assert verdict(call, claimed=Known(claim)) == Resolve(claim, "was begun, and its end is not recorded")
     assert verdict(call, claimed=Known(claim, "was lost")) == Resolve(claim, "was lost")
 
 

@@ -1,0 +1,34 @@
+"""The traceback that a dead letter keeps: the frames of the program and its libraries, named as they are imported."""
+
+from __future__ import annotations
+
+import os
+import sys
+from traceback import TracebackException
+from typing import Final
+
+from protocol.errors import describe
+from protocol.limits import TRACEBACK_CHARS_MAX
+
+_ROOT: Final = __file__.rsplit(os.sep, __name__.count(".") + 1)[0]
+_OURS: Final = tuple(f"{_ROOT}{os.sep}{name}{os.sep}" for name in ("participant", "protocol", "simulations"))
+_GAP: Final = "\n  ...\n"
+
+
+def traceback_of(error: BaseException) -> str:
+    """With its causes. It is the same wherever the program is installed."""
+    try:
+        whole = TracebackException.from_exception(error, compact=True)
+        waiting = [whole]
+        while waiting:
+            each = waiting.pop()
+            waiting += filter(None, (each.__cause__, each.__context__, *(each.exceptions or ())))
+            each.stack[:] = [frame for frame in each.stack if not frame.filename.startswith(_OURS)]
+        text = "".join(whole.format()).rstrip()
+    except Exception:  # noqa: BLE001 - the attributes of a user's error may raise anything
+        text = describe(error)
+    for folder in sorted(filter(None, map(str, sys.path)), key=len, reverse=True):
+        text = text.replace(f'File "{folder}{os.sep}', 'File "')
+    text = text.encode(errors="backslashreplace").decode()  # a lone surrogate could not be stored
+    half = (TRACEBACK_CHARS_MAX - len(_GAP)) // 2
+    return text if len(text) <= TRACEBACK_CHARS_MAX else text[:half] + _GAP + text[-half:]
