@@ -301,20 +301,28 @@ class _Scope:
                     self.all([*node.generators, *parts])
                 self.names = around
                 return [_Some.OWN]
-        with self._perhaps(only=isinstance(node, ast.BoolOp | ast.IfExp | ast.Compare)):
-            values = self.all(parts)
+            case _:
+                with self._perhaps(only=isinstance(node, ast.BoolOp | ast.IfExp | ast.Compare)):
+                    return self._combined(node, self.all(parts))
+
+    @staticmethod
+    def _combined(node: ast.expr, values: _Values) -> _Values:
         match node:
             case ast.BoolOp() | ast.IfExp():
                 return values
             case ast.List() | ast.Tuple() | ast.Set() | ast.Dict():
                 return [_Some.OWN]
             case ast.BinOp() if not all(isinstance(each, _Some) or type(each) in _COLLECTIONS for each in values):
-                _need(isinstance(node.op, ast.BitOr) and any("langchain_core" in str(_bases(each)) or isinstance(each, _Chain) for each in values))  # fmt: skip
+                _need(
+                    isinstance(node.op, ast.BitOr)
+                    and any("langchain_core" in str(_bases(each)) or isinstance(each, _Chain) for each in values)
+                )
                 return [_Chain(values)]
             case ast.BinOp() | ast.UnaryOp():
                 return [each if isinstance(each, _Some) else _Some.OWN for each in values]
-        _need(isinstance(node, ast.Constant | ast.JoinedStr | ast.FormattedValue | ast.Compare | ast.Slice))
-        return [_Some.DATA]
+            case _:
+                _need(isinstance(node, ast.Constant | ast.JoinedStr | ast.FormattedValue | ast.Compare | ast.Slice))
+                return [_Some.DATA]
 
     @staticmethod
     def _values(collection: Any) -> _Values:
@@ -352,7 +360,13 @@ class _Scope:
         self, owner: Any, name: str, given: list[_Values], named: dict[str, _Values], *, awaited: bool
     ) -> _Values:
         if isinstance(owner, _Some) or type(owner) in _COLLECTIONS:
-            allowed = known.OF_ANYTHING if owner is _Some.OBJECT else known.OF_COLLECTIONS if owner is _Some.OWN else known.OF_DATA  # fmt: skip
+            allowed = (
+                known.OF_ANYTHING
+                if owner is _Some.OBJECT
+                else known.OF_COLLECTIONS
+                if owner is _Some.OWN
+                else known.OF_DATA
+            )
             _need(name in allowed and not name.startswith("_"))
             self._callbacks(named)
             if name == "get":
@@ -394,7 +408,9 @@ class _Scope:
             waits = inspect.iscoroutinefunction(function)
             _need(not (self.on_loop and name.endswith((".invoke", ".stream"))))  # it cannot wait for a step there
             reading.runs_an_agent = True
-            reading.runs_ended += name in known.RUNS and self._is_certain() and (awaited or not waits)
+            # A method that was bound before its adapter was imported does not tell of its end.
+            tells = name in known.RUNS and function.__code__ is pkgutil.resolve_name(name).__code__
+            reading.runs_ended += tells and self._is_certain() and (awaited or not waits)
             return [_Some.DATA]
         if (home == "cleancut" and getattr(function, MADE_OF_STEPS, False)) or is_among(name, known.STEPS):
             reading.takes_steps = True
@@ -428,18 +444,25 @@ class _Scope:
         """A ``return`` ends the tool, but that of a function which it has called lets it go on."""
         return self.certain and not (self.returns and self._depth > 1)
 
-    def _read_function(self, function: Any, given: list[_Values] | None, named: dict[str, _Values], *, awaited: bool) -> _Values:  # fmt: skip
+    def _read_function(
+        self, function: Any, given: list[_Values] | None, named: dict[str, _Values], *, awaited: bool
+    ) -> _Values:
         owner = [[function.__self__]] if isinstance(function, MethodType) else []
         function = function.__func__ if owner else function
         # The standard library ends in C soon, and its files are long to parse.
-        _need(isinstance(function, FunctionType) and function.__globals__.get("__name__", "").partition(".")[0] not in sys.stdlib_module_names)  # fmt: skip
+        _need(
+            isinstance(function, FunctionType)
+            and function.__globals__.get("__name__", "").partition(".")[0] not in sys.stdlib_module_names
+        )
         if (definition := _definition(function.__code__, function.__code__.co_filename)) is None:
             raise _Act
         around = _Scope(self._reading, function, self._depth)
         named = _parameters(function) if given is None else named
         return self._enter(definition, around, owner + (given or []), named, awaited=awaited)
 
-    def _enter(self, definition: _Definition, around: _Scope, given: list[_Values], named: dict[str, _Values], *, awaited: bool) -> _Values:  # fmt: skip
+    def _enter(
+        self, definition: _Definition, around: _Scope, given: list[_Values], named: dict[str, _Values], *, awaited: bool
+    ) -> _Values:
         _need(self._depth < _DEPTH_MAX)
         scope, taken = _Scope(self._reading, around._function, self._depth + 1), definition.args
         waits = isinstance(definition, ast.AsyncFunctionDef)

@@ -96,6 +96,7 @@ class ToolRules:
         harmless = harmless or any(said.get(mark) is True for mark in marks)
         if rule := self._rules.get(name) or self._rules.get("*"):
             return rule
+        _load_adapters()
         if harmless or (reading := read(function)).only_steers:
             return "repeat"
         unsaid = _Unsaid("doubt")
@@ -109,9 +110,15 @@ def rules_around() -> ToolRules | None:
     return rules if rules is not None and in_turn() is not None else None
 
 
+def _load_adapters() -> None:
+    """A tool may run an agent of a framework whose adapter the program has not imported."""
+    for framework, adapter in _ADAPTERS.items():
+        if framework in sys.modules:
+            _load(adapter)
+
+
 @functools.cache
 def _load(adapter: str) -> None:
-    """A tool may run an agent of a framework whose adapter the program has not imported."""
     try:
         import_module(f"cleancut.{adapter}")
     except ImportError as error:
@@ -136,9 +143,7 @@ class _Call(Work):
         super().__init__(run, shown=f"({shown_arguments(arguments)})")
         self._name, self._cut_off, self._rules = name, cut_off, rules or _RULES.get() or ToolRules()
         self._stretch = Stretch(name, getattr(cut_off, "reading", None))
-        for framework, adapter in _ADAPTERS.items():
-            if framework in sys.modules:
-                _load(adapter)
+        _load_adapters()
 
     def settings(self, unknown: object, codec: Codec | None) -> dict[str, Any]:
         settings = _settings(self._name, self._cut_off, unknown, codec)

@@ -297,5 +297,5 @@ async def _run(*given: Any, **named: Any) -> Any:
     return result
 
 
-AbstractAgent.run = _run  # type: ignore[method-assign,assignment]
+AbstractAgent.run = _run  # type: ignore[method-assign]
 Agent._prepare_run = _prepare_inner_run  # type: ignore[method-assign,assignment]  # noqa: SLF001

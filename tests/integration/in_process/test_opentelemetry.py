@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from cleancut import Agent, Backoff, BlockingClient, Participant, Rejected, Retry, current, handler
+from cleancut import Agent, Backoff, BlockingClient, Participant, Rejected, Retry, current, handler, report_usage
 from cleancut.testing import Cluster
 from tests.waiting import until
 
@@ -302,3 +302,23 @@ async def test_an_exporter_that_fails_stops_no_epoch(trouble, caplog):
         await until(lambda: any(each.name.startswith("opentelemetry") for each in caplog.records))
     over.set()
     provider.shutdown()
+
+
+async def test_a_models_span_has_its_tokens_once(tmp_path):
+    async def model():
+        report_usage(input_tokens=7, output_tokens=2, model="small")
+
+    class Chat(Agent, kind="chat"):
+        failure = AT_ONCE
+
+        @handler
+        async def on_plan(self, ctx, _: Plan):
+            await ctx.step(model, name="model", repeatable=True)
+            assert ctx.attempt > 1
+
+    spans = Spans()
+    async with Participant(Chat("ann"), folder=tmp_path, hooks=spans.hooks) as host:
+        await host.call("chat/ann", Plan())
+    names = ("operation.name", "response.model", "usage.input_tokens", "usage.output_tokens")
+    found = [[each.attributes.get(f"gen_ai.{name}") for name in names] for each in spans.named("step model")]
+    assert found == [["chat", "small", 7, 2], [None] * 4]
