@@ -18,6 +18,10 @@ Headers: TypeAlias = tuple[tuple[str, str], ...]
 TRACE: Final = ("traceparent", "tracestate")
 """The headers of W3C Trace Context. They have limits of their own, so a tracer never pushes a message over the others."""
 
+ORDERED_BY: Final = "by"
+"""The header of an order to cancel that says who has given it."""
+BY_NEWER_INPUT: Final[Headers] = ((ORDERED_BY, "a newer input"),)
+
 _NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _PARENT: Final = re.compile(r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}(-[!-~]{0,200})?")
 

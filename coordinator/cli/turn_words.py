@@ -50,7 +50,8 @@ def headline(turn: Any, *, sender: bool = True) -> str:  # noqa: ANN401 - JSON
     if (part := field(turn, "part") or 1) > 1:
         words = f"{field(message, 'type')}, part {part}"  # the message has come only once
     outcome = field(turn, "outcome")
-    words += f"  {outcome}" + (f" {'for' if outcome == 'open' else 'in'} {span(max(took, 0.1))}" if took else "")
+    words += f"  {outcome}" + (f" by {turn['decided_by']}" if field(turn, "decided_by") else "")
+    words += f" {'for' if outcome == 'open' else 'in'} {span(max(took, 0.1))}" if took else ""
     words += f", attempt {tries}" if isinstance(tries, int) and tries > 1 else ""
     words += f": {field(turn, 'reason')}" if field(turn, "reason") else ""
     return words + ("  UNDONE by a rollback" if field(turn, "undone") else "")
@@ -87,9 +88,11 @@ def _step(step: Any) -> str:  # noqa: ANN401 - JSON
         what = f"{name}{asked}" if name and asked.startswith("(") else f"{name} {asked}".lstrip()
     else:
         what = f"{name or 'question'}#{field(step, 'ordinal')}"
-    end = f"answered by {step['answered_by']}" if field(step, "answered_by") else field(step, "state")
-    end += f" {'after' if end == 'cancelled' else 'in'} {span(max(0.1, ended - began))}" if began and ended else ""
-    end += f", attempt {step['attempt']}" if field(step, "attempt") not in {None, 1} else ""
+    end, comma, rest = str(field(step, "summary") or field(step, "state")).partition(",")
+    if began and ended and field(step, "how") != "recorded":
+        late = end == "cancelled" or field(step, "how") in {"in-doubt", "settled", "resolved"}
+        end += f" {'after' if late else 'in'} {span(max(0.1, ended - began))}"
+    end += comma + rest
     result = field(step, "reason") or (value(step["result"]) if isinstance(step, dict) and "result" in step else "")
     used = usage(field(step, "usage"))
     before = f"  (before: {_cut(step['failed_with'])})" if field(step, "failed_with") else ""

@@ -22,6 +22,7 @@ from participant.agents.timers import is_tick
 from protocol.envelope import OUTSIDE
 from protocol.epochs.journal import CANCEL, FinishedStep, Position
 from protocol.errors import Refused
+from protocol.headers import ORDERED_BY
 from protocol.limits import CANCEL_COMMITS_MAX, EARLY_CANCELS_MAX
 
 if TYPE_CHECKING:
@@ -51,13 +52,14 @@ def check_when_busy(when_busy: object) -> None:
 
 
 def take_order(host: AgentHost, order: Envelope) -> None:
-    """Mark the messages that an order names."""
+    """Mark the messages that an order names. A mark says in ``shown`` who has given the order."""
     here = {message.id: message for message, _ in host.unhandled()}
+    by = dict(order.headers).get(ORDERED_BY, "") if order.source == OUTSIDE else order.source
     for identity, commits in _decode_order(order.body):
         message = here.get(identity)
         # An agent's order comes behind its request. So a request that is not here has been answered.
         if message is not None or order.source == OUTSIDE:
-            mark = FinishedStep(b"", CANCEL, MARK[1], 0, "done", msgspec.msgpack.encode(commits), _ORDERED, b"", "")
+            mark = FinishedStep(b"", CANCEL, MARK[1], 0, "done", msgspec.msgpack.encode(commits), _ORDERED, b"", by)
             put_mark(host, identity if message is None else message.turn_id, mark)
     turns = {message.turn_id for message in here.values()}
     early = [turn for turn, journal in host.journals.items() if turn not in turns and MARK in journal]

@@ -52,6 +52,10 @@ class Historian(Protocol):
         """A message has had its last attempt, and no turn has committed."""
         ...
 
+    def decided(self, host: Any, message: Envelope, outcome: str, by: str, reason: str = "") -> None:  # noqa: ANN401 - as above
+        """Something has become of a message outside of any turn."""
+        ...
+
     def answers(self, host: Any, signals: Iterable[tuple[Envelope, bytes]]) -> None:  # noqa: ANN401 - as above
         """An agent whose turn runs has taken these out of its mailbox."""
         ...

@@ -22,6 +22,7 @@ from zlib import crc32
 
 import msgspec
 
+from protocol.epochs.course import IN_DOUBT
 from protocol.epochs.journal import TRAIL, FinishedStep, Position
 from protocol.history.records import Step, followed
 
@@ -195,8 +196,11 @@ class Trail:
         self.ahead = dict(Counter(sight.of for sight in self.sights))
         self.errors = {sight.of: sight.error for sight in self.sights if sight.error}
         # The journal may know more than the ledger, or the agent may have come to another ledger.
+        # The error of a step in doubt must outlast a crash, since people decide by it.
+        courses = filter(None, (each.course for each in self.mishaps.values()))
+        doubts = any(each.how == IN_DOUBT and each.runs <= _ATTEMPTS_WRITTEN_MAX for each in courses)
         self.due = not newer and bool(
-            self.pages or self._times or self.reads or any(sight.raced for sight in self.sights)
+            self.pages or self._times or self.reads or doubts or any(sight.raced for sight in self.sights)
         )
 
     # --- following it -------------------------------------------------------------------------------------------------
@@ -250,7 +254,7 @@ class Trail:
         step = followed(self.mishaps.get(of), step)
         self.mishaps[of] = self._journal.mishaps[of] = self._ledger.mishaps[of] = step
         self._journal.stale = True
-        self.due = self.due or step.attempt <= _ATTEMPTS_WRITTEN_MAX
+        self.due = self.due or step.course is None or step.course.runs <= _ATTEMPTS_WRITTEN_MAX
 
     def has_slept(self) -> bool:
         """Whether a run has begun a ``ctx.sleep``."""

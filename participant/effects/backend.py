@@ -59,7 +59,7 @@ class EffectBackend(Protocol):
         ...
 
     async def settle(self, token: str, fence: FencingToken, state: State, *, result: bytes = b"") -> Claimed | Known:
-        """See `EffectLedger.settle`."""
+        """See `EffectLedger.settle`. If it also takes ``reason``, as `end` does, the history says who has settled."""
         ...
 
     async def accept(self, token: str, fence: FencingToken, intent: bytes) -> Known:
@@ -126,9 +126,11 @@ class MemoryEffects:
         """See `EffectBackend.end`."""
         return self.ledger.end(token, fence, claim_id, state, result=result, reason=reason, at=time_ns())[1]
 
-    async def settle(self, token: str, fence: FencingToken, state: State, *, result: bytes = b"") -> Claimed | Known:
+    async def settle(
+        self, token: str, fence: FencingToken, state: State, *, result: bytes = b"", reason: str = ""
+    ) -> Claimed | Known:
         """See `EffectBackend.settle`."""
-        return self.ledger.settle(token, fence, state, result=result, at=time_ns())[1]
+        return self.ledger.settle(token, fence, state, result=result, reason=reason, at=time_ns())[1]
 
     async def accept(self, token: str, fence: FencingToken, intent: bytes) -> Known:
         """See `EffectBackend.accept`."""

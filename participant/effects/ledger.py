@@ -269,7 +269,7 @@ class EffectLedger:
         return [*changes, ended], Claimed(self.entries[token])
 
     def settle(
-        self, token: str, fence: FencingToken, state: State, *, result: bytes = b"", at: int
+        self, token: str, fence: FencingToken, state: State, *, result: bytes = b"", reason: str = "", at: int
     ) -> tuple[list[Change], Claimed | Known]:
         """An operator says how a claim without end has ended: `DONE` with a result, or `RELEASED`: it did not happen.
 
@@ -282,7 +282,7 @@ class EffectLedger:
         entry = self._entry(token)
         if entry.state is not State.CLAIMED:
             return changes, Known(entry)
-        ended = Ended(token, state, result, "", at, settled=True)
+        ended = Ended(token, state, result, reason, at, settled=True)
         self.apply(ended)
         return [*changes, ended], Claimed(self.entries[token])
 

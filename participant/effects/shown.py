@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 from participant.effects.entries import Kind, State, shown_call
 from protocol.control.operator_requests import CLAIMED, DIVERGED, IN_DOUBT, OPEN, UNDER_WAY, Cursor
 from protocol.epochs.contents import decode_value
+from protocol.epochs.course import without_course
 from protocol.epochs.journal import result_for_people
 from protocol.errors import ObjectCorrupt
 from protocol.offline.reader import shown
@@ -56,6 +57,7 @@ def shown_effect(entry: Entry, stands: str, turn: Parked | None = None, schema: 
         turn: The turn that waits for a decision about it.
         schema: Of the result that this turn wants.
     """
+    why = without_course(entry.reason) if turn is None else turn.why or turn.reason
     found: dict[str, Any] = {
         "cursor": str(cursor(entry)),  # its place in the list
         "token": entry.token,  # by which it is settled
@@ -77,7 +79,7 @@ def shown_effect(entry: Entry, stands: str, turn: Parked | None = None, schema: 
         "ended_at_ms": entry.ended_at // NS_PER_MS if entry.ended_at else None,  # null if it has no end
         "settled": entry.settled,  # whether an operator said so
         "waits": turn is not None,  # whether a turn waits for a decision
-        "why": entry.reason if turn is None else turn.why or turn.reason,  # reason of the doubt, or of the failure
+        "why": why,  # reason of the doubt, or of the failure
         # JSON Schema of the result that a waiting turn wants; null if that is not known
         "result_schema": schema,
     }

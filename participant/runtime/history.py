@@ -27,7 +27,7 @@ from participant.agents.trail import mishaps_in
 from participant.runtime.base.backoff import Backoff
 from participant.runtime.base.part import Part
 from participant.runtime.base.threads import THREADS_MAX, DaemonThreads, in_thread
-from protocol.calls import ANSWER_TYPE, CALL, decode_answer
+from protocol.calls import ANSWER_TYPE, CALL, CANCELLED, decode_answer
 from protocol.control.alerts import INCOMPLETE_HISTORY, Alert, one_line
 from protocol.envelope import MIGRATION_TYPE, Envelope
 from protocol.epochs.journal import CANCEL, TRAIL
@@ -223,9 +223,16 @@ class Recorder(Part):
     ) -> None:
         """A message has had its last attempt, and no turn has committed."""
         turn = Turn(self._next(self._now()), 0, self._incarnation, self._after, message, outcome, reason, attempt)
+        if outcome == CANCELLED:
+            turn.by = next((each.shown for each in steps if each.kind == CANCEL), "")
         mishaps = self._mishaps.pop(host.id, None) or mishaps_in(steps)
         turn.steps = self._steps(steps, mishaps, self._answered.pop(host.id, {}))
         self._add(host, turn)
+
+    def decided(self, host: AgentHost, message: Envelope, outcome: str, by: str, reason: str = "") -> None:
+        """See `Historian`."""
+        number = self._next(self._now())
+        self._add(host, Turn(number, 0, self._incarnation, self._after, message, outcome, reason, 1, by=by))
 
     def answers(self, host: AgentHost, signals: Iterable[Delivery]) -> None:
         """An agent whose turn runs has taken these out of its mailbox."""

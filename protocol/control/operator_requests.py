@@ -54,6 +54,8 @@ class SettleEffect(msgspec.Struct, frozen=True, kw_only=True, tag="settle-effect
     """`HAPPENED`, `DID_NOT_HAPPEN` or `TAKE_RECORDED`."""
     result: bytes = b"null"
     """JSON, with `HAPPENED`."""
+    by: str = ""
+    """As in `AnswerQuestion`."""
 
 
 class ListQuestions(msgspec.Struct, frozen=True, kw_only=True, tag="list-questions"):
@@ -110,12 +112,16 @@ class DecideLetters(msgspec.Struct, frozen=True, kw_only=True, tag="decide-lette
     ids: tuple[str, ...] | None
     """None: all."""
     agent: str = ""
+    by: str = ""
+    """As in `AnswerQuestion`."""
 
 
 class ResumeAgent(msgspec.Struct, frozen=True, kw_only=True, tag="resume-agent"):
     """Start a stopped agent again."""
 
     agent: str
+    by: str = ""
+    """As in `AnswerQuestion`."""
 
 
 class ForgetAgent(msgspec.Struct, frozen=True, kw_only=True, tag="forget-agent"):

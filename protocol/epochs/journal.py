@@ -12,6 +12,7 @@ from typing import Final, TypeAlias
 import msgspec
 
 from protocol.calls import CALL
+from protocol.epochs.course import Course
 from protocol.limits import EFFECT_RESULT_BYTES_MAX
 
 Position: TypeAlias = tuple[str, str, int, bytes]
@@ -53,6 +54,8 @@ class FinishedStep(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_
     began: int = 0
     """Wall clock, nanoseconds, for the history; 0: none is kept."""
     ended: int = 0
+    course: Course | None = None
+    """For the history, too."""
 
     @property
     def position(self) -> Position:

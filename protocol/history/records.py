@@ -10,9 +10,13 @@ from msgspec.structs import replace
 
 from protocol.calls import ANSWER_TYPE, CALL, decode_answer, decode_note
 from protocol.envelope import Envelope
+from protocol.epochs.course import Course, course_in, without_course
 from protocol.epochs.journal import ROUND, FinishedStep
 
 COMMITTED: Final = "committed"
+RETRIED: Final = "retried"
+DROPPED: Final = "dropped"
+"""Outcomes of records that are no turns: somebody has decided about a message that had failed."""
 FORGOTTEN: Final = "forgotten"
 """The outcome of a tombstone: a record which says that all earlier ones of its agent are to go."""
 TAG: Final = 40
@@ -41,8 +45,11 @@ class Step(msgspec.Struct, array_like=True, gc=False):
     request: bytes = b""
     """The id of a call's message."""
     attempt: int = 1
+    """Only of records without a `course`."""
     failed_with: str = ""
     """The error of the attempt before."""
+    course: Course | None = None
+    """None: it is a call, or this was not recorded."""
 
 
 class Turn(msgspec.Struct, array_like=True, tag=TAG, gc=False):
@@ -69,6 +76,8 @@ class Turn(msgspec.Struct, array_like=True, tag=TAG, gc=False):
     """Id, sink and payload."""
     left_out: int = 0
     """Steps, sends, timers and outputs that the record had no room for."""
+    by: str = ""
+    """Who has decided on the outcome."""
 
     @property
     def order(self) -> tuple[int, int, int]:
@@ -85,9 +94,13 @@ def step_of(entry: FinishedStep, answered: Mapping[bytes, int]) -> Step:
     """An entry of a turn's journal. `answered` has the time at which each request got its answer."""
     kind, name, ordinal, state = entry.kind, entry.name, entry.ordinal, entry.state
     if kind != CALL:
-        result = entry.result if state == "done" else b""
         kind = kind.removeprefix(ROUND)
-        return Step(kind, name, ordinal, state, entry.began, entry.ended, entry.shown, result, entry.reason)
+        step = Step(kind, name, ordinal, state, entry.began, entry.ended, entry.shown, b"", entry.reason)
+        step.course = entry.course
+        if state == "done":
+            step.result, step.reason = entry.result, entry.reason and without_course(entry.reason)
+            step.course = entry.course or course_in(entry.reason)
+        return step
     note = decode_note(entry.result)
     answer, ended = note.answer, answered.get(entry.key, 0)
     result, reason = (b"", "") if answer is None else (answer.value, answer.reason or (answer.error and answer.type))
@@ -97,12 +110,14 @@ def step_of(entry: FinishedStep, answered: Mapping[bytes, int]) -> Step:
 
 
 def followed(before: Step | None, now: Step) -> Step:
-    """One step, from what was known of it and what has become of it since. A call is sent once, so it has one attempt."""
+    """One step, from what was known of it and what has become of it since."""
     if before is None:
         return now
-    again = before.state == "failed" and now.kind != CALL and now.ended != before.ended
-    failed_with = before.reason if again else before.failed_with
-    return replace(now, began=before.began or now.began, attempt=before.attempt + again, failed_with=failed_with)
+    course = now.course or before.course
+    ran_again = course is not None and (before.course is None or course.runs > before.course.runs)
+    raised = before.reason if before.state in {"failed", "open"} and now.kind != CALL else ""
+    failed_with = raised if raised and (ran_again or raised != now.reason) else before.failed_with
+    return replace(now, began=before.began or now.began, failed_with=failed_with, course=course)
 
 
 def mapped(turn: Turn, value: Callable[[bytes], bytes], text: Callable[[str], str]) -> Turn:

@@ -13,6 +13,7 @@ from msgspec import UNSET, UnsetType
 from protocol.calls import ANSWER_TYPE, CALL, decode_answer
 from protocol.envelope import Envelope
 from protocol.epochs.contents import decode_value
+from protocol.epochs.course import IN_DOUBT, RECORDED, RESOLVED, SETTLED, Course
 from protocol.epochs.journal import ANSWERED_BY, INCLUDES, USED, note_in
 from protocol.errors import ObjectCorrupt
 from protocol.history import records
@@ -90,8 +91,20 @@ class Step(msgspec.Struct, kw_only=True):
     """From 0, among those of one kind and name in the turn."""
     state: str
     """``done``, ``failed`` or ``expired``; ``cancelled``: the turn has stopped waiting for it; ``open``: it has no end."""
+    how: str | None = None
+    """[How that came about](docs/reference/history.md#how-an-end-came-about): ``ran``, ``recorded``, ``resolved``, ``settled``, ``in-doubt``, ``cancelled``, ``answered`` or ``expired``. Null: it is under way, or a call, or this was not recorded."""
+    runs: int | None = None
+    """How often the step's function was called for this message; 0 if it is ``recorded``. Null: it is no step, or this was not recorded."""
+    runs_exact: bool = False
+    """False: there may have been more calls, as before a crash."""
+    decided_by: str | UnsetType = UNSET
+    """Who has settled or answered it, named as in ``answered_by``."""
+    decision: str | UnsetType = UNSET
+    """What somebody has said of a step in doubt: ``happened`` or ``did-not-happen``."""
+    summary: str = ""
+    """All this in words, such as ``settled as done by ann, ran once``."""
     attempt: int = 1
-    """From 1: one more for each time that the step's function has raised before, in any attempt of the turn."""
+    """From 1: the call that came to this end, also in an earlier turn. Where ``runs`` is null, it may be too high."""
     failed_with: str | UnsetType = UNSET
     """The error of the attempt before."""
     began_ms: float | None = None
@@ -128,7 +141,7 @@ class Turn(msgspec.Struct, kw_only=True):
     message: Message
     """That it handled."""
     outcome: str
-    """``committed``, ``cancelled``, ``rejected``, ``dead-letter`` or ``stopped``. In a task also ``open``: it has not ended."""
+    """``committed``, ``cancelled``, ``rejected``, ``dead-letter`` or ``stopped``; ``retried``, ``dropped`` or ``settled``: no handler ran, but somebody has decided. In a task also ``open``: it has not ended."""
     attempt: int
     """From 1."""
     agent: str = ""
@@ -143,6 +156,8 @@ class Turn(msgspec.Struct, kw_only=True):
     """The token of its task; empty: it comes from no input."""
     reason: str = ""
     """Why it has not committed."""
+    decided_by: str | UnsetType = UNSET
+    """Who has cancelled, retried, dropped or settled it."""
     undone: bool = False
     """A rollback has gone back to before it."""
     incarnation: int = 0
@@ -290,7 +305,7 @@ def shown_turn(turn: records.Turn, line: records.Line) -> Turn:
     """One record."""
     at = turn.number * 1000
     began = min([at - turn.took, *(each.began for each in turn.steps if each.began)])
-    steps = sorted(map(_step, turn.steps), key=lambda each: each.began_ms or 0)
+    steps = sorted((_step(each, turn.incarnation) for each in turn.steps), key=lambda each: each.began_ms or 0)
     answer = next((decode_answer(each.body) for each in turn.sends if each.type == ANSWER_TYPE), None)
     return Turn(
         number=turn.number,
@@ -305,6 +320,7 @@ def shown_turn(turn: records.Turn, line: records.Line) -> Turn:
         took_ms=(at - began) / _MS,
         origin=turn.message.origin,
         reason=turn.reason,
+        decided_by=turn.by or UNSET,
         undone=line.undone(turn),
         incarnation=turn.incarnation,
         epoch=turn.after,
@@ -337,7 +353,9 @@ def _task(
         for identity in {*(each.id for each in sent), *(each.request for each in turn.steps)}:
             senders[identity].append(index)
     children: defaultdict[int | None, list[int]] = defaultdict(list)
-    for index, turn in sorted(enumerate(found), key=lambda each: turns[each[0]].began_ms):
+    # A turn that runs again has the times of its recorded steps, so the turns of one message go by their ends.
+    began = {turn.message.id: turns[index].began_ms for index, turn in reversed([*enumerate(found)])}
+    for index, turn in sorted(enumerate(found), key=lambda each: began[each[1].message.id]):
         # After a rollback, two turns may have sent the message. An incarnation gets it from itself or an earlier one.
         could = senders[turn.message.id]
         fitness = [(found[each].incarnation <= turn.incarnation, found[each].order, each) for each in could]
@@ -375,15 +393,24 @@ def _total(turns: Iterable[records.Turn]) -> Usage:
     )
 
 
-def _step(step: records.Step) -> Step:
+def _step(step: records.Step, incarnation: int) -> Step:
     notes, reason = (step.reason, "") if step.state == "done" and step.kind != CALL else ("", step.reason)
     used = note_in(notes, USED)
+    course = None if step.course is None else step.course.seen_in(incarnation)
+    known, counted = course or Course(), course is not None and step.kind == "step"
+    by = known.by or note_in(notes, ANSWERED_BY)
     return Step(
         kind=step.kind,
         name=step.name,
         ordinal=step.ordinal,
         state=step.state,
-        attempt=step.attempt,
+        how=known.how or None,
+        runs=(0 if known.how == RECORDED else known.runs) if counted else None,
+        runs_exact=counted and (known.exact or known.how == RECORDED),
+        decided_by=by or UNSET,
+        decision=known.decision or UNSET,
+        summary=_summary(step, course, by),
+        attempt=step.attempt if course is None else max(1, course.runs),
         failed_with=step.failed_with or UNSET,
         began_ms=step.began / _MS or None,
         ended_ms=step.ended / _MS or None,
@@ -396,6 +423,28 @@ def _step(step: records.Step) -> Step:
         answered_by=note_in(notes, ANSWERED_BY) or UNSET,
         usage=msgspec.json.decode(used, type=Usage) if used else UNSET,
     )
+
+
+def _summary(step: records.Step, course: Course | None, by: str) -> str:
+    by = by and f" by {by}"
+    recorded = course is not None and course.how == RECORDED
+    if step.kind != "step":
+        return "taken from the record, " * recorded + (f"answered{by}" if by else step.state)
+    if course is None:
+        return "raised" if step.state == "failed" else step.state  # it may have happened all the same
+    times = "at least " * (not course.exact) + {1: "once", 2: "twice"}.get(course.runs, f"{course.runs} times")
+    hows = {IN_DOUBT: "in doubt", RESOLVED: "found done by its resolver", SETTLED: f"settled as done{by}"}
+    words = [hows.get(course.how, step.state)]
+    if recorded:
+        words = [f"{'error ' * (step.state == 'failed')}taken from the record", "not called again"]
+        words += [f"had run {times}"] * (course.runs > 1) + [hows[SETTLED]] * (course.decision == "happened")
+    elif not course.runs:
+        words.append("not called" if course.exact else "may have run")
+    elif times != "once" or course.how in hows:
+        words.append(f"ran {times}")
+    if course.decision == "did-not-happen":
+        words.append(f"an earlier call settled as not done{by}")
+    return ", ".join(words)
 
 
 def _message(message: Envelope) -> dict[str, Any]:

@@ -18,6 +18,7 @@ from coordinator.runtime.api.hosts import HostList
 from coordinator.runtime.api.replies import GRACE_SECONDS, ReplyRequests, wait_wanted
 from coordinator.runtime.api.streams import StreamRequests, document_of, last_id
 from coordinator.runtime.api.way import checked_agent
+from coordinator.runtime.http.access import caller_of
 from coordinator.runtime.http.errors import (
     BODY_BYTES_MAX,
     BODY_SECONDS_MAX,
@@ -31,7 +32,7 @@ from coordinator.runtime.participants.inputs import ANSWER_SECONDS_MAX, TRY_AGAI
 from protocol.calls import CANCEL_TYPE
 from protocol.control.messages import Ingest
 from protocol.errors import LimitExceeded
-from protocol.headers import checked_headers, trace_of
+from protocol.headers import ORDERED_BY, checked_headers, trace_of
 from protocol.limits import MESSAGE_BYTES_MAX, MIB
 from protocol.system.slow_links import seconds_for
 from protocol.values import exact_json
@@ -123,7 +124,8 @@ class AgentMessages:
         if not self._way.reaches(agent):
             seconds = DEPLOY_SECONDS_MAX + ANSWER_SECONDS_MAX + GRACE_SECONDS
             return await self._way.forward.pass_on(request, body=document, seconds_max=seconds)
-        _, answer = await self._hand_over(request, agent, {**document, "type": CANCEL_TYPE, "body": None}, 0)
+        order = {**document, "type": CANCEL_TYPE, "body": None, "headers": {ORDERED_BY: caller_of(request)}}
+        _, answer = await self._hand_over(request, agent, order, 0)
         return json_answer(
             {
                 "agent": agent,  # its id

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.runtime.api.operator_requests import document_of, listing, page_wanted, pages_of
 from coordinator.runtime.api.way import checked_agent
+from coordinator.runtime.http.access import caller_of
 from coordinator.runtime.http.errors import ApiError, json_answer, read_large_object
 from coordinator.runtime.http.order_log import WHAT_KEY
 from protocol.control.operator_requests import DecideLetters, ListLetters, ResumeAgent, merged
@@ -71,7 +72,7 @@ class DeadLetterRequests:
         if not self._service.leads:
             return await self._asking.passed_on(request, {})
         record = self._asking.host_of(agent)
-        done = document_of(record, await self._asking.ask(record, ResumeAgent(agent=agent)))
+        done = document_of(record, await self._asking.ask(record, ResumeAgent(agent=agent, by=caller_of(request))))
         resumed, durable = bool(done.get("count")), done.get("durable") is True
         if resumed:
             self._service.events.record("agent-resumed", time.time_ns() // 1_000_000, agent=agent)
@@ -87,7 +88,7 @@ class DeadLetterRequests:
         """
         body = await read_large_object(request, {"ids": list, "agent": str, "all": bool}, MIB)
         request[WHAT_KEY] = json.dumps(body, default=str)
-        what = _chosen(body, retry=retry)
+        what = _chosen(body, caller_of(request), retry=retry)
         if not self._service.leads:
             return await self._asking.passed_on(request, body)
         asked, silent = await self._ask(what)
@@ -124,10 +125,10 @@ class DeadLetterRequests:
         return ([], [asked]) if asked.document is None else ([asked], [])
 
 
-def _chosen(body: dict[str, Any], *, retry: bool) -> DecideLetters:
+def _chosen(body: dict[str, Any], by: str, *, retry: bool) -> DecideLetters:
     agent = checked_agent(body["agent"]) if "agent" in body else ""
     if "ids" not in body and (agent or body.get("all")):
-        return DecideLetters(retry=retry, agent=agent, ids=None)
+        return DecideLetters(retry=retry, agent=agent, ids=None, by=by)
     ids = body.get("ids")
     if not isinstance(ids, list) or body.get("all"):
         raise ApiError(400, "bad-value", "say which: a list of ids, or agent, or all", _LIST)
@@ -136,7 +137,7 @@ def _chosen(body: dict[str, Any], *, retry: bool) -> DecideLetters:
     for each in ids:
         if not isinstance(each, str) or not _ID.fullmatch(each):
             raise ApiError(400, "bad-value", f"{str(each)[:80]!a} is no id of a dead letter", _LIST)
-    return DecideLetters(retry=retry, agent=agent, ids=tuple(ids))
+    return DecideLetters(retry=retry, agent=agent, ids=tuple(ids), by=by)
 
 
 def add_dead_letter_routes(app: web.Application, service: RunningCoordinator, asking: OperatorRequests) -> None:

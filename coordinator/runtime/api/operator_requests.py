@@ -184,7 +184,7 @@ class OperatorRequests:
         if row.get("standing") == UNDER_WAY:
             raise ApiError(409, "under-way", f"step {token} is being done at {record.id}", _HINT_OF["under-way"])
         result = exact_json.dumps(body.get("result"))
-        answer = await self.ask(record, SettleEffect(token=token, how=how, result=result))
+        answer = await self.ask(record, SettleEffect(token=token, how=how, result=result, by=caller_of(request)))
         return json_answer(document_of(record, answer))
 
     async def answer(self, request: web.Request) -> web.Response:

@@ -135,7 +135,7 @@ def retry(host: AgentHost, identity: bytes) -> tuple[Envelope, bytes] | None:
     letter = drop(host, identity)
     if letter is None:
         return None
-    set_journal(host, letter.message.turn_id, letter.steps)
+    set_journal(host, letter.message.turn_id, tuple(map(_as_recorded, letter.steps)))
     message = msgspec.structs.replace(letter.message, attempts=0)
     note_fired(host, message)
     return message, encode_envelope(message)
@@ -154,4 +154,12 @@ def stop(host: AgentHost, cause: StopCause | None) -> None:
 
 def resume(host: AgentHost) -> None:
     """Let a stopped agent begin turns again."""
+    if host.mailbox and not (host.stop_cause is not None and host.stop_cause.full):
+        turn = host.mailbox[0][0].turn_id
+        set_journal(host, turn, tuple(map(_as_recorded, host.journals.get(turn, {}).values())))
     host.dead, host.stop_cause = False, None
+
+
+def _as_recorded(step: FinishedStep) -> FinishedStep:
+    """The history has this end with the turn that failed. The next turn only takes it from the record."""
+    return step if step.course is None else msgspec.structs.replace(step, course=step.course.recorded())

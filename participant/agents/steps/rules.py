@@ -53,6 +53,7 @@ from participant.agents.trail import Traits
 from participant.effects.entries import Kind, State, intent_digest, shown_arguments, shown_call
 from participant.state.encoding.lenient import encode_equal, encode_plain
 from participant.state.encoding.schema import Schema, type_name
+from protocol.epochs.course import Course
 from protocol.epochs.journal import FinishedStep
 from protocol.errors import LimitExceeded, LocalProtocolError, SnapshotError, Unsavable, describe
 from protocol.limits import (
@@ -374,6 +375,8 @@ class Call(msgspec.Struct, kw_only=True):
     harmless: bool = False
     traits: Traits | None = None
     """Set when it has its place."""
+    course: Course | None = None
+    """Of a step, from just before its claim; None: no history is kept."""
 
     @property
     def position(self) -> Position:

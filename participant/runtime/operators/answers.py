@@ -290,7 +290,7 @@ class OperatorAnswers:
         before = await steps.entry(token)
         if before is None:
             raise Refused("no-effect", f"{self._participant} knows no effect {token[:64]!a}")
-        entry = await settle(steps, tuple(self._hosts), token, settlement)
+        entry = await settle(steps, tuple(self._hosts), token, settlement, what.by)
         if parked is not None and (
             what.how == TAKE_RECORDED or parked.cause == "in-doubt" or entry.accepted == LEFT_OVER
         ):

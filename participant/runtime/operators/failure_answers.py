@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from protocol.control.operator_requests import Cursor, ForgetAgent, ListLetters, ResumeAgent, cursor_of, page_of
@@ -26,11 +27,11 @@ async def answer_failures(failures: Failures, what: FailureRequest) -> dict[str,
     if isinstance(what, ListLetters):
         return _page(failures, what)
     if isinstance(what, ResumeAgent | ForgetAgent):
-        decide = failures.resume if isinstance(what, ResumeAgent) else failures.forget
+        decide = partial(failures.resume, by=what.by) if isinstance(what, ResumeAgent) else failures.forget
         decided = await decide(what.agent, seconds=DECISION_SECONDS)
         return {"count": decided.count, "durable": decided.durable}
     found = failures.find(what.ids, what.agent)
-    decided = await failures.decide(found, retry=what.retry, seconds=DECISION_SECONDS)
+    decided = await failures.decide(found, retry=what.retry, by=what.by, seconds=DECISION_SECONDS)
     named = [] if what.ids is None else [letter.message.id.hex() for _, letter in found]
     return {"count": decided.count, "durable": decided.durable, "ids": named}
 

@@ -20,9 +20,11 @@ from participant.logs.turns.records import DecidedRecord, ResumedRecord, Undeliv
 from participant.machine.events import EpochWanted, MessageIngested
 from participant.runtime.base.part import Part
 from protocol.control.alerts import DEAD_LETTERS, STOPPED, Alert, one_line
+from protocol.epochs.course import PROGRAM
 from protocol.epochs.dead_letters import Letter
 from protocol.epochs.manifest import StopCause
 from protocol.errors import Refused, describe
+from protocol.history.records import DROPPED, RETRIED
 from protocol.limits import REASON_CHARS_MAX
 from protocol.plain import Plain
 from protocol.system.uptime import read_clocks
@@ -157,6 +159,8 @@ class Failures(Part):
             message = dead_letters.with_own_id(message)
         letter = Letter(message, effect.reason, 0, read_clocks().wall, core.clock.now())
         self._log(UndeliveredRecord(host.id, letter))
+        if host.history is not None:
+            host.history.decided(host, message, "dead-letter", "", effect.reason)
         self._keep(host, letter)
 
     def _keep(self, host: AgentHost, letter: Letter) -> None:
@@ -238,7 +242,9 @@ class Failures(Part):
 
     # --- deciding -----------------------------------------------------------------------------------------------------
 
-    async def decide(self, found: list[tuple[AgentHost, Letter]], *, retry: bool, seconds: float) -> Decided:
+    async def decide(
+        self, found: list[tuple[AgentHost, Letter]], *, retry: bool, seconds: float, by: str = PROGRAM
+    ) -> Decided:
         """Retry or drop what `find` has just returned, and wait for so long that it is durable."""
         self._demand_staying()
         by_host: dict[AgentHost, list[bytes]] = {}
@@ -252,6 +258,8 @@ class Failures(Part):
             log.info("agent %s: %d dead letters are %s", host.id, len(identities), "retried" if retry else "dropped")
             for identity in identities:
                 self._log(DecidedRecord(host.id, identity, retry))
+                if host.history is not None and (about := host.letters.get(identity)) is not None:
+                    host.history.decided(host, about.message, RETRIED if retry else DROPPED, by)
                 if retry:
                     self._retry(host, identity)
                 else:
@@ -269,7 +277,7 @@ class Failures(Part):
         else:
             self._core.feed(MessageIngested(delivery))
 
-    async def resume(self, agent: str, *, seconds: float) -> Decided:
+    async def resume(self, agent: str, *, seconds: float, by: str = PROGRAM) -> Decided:
         """See `Participant.resume_agent`."""
         self._demand_running()
         self._demand_staying()
@@ -290,7 +298,7 @@ class Failures(Part):
             except Exception as error:
                 problem = f"{agent} stays stopped: its restore() failed: {one_line(describe(error))}"
                 raise Refused("cannot-resume", problem) from error
-        self._resume(host, "somebody has asked for it")
+        self._resume(host, "somebody has asked for it", by)
         return Decided(count=1, durable=await self._durable(seconds))
 
     async def forget(self, agent: str, *, seconds: float) -> Decided:
@@ -303,7 +311,9 @@ class Failures(Part):
         # Also wait if there is none: it may have been forgotten a moment ago.
         return Decided(count=int(self._forgetting.at_once(agent)), durable=await self._durable(seconds))
 
-    def _resume(self, host: AgentHost, reason: str) -> None:
+    def _resume(self, host: AgentHost, reason: str, by: str = "") -> None:
+        if host.history is not None and host.mailbox:
+            host.history.decided(host, host.mailbox[0][0], RETRIED, by, "" if by else reason)
         self._log(ResumedRecord(host.id))
         dead_letters.resume(host)
         self._goes_on(host, reason)

@@ -23,7 +23,9 @@ from participant.snapshots.takeover import renamed_delivery
 from protocol.calls import CANCEL_TYPE, SIGNAL, encode
 from protocol.control.messages import Ingested
 from protocol.envelope import OUTSIDE, Envelope
+from protocol.epochs.course import PROGRAM
 from protocol.errors import RecoveryError, Refused, SnapshotError
+from protocol.headers import BY_NEWER_INPUT, ORDERED_BY
 from protocol.ids import AgentId, MessageId, agent_id
 from protocol.limits import MESSAGE_BYTES_MAX, RELAY_END_SECONDS
 
@@ -144,7 +146,7 @@ class InputGate:
         name, version, body = self._program.registry.encode(message)
         return await self._take(agent, name, -version if call else version, body, token, when_busy, headers)
 
-    async def cancel(self, agent: str, token: str) -> bytes:
+    async def cancel(self, agent: str, token: str, by: Headers = ((ORDERED_BY, PROGRAM),)) -> bytes:
         """See `Participant.cancel`. Returns the id of the message, if that runs or waits here."""
         self._demand_staying()
         core, target, found = self._core, agent_id(agent), b""
@@ -172,9 +174,9 @@ class InputGate:
         if (refusal := core.machine.refusal(target, 0)) is not None:
             raise refusal
         if self.log is None:
-            self._order_volatile(target, cancels())
+            self._order_volatile(target, cancels(), by)
         else:
-            await self._logged(self.log.add_order(target, cancels, enters))
+            await self._logged(self.log.add_order(target, cancels, enters, by))
         return found
 
     def _coming(self, target: AgentId) -> list[Envelope]:
@@ -183,9 +185,9 @@ class InputGate:
     def _in_the_way(self, target: AgentId, when_busy: WhenBusy) -> list[Named]:
         return in_the_way(target, self._core.roster.get(target), self._coming(target), when_busy)
 
-    def _order_volatile(self, target: AgentId, named: list[Named]) -> None:
+    def _order_volatile(self, target: AgentId, named: list[Named], by: Headers) -> None:
         if named:
-            self._enter_volatile(target, CANCEL_TYPE, SIGNAL, encode(named))
+            self._enter_volatile(target, CANCEL_TYPE, SIGNAL, encode(named), by)
 
     def encoded(self, message: object) -> tuple[str, int, bytes]:
         """Registered name and version of a message's type, and its body."""
@@ -215,7 +217,7 @@ class InputGate:
         ignored: list[str] = []
         try:
             if asked.name == CANCEL_TYPE:
-                found = await self.cancel(asked.agent, asked.token)
+                found = await self.cancel(asked.agent, asked.token, asked.headers)
                 return Ingested(session=asked.session, request=asked.request, message=found.hex())
             name, version, body = asked.name, asked.version, asked.body
             if asked.call or asked.read:
@@ -256,7 +258,7 @@ class InputGate:
                     f"{self._core.id} keeps no input: give it a folder for local files (local=...) to use tokens",
                 )
             if cancels is not None:
-                self._order_volatile(target, cancels())
+                self._order_volatile(target, cancels(), BY_NEWER_INPUT)
             return Taken(self._enter_volatile(agent, name, version, body, headers), 0, duplicate=False)
         refusal = self._core.machine.refusal(target, len(body))
         if refusal is not None:

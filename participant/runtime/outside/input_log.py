@@ -56,6 +56,7 @@ from protocol.errors import (
     Unsavable,
     WireError,
 )
+from protocol.headers import BY_NEWER_INPUT
 from protocol.limits import INPUT_LOG_BYTES_MAX, MESSAGE_BYTES_MAX, MIB
 from protocol.system.failpoints import fp
 
@@ -575,19 +576,21 @@ class InputLog(Part):
             raise too_long(type_name, len(data))
         self._check_room(len(data))
         if cancels is not None and (named := cancels()):
-            self._append_order(target, named)
+            self._append_order(target, named, BY_NEWER_INPUT)
         number = self._append(InputRecord(hashed, digests[0], data), envelope)
         self._let_enter()
         await self._log.wait_durable(number)
         self._counts["taken"] += 1
         return Taken(identity, number, duplicate=False)
 
-    async def add_order(self, target: AgentId, cancels: Callable[[], list[Named]], enters: Callable[[], None]) -> None:
+    async def add_order(
+        self, target: AgentId, cancels: Callable[[], list[Named]], enters: Callable[[], None], by: Headers = ()
+    ) -> None:
         """As `add`, for an order to cancel. `cancels` is asked when it can be written, and `enters` just before it enters."""
         await self._wait_open()
         if named := cancels():
             self._check_room(0)
-            number = self._append_order(target, named)
+            number = self._append_order(target, named, by)
             self._ordering[number] = enters
             try:
                 self._let_enter()
@@ -604,8 +607,8 @@ class InputLog(Part):
         if self._closed:
             raise Refused("ended", f"{self._participant} has ended")
 
-    def _append_order(self, target: AgentId, named: list[Named]) -> int:
-        order = Envelope(self._mint(), OUTSIDE, target, CANCEL_TYPE, SIGNAL, encode_record(named))
+    def _append_order(self, target: AgentId, named: list[Named], by: Headers) -> int:
+        order = Envelope(self._mint(), OUTSIDE, target, CANCEL_TYPE, SIGNAL, encode_record(named), headers=by)
         return self._append(InputRecord(b"", b"", encode_envelope(order)), order)
 
     def _append(self, record: InputRecord, message: Envelope) -> int:

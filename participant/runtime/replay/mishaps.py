@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, Protocol
 
+from msgspec.structs import replace
+
 from participant.agents.steps.rules import Parking, finished_of
 from participant.effects.entries import WITHDRAWN, Kind
 from protocol.calls import CALL, CANCELLED
 from protocol.control.alerts import one_line
 from protocol.envelope import Envelope
+from protocol.epochs.course import GIVEN_UP, IN_DOUBT, Course
 from protocol.errors import describe
 from protocol.history.records import Step, followed, left_out, step_of
 from protocol.limits import REASON_CHARS_MAX
@@ -51,6 +54,30 @@ class Run(Protocol):
     def keep_soon(self, *, durable: bool) -> None: ...  # noqa: D102
 
 
+def course_so_far(run: Run, call: Call, token: str) -> Course:
+    """Of a step that is about to be claimed, as earlier runs have left it."""
+    known = _known(run, call)
+    if known is None or (known.course is not None and known.course.token != token):
+        return Course(token=token)
+    return Course(exact=False, token=token) if known.course is None else replace(known.course)
+
+
+def last_error(run: Run, call: Call, claim: bytes) -> str:
+    """What the last call under this claim has raised; "": that is not known."""
+    known = _known(run, call)
+    if known is None or known.course is None or (known.course.how, known.course.claim) != (IN_DOUBT, claim):
+        return ""
+    return known.failed_with if known.state == CANCELLED else known.reason
+
+
+def parks(run: Run, call: Call | None) -> None:
+    """This call parks its turn."""
+    if call is not None and call.course is not None and call.course.how == IN_DOUBT:
+        known = _known(run, call)
+        if known is None or (known.state, known.course) != ("open", call.course):
+            _note(run, call, "open", 0, "" if known is None or known.state == CANCELLED else known.reason)
+
+
 def has_raised(run: Run, what: Call | Envelope | None, error: BaseException, *, again: bool = False) -> None:
     """An attempt at a step, or a call, has raised this. `again`: in an earlier run, which has most likely noted it."""
     if what is not None and not (again and _known(run, what)):
@@ -67,7 +94,7 @@ def ended_late(run: Run, call: Call, task: asyncio.Task[Known]) -> None:
     elif task.result().entry.ended:
         end = step_of(finished_of(task.result().entry), {})
         result = end.result if len(end.result) <= _LATE_RESULT_BYTES_MAX else left_out(end.result)
-        _note(run, call, end.state, end.ended, end.reason, result)
+        _note(run, call, end.state, end.ended, end.reason, result, end.course)
 
 
 def given_up(run: Run, begun: Begun) -> None:
@@ -98,14 +125,22 @@ def mishaps_of(top: Run, *, over: bool) -> dict[Position, Step]:
 
 def _known(run: Run, what: Call | Envelope) -> Step | None:
     trail = run.top.order.trail
-    return None if trail is None else trail.mishaps.get(_shown(run, what, "")[0])
+    return None if trail is None or not trail.mishaps else trail.mishaps.get(_shown(run, what, "")[0])
 
 
-def _note(run: Run, what: Call | Envelope, state: str, at: int, reason: str, result: bytes = b"") -> None:
+def _note(
+    run: Run, what: Call | Envelope, state: str, at: int, reason: str, result: bytes = b"", course: Course | None = None
+) -> None:
     """Write into the handler's own trail, since that of a step's function is not kept once the step has an end."""
     if run.keeps_history:
         of, step = _shown(run, what, state)
         step.ended, step.reason, step.result = at, reason, result
+        if course is not None and step.course is not None and not step.course.claim:
+            step.course = course  # the ledger had the end
+        if state == CANCELLED and not isinstance(what, Envelope):
+            known = _known(run, what)
+            so_far = step.course or (known.course if known else None) or Course()
+            step.course = so_far if so_far.how == IN_DOUBT else replace(so_far, how=GIVEN_UP)
         run.top.trail.mishap(of, step)
         run.top.keep_soon(durable=False)
 
@@ -116,5 +151,5 @@ def _shown(run: Run, what: Call | Envelope, state: str) -> tuple[Position, Step]
         began = run.began.get((CALL, "", 0, what.id), 0)
         step = Step(CALL, what.type, 0, state, began, 0, "", b"", "", what.target, what.id)
         return (CALL, what.type, 0, what.id), step
-    of = what.position
-    return of, Step(of[0], what.name, what.ordinal, state, run.began.get(of, 0), 0, what.shown, b"", "")
+    of, course = what.position, None if what.course is None else replace(what.course)
+    return of, Step(of[0], what.name, what.ordinal, state, run.began.get(of, 0), 0, what.shown, b"", "", course=course)

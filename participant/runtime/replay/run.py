@@ -625,6 +625,7 @@ class Run:
 
         def give() -> None:
             if isinstance(error, Parking) and not self._context.closed:
+                mishaps.parks(self, begun.call)
                 self.park(error)
             if not future.done():
                 future.set_result(None)

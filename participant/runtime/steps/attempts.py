@@ -16,6 +16,7 @@ from participant.agents.failures.failed_steps import DONE_BUT
 from participant.agents.in_threads import call_hooked
 from participant.agents.lanes import LANE, NO_LANE
 from participant.agents.running import watched
+from participant.agents.steps.courses import meet
 from participant.agents.steps.errors import encode_error
 from participant.agents.steps.rules import (
     IN_STEP,
@@ -36,11 +37,12 @@ from participant.agents.usage import noted
 from participant.effects.entries import State, plain_name
 from participant.effects.ledger import Claimed, Known
 from participant.hooks import StepInfo
-from participant.runtime.replay.mishaps import has_raised
+from participant.runtime.replay.mishaps import has_raised, last_error
 from participant.runtime.replay.run import run_of
 from participant.runtime.steps.inner import InnerSteps, begun_inside
 from participant.runtime.steps.time_limit import LateTimers, TimeLimit
 from participant.runtime.turns.exits import EXITS, contained
+from protocol.epochs.course import IN_DOUBT, RAN, RESOLVED
 from protocol.errors import FencedError, Unsavable, describe
 from protocol.measures import TimesByName
 from protocol.system.failpoints import fp
@@ -57,6 +59,7 @@ if TYPE_CHECKING:
     from participant.runtime.steps.ledger_client import LedgerClient
     from participant.runtime.steps.running import RunningStep
     from participant.runtime.turns.hooks import Hooks
+    from protocol.epochs.course import Course
 
 log = logging.getLogger("cleancut.participant.steps")
 
@@ -127,6 +130,8 @@ class StepCaller:
         try:
             if lease is not None and not lease.use() and await ledger.ask(lambda: ledger.backend.entry(token)) is None:
                 await lease.wait()  # before the claim, which would leave the step in doubt at the next host
+            if facts is not None and call.course is not None:
+                await self._read_released(step, context, call.course)
             fp("effect.before_claim")
             asked_at = ledger.now()
             answer = await ledger.ask(lambda: ledger.backend.claim(entry, ledger.fence()))
@@ -143,6 +148,8 @@ class StepCaller:
         if answer.entry.ended:
             self.counts["steps_replayed"] += 1
             return answer
+        if call.course is not None:
+            meet(call.course, answer.entry)
         # The table is asked here, so that the step gets its end even if its turn has stopped waiting.
         verdict = decide(call, Facts(agent=step.agent, claimed=answer))
         if not isinstance(verdict, Resolve):
@@ -152,8 +159,17 @@ class StepCaller:
             await lease.outwait_others(moved=moved or claim.participant != entry.participant)
         if moved or (facts is not None and facts.gap is not None):
             call.with_steps = call.with_steps and WithSteps(lambda _: False)  # a step inside it may be unknown here
-        found = await self._reconcile(step, context, claim.claim_id, verdict.doubt)
+        error = last_error(run_of(context), call, claim.claim_id)
+        found = await self._reconcile(step, context, claim.claim_id, f"raised {error}" if error else verdict.doubt)
         return await self._attempts(step, context, found, _LONG_AGO) if isinstance(found, bytes) else found
+
+    async def _read_released(self, step: RunningStep, context: Context, course: Course) -> None:
+        """A new claim replaces a released one, which alone may know of earlier calls, and of who has released it."""
+        run = run_of(context)
+        if run.has_past and step.call.position not in run.earlier.ranks:
+            entry = await self._ledger.ask(partial(self._ledger.backend.entry, step.token))
+            if entry is not None and entry.state is State.RELEASED:
+                meet(course, entry)
 
     async def make_again(self, context: Context, do: Do, step: RunningStep) -> Known:
         """Make an idempotent call once more, while the first one may hang. Both have the same claim, and the first end counts.
@@ -187,7 +203,7 @@ class StepCaller:
     async def _attempts(self, step: RunningStep, context: Context, claim_id: bytes, asked_at: int) -> Known:
         call, token, attempt = step.call, step.token, 1
         lease = None if call.idempotent else self._lease
-        check = None if lease is None else partial(self._check_begin, lease, step)
+        check = partial(self._begins, lease, step)
         while True:
             if lease is not None and not lease.use():
                 await lease.wait()
@@ -220,6 +236,7 @@ class StepCaller:
             except Parking:
                 raise  # of a step inside this one
             except (StepFailed, Rejected) as error:
+                self._came_about(call, RAN, claim_id)
                 return await self._end(token, claim_id, State.FAILED, result=encode_error(error), reason=str(error))
             except NotDone as error:
                 doubtful = False
@@ -228,14 +245,18 @@ class StepCaller:
                 failure = error
             else:
                 notes = noted("", source.usage, "", ()) if inner is None else inner.notes(source.usage)
-                return await self._record(step, claim_id, value, notes)
+                return await self._record(step, claim_id, value, self._came_about(call, RAN, claim_id, notes))
             finally:
                 step.calling = False
                 if self._lease is not None:
                     self._lease.calls -= 1
-            if attempt >= call.retry.attempts or step.elsewhere:
+            last = attempt >= call.retry.attempts or step.elsewhere
+            # After `NotDone` the next attempt has the same claim.
+            how = IN_DOUBT if doubtful and not call.repeatable else RAN
+            notes = self._came_about(call, how, claim_id if doubtful or last else b"")
+            if last:
                 if not doubtful:
-                    await self._end(token, claim_id, State.RELEASED)
+                    await self._end(token, claim_id, State.RELEASED, reason=notes)
                 raise failure
             log.info("agent %s: step %s failed, attempt %d: %s", step.agent, call.name, attempt, describe(failure))
             if call.turn_id == context.turn_id:  # else the turn has gone on without it, through a commit
@@ -247,6 +268,21 @@ class StepCaller:
                 if not isinstance(found, bytes):
                     return found
                 claim_id = found
+
+    def _begins(self, lease: LeaseKeeper | None, step: RunningStep) -> None:
+        """Count a call of a step's function, unless it may not begin after all."""
+        if lease is not None:
+            self._check_begin(lease, step)
+        if (course := step.call.course) is not None:
+            course.how, course.runs, course.claim = "", course.runs + 1, b""
+
+    @staticmethod
+    def _came_about(call: StepCall, how: str, claim_id: bytes, notes: str = "") -> str:
+        """Note for the history what has come of a claim. Returns the notes for its end."""
+        if (course := call.course) is None or call.begun_by is None:
+            return notes
+        course.how, course.incarnation, course.claim = how, call.begun_by.incarnation, claim_id
+        return course.after(notes)
 
     @staticmethod
     def _check_begin(lease: LeaseKeeper, step: RunningStep) -> None:
@@ -282,6 +318,8 @@ class StepCaller:
     async def _claim_again(self, step: RunningStep, context: Context, released: Entry) -> bytes | None:
         """Claim a step again after an operator has said that it did not happen. None: somebody else has claimed it."""
         entry = self._ledger.new_entry(step.agent, context, step.call, released.token)
+        if step.call.course is not None:
+            meet(step.call.course, released)
         # The call's turn may have been undone, and another turn may have taken the step over since.
         entry.places = released.places or entry.places
         again = await self._ledger.ask(lambda: self._ledger.backend.claim(entry, self._ledger.fence()))
@@ -323,7 +361,7 @@ class StepCaller:
                 raise self._undecided(agent, call, token, what, "somebody else took it over")
             return again
         if resolved:
-            return await self._record(step, claim_id, value)
+            return await self._record(step, claim_id, value, self._came_about(call, RESOLVED, claim_id))
         return claim_id
 
     async def _resolve(self, agent: str, context: Context, call: StepCall, token: str, what: str) -> object:

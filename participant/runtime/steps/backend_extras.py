@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -38,6 +39,10 @@ class BackendExtras:
         self.expire: Callable[..., Coroutine[None, None, None]] | None = getattr(backend, "expire", None)
         self.spare: Callable[[Iterable[str], FencingToken], Coroutine[None, None, None]] | None
         self.spare = getattr(backend, "spare", None)
+
+    def settled_with(self, reason: str) -> dict[str, str]:
+        """The keyword for ``settle``, if that takes one."""
+        return {"reason": reason} if "reason" in inspect.signature(self._backend.settle).parameters else {}
 
     @property
     def ledger_name(self) -> str:

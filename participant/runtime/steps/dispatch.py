@@ -16,8 +16,18 @@ from participant.agents.failures.failed_steps import next_round, round_of
 from participant.agents.host import AgentHost
 from participant.agents.inner import top_of
 from participant.agents.steps.arguments import spelled_with_repr
+from participant.agents.steps.courses import at_end
 from participant.agents.steps.errors import decode_error
-from participant.agents.steps.rules import AskCall, Call, StepCall, TurnSteps, ask_call, outcome_of, step_call
+from participant.agents.steps.rules import (
+    AskCall,
+    Call,
+    StepCall,
+    StepUndecided,
+    TurnSteps,
+    ask_call,
+    outcome_of,
+    step_call,
+)
 from participant.agents.steps.table import (
     COPYING,
     Ask,
@@ -39,10 +49,12 @@ from participant.agents.steps.table import (
 from participant.effects.entries import Kind, State, effect_token, in_step, intent_digest, round_token
 from participant.effects.ledger import Claimed, Known
 from participant.runtime.replay.begun import Begun
+from participant.runtime.replay.mishaps import course_so_far
 from participant.runtime.replay.run import Run, run_of
 from participant.runtime.steps.inner import misses_calls
 from participant.runtime.steps.running import RunningStep
 from protocol.control.gaps import NO_GAPS
+from protocol.epochs.course import IN_DOUBT, RAN, without_course
 from protocol.errors import LimitExceeded
 from protocol.limits import TURN_RESULTS_BYTES_MAX
 
@@ -123,14 +135,22 @@ class Dispatcher:
             while not isinstance(verdict, Recorded):
                 await (self._do(way, verdict) if isinstance(verdict, Do) else self._act(way, verdict))
                 verdict = decide(call, self._facts(way) if way.facts else way.claimed)
-            end = verdict.end
+            end = verdict.end if way.claimed is None else self._with_course(way, way.claimed.entry, verdict.end)
             if isinstance(call, StepCall) and (end.reason or call.again) and (again := self._again(way, call, end)):
                 result = await asyncio.get_running_loop().create_task(again)
                 if call.again:
                     return result
+                if (course := end.course) is not None:
+                    now = self._ledger.fence().incarnation
+                    course = msgspec.structs.replace(course, how=RAN, incarnation=now, runs=course.runs + 1)
+                    end = msgspec.structs.replace(end, course=course)
             return self._outcome(way, end)
         except asyncio.CancelledError:
             self._given_up(way)
+            raise
+        except StepUndecided as why:
+            if why.token == way.token and call.course is not None:
+                call.course.how = IN_DOUBT
             raise
         finally:
             calls.running -= 1
@@ -307,6 +327,8 @@ class Dispatcher:
         self, way: _Way, call: StepCall, do: Do, found: RunningStep | None
     ) -> tuple[RunningStep, asyncio.Future[None]]:
         running, agent = self._running, way.host.id
+        if way.host.history is not None:
+            call.course = course_so_far(way.run, call, do.token) if found is None else found.call.course
         if found is not None and not (found.unwanted or (found.late and call.idempotent)):
             # The agent may have been renamed since the step began.
             found.agent, found.elsewhere, found.late = agent, False, False
@@ -385,6 +407,17 @@ class Dispatcher:
             calls.running += 1
 
     # --- the end ------------------------------------------------------------------------------------------------------
+
+    def _with_course(self, way: _Way, entry: Entry, end: FinishedStep) -> FinishedStep:
+        """An end that comes from the effect ledger, with how it came about."""
+        if way.host.history is None:
+            return end
+        seen = way.call.course
+        # A fork finds the original's entry, which has another token.
+        own = entry.message_id == way.context.turn_id and (seen is None or seen.token == entry.token)
+        reason = without_course(end.reason) if entry.state is State.DONE else end.reason
+        course = at_end(seen, entry, self._ledger.fence().incarnation, own=own)
+        return msgspec.structs.replace(end, reason=reason, course=course)
 
     def _again(self, way: _Way, call: StepCall, end: FinishedStep) -> Any:  # noqa: ANN401 - a coroutine, or None
         """What to run if the function of a step that has its end must be called again, for a new result or for its calls."""

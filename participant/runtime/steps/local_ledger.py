@@ -279,9 +279,11 @@ class LocalEffects:
             await self._keep(changes)
         return answer
 
-    async def settle(self, token: str, fence: FencingToken, state: State, *, result: bytes = b"") -> Claimed | Known:
+    async def settle(
+        self, token: str, fence: FencingToken, state: State, *, result: bytes = b"", reason: str = ""
+    ) -> Claimed | Known:
         """See `EffectBackend.settle`."""
-        changes, answer = self._with(token).settle(token, fence, state, result=result, at=time_ns())
+        changes, answer = self._with(token).settle(token, fence, state, result=result, reason=reason, at=time_ns())
         await self._keep(changes)
         return answer
 

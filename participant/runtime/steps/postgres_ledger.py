@@ -202,10 +202,14 @@ class PostgresEffects:
         self._log.append(_encode(change))
         return answer
 
-    async def settle(self, token: str, fence: FencingToken, state: State, *, result: bytes = b"") -> Claimed | Known:
+    async def settle(
+        self, token: str, fence: FencingToken, state: State, *, result: bytes = b"", reason: str = ""
+    ) -> Claimed | Known:
         """See `EffectBackend.settle`."""
         at = time_ns()
-        return await self._decide(token, fence, lambda ledger: ledger.settle(token, fence, state, result=result, at=at))
+        return await self._decide(
+            token, fence, lambda ledger: ledger.settle(token, fence, state, result=result, reason=reason, at=at)
+        )
 
     async def accept(self, token: str, fence: FencingToken, intent: bytes) -> Known:
         """See `EffectBackend.accept`."""

@@ -15,6 +15,7 @@ from participant.agents.steps.rules import PLAIN, encode_given
 from participant.effects.entries import WITHDRAWN, Kind, State, intent_digest, reworded_token
 from participant.effects.ledger import Claimed
 from participant.runtime.replay.run import run_of
+from protocol.epochs.course import ANSWERED, Course
 from protocol.epochs.journal import ANSWERED_BY
 from protocol.errors import Refused
 
@@ -103,7 +104,7 @@ class Questions:
         known = await self._ledger.ask(lambda: self._ledger.backend.entry(token))
         if known is None or known.kind is not Kind.QUESTION:
             raise Refused("no-question", f"there is no question {token[:64]!a}")
-        note = by and ANSWERED_BY + by
+        note = Course(ANSWERED, self._ledger.fence().incarnation).after(by and ANSWERED_BY + by)
         found = await self._ledger.ask(
             lambda: self._ledger.backend.end(token, self._ledger.fence(), b"", State.DONE, result=data, reason=note)
         )

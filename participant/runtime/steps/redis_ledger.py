@@ -319,9 +319,11 @@ class RedisEffects:
         same = (entry.state, entry.result, entry.reason, entry.claim_id) == (state, result, reason, claim_id)
         return Claimed(entry) if same and not entry.settled else found
 
-    async def settle(self, token: str, fence: FencingToken, state: State, *, result: bytes = b"") -> Claimed | Known:
+    async def settle(
+        self, token: str, fence: FencingToken, state: State, *, result: bytes = b"", reason: str = ""
+    ) -> Claimed | Known:
         """See `EffectBackend.settle`."""
-        return self._answer(await self._run("settle", fence, token, b"", state.value, result, "", time_ns(), 1))
+        return self._answer(await self._run("settle", fence, token, b"", state.value, result, reason, time_ns(), 1))
 
     async def accept(self, token: str, fence: FencingToken, intent: bytes) -> Known:
         """See `EffectBackend.accept`."""

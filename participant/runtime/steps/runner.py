@@ -31,6 +31,7 @@ from participant.runtime.steps.places import Places
 from participant.runtime.steps.questions import Questions
 from participant.runtime.steps.running import RunningSteps
 from participant.runtime.steps.trails import Trails
+from protocol.epochs.course import SETTLED, Course
 from protocol.errors import ConfigError, FencedError, Refused, StoreError
 from protocol.limits import ROLLBACK_TOLD_SECONDS
 from protocol.shards import NO_SHARDS, Shards
@@ -345,7 +346,7 @@ class StepRunner(Part):
         return self._running.by_token.keys()
 
     async def settle(
-        self, token: str, state: State, value: object = None, schema: Schema | None = None
+        self, token: str, state: State, value: object = None, schema: Schema | None = None, *, by: str = ""
     ) -> Claimed | Known:
         """Record an operator's decision on a step: `DONE` with its result, or `RELEASED` if it did not happen.
 
@@ -359,7 +360,10 @@ class StepRunner(Part):
                 "under-way", f"step {token[:64]!a} is being done here; wait for its end, or give the step a timeout=..."
             )
         data = encode_given(schema, value, "result") if state is State.DONE else b""
-        settled = await self._ledger.ask(lambda: self.backend.settle(token, self._ledger.fence(), state, result=data))
+        noted = self.extras.settled_with(Course(SETTLED, self._fence().incarnation, exact=False, by=by).after())
+        settled = await self._ledger.ask(
+            lambda: self.backend.settle(token, self._ledger.fence(), state, result=data, **noted)
+        )
         if step is not None and step.late and not step.waiters:
             self._running.let_go(step)
         return settled

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any, TypeAlias, assert_never
 from participant.agents.host import WaitingQuestion
 from participant.agents.steps.rules import PLAIN, DidNotHappen
 from participant.agents.steps.table import LEFT_OVER
-from participant.effects.entries import State
+from participant.effects.entries import State, plain_name
 from participant.effects.ledger import Claimed, EffectLedger
+from protocol.epochs.course import PROGRAM, SETTLED
 from protocol.errors import Refused, SnapshotError
 from protocol.plain import Plain
 
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from participant.agents.host import AgentHost
     from participant.effects.backend import EffectBackend
     from participant.effects.entries import Entry
+    from participant.effects.parked import Parked
     from participant.runtime.disk.folder import LocalFolder
     from participant.runtime.disk.log import Log
     from participant.runtime.steps.runner import StepRunner
@@ -216,28 +218,38 @@ class FolderEffects:
 
 async def answer(steps: StepRunner, token: str, value: object) -> AnswerResult:
     """See `Participant.answer`."""
-    before = await steps.questions.answer(token, value, "program")
+    before = await steps.questions.answer(token, value, PROGRAM)
     if before is None:
         return AnswerResult.TAKEN
     return AnswerResult.LATE if before.state is State.EXPIRED else AnswerResult.DUPLICATE
 
 
-async def settle(steps: StepRunner, hosts: Iterable[AgentHost], token: str, settlement: Settlement) -> Entry:
+async def settle(
+    steps: StepRunner, hosts: Iterable[AgentHost], token: str, settlement: Settlement, by: str = PROGRAM
+) -> Entry:
     """See `Participant.settle`."""
-    parked = next((host.parked for host in hosts if host.parked is not None and host.parked.token == token), None)
+    host = next((host for host in hosts if host.parked is not None and host.parked.token == token), None)
+    parked = None if host is None else host.parked
+
+    async def accept(turn: Parked, intent: bytes, what: str) -> Entry:
+        entry = (await steps.accept(token, intent)).entry
+        if host is not None and host.history is not None and host.parked is turn:
+            host.history.decided(host, turn.message, SETTLED, by, f"step {plain_name(turn.step)}: {what}")
+        return entry
+
     match settlement:
         case Happened(result=result):
-            found = await steps.settle(token, State.DONE, result, None if parked is None else parked.result)
+            found = await steps.settle(token, State.DONE, result, None if parked is None else parked.result, by=by)
         case DidNotHappen() if (
             parked is not None and parked.cause == "diverged" and parked.intent.startswith(LEFT_OVER)
         ):
-            return (await steps.accept(token, LEFT_OVER)).entry
+            return await accept(parked, LEFT_OVER, "the turn goes on without it")
         case DidNotHappen():
-            found = await steps.settle(token, State.RELEASED)
+            found = await steps.settle(token, State.RELEASED, by=by)
         case TakeRecorded():
             if parked is None:
                 raise Refused("not-parked", f"no turn here waits for step {token[:64]!a}")
-            return (await steps.accept(token, parked.intent)).entry
+            return await accept(parked, parked.intent, "its recorded result is taken")
         case _:
             assert_never(settlement)
     if not isinstance(found, Claimed) and found.entry.state is State.CLAIMED:

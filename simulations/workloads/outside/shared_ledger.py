@@ -67,10 +67,12 @@ class SharedEffects:
         )
         return found
 
-    async def settle(self, token: str, fence: FencingToken, state: State, *, result: bytes = b"") -> Claimed | Known:
+    async def settle(
+        self, token: str, fence: FencingToken, state: State, *, result: bytes = b"", reason: str = ""
+    ) -> Claimed | Known:
         """See `EffectBackend.settle`."""
         found: Claimed | Known = await self._asked(
-            lambda at: self._ledger.settle(token, fence, state, result=result, at=at)[1]
+            lambda at: self._ledger.settle(token, fence, state, result=result, reason=reason, at=at)[1]
         )
         return found
 

@@ -448,19 +448,20 @@ async def test_steps_and_calls_that_raise_time_out_lose_or_are_retried_are_liste
         await team.call("unlucky/a", Note("go"), token="go")
         shown = await cleancut("task", "show", "go")
         turn = (await cleancut("agent", "history", "unlucky/a", "--json"))["turns"][-1]
+    undone = "taken from the record, not called again" if durability == "epoch" else ""
     assert step_lines(shown) == [
         "call Note to desk/a failed TIME: Rejected: not today \\udc80",
         "call Note to mute/a cancelled TIME",
         "call Note to mute/a failed TIME: CallTimeout: mute/a has not answered Note within 0.001 s",
-        "inner step refuse('inside') failed TIME: ValueError: no money on inside \\udc80",
+        "inner step refuse('inside') in doubt TIME, ran once: ValueError: no money on inside \\udc80",
         "question 'Wait?' cancelled TIME",
-        "step agent() done TIME: null",
-        "step flaky() done TIME, attempt 3: null  (before: OSError: [card] is busy)",
-        "step last() done TIME: null",
+        f"step agent() {undone or 'done TIME'}: null",
+        f"step flaky() {undone or 'done TIME'}, {'had run' if undone else 'ran'} 3 times: null  (before: OSError: [card] is busy)",
+        f"step last() done TIME{', ran at least once' * killed}: null",
         "step loser() cancelled TIME: the turn has not waited for its end, so it may have happened",
-        "step never() failed TIME: TimeoutError: step never took longer than 0.001 s",
-        "step refuse('[card]') failed TIME: ValueError: no money on [card] \\udc80",
-        "step winner() done TIME: null",
+        "step never() in doubt TIME, ran once: TimeoutError: step never took longer than 0.001 s",
+        "step refuse('[card]') in doubt TIME, ran once: ValueError: no money on [card] \\udc80",
+        f"step winner() {undone or 'done TIME'}: null",
     ]
     mishaps = [each for each in turn["steps"] if each["state"] != "done"]
     assert all(each["began_ms"] <= each["ended_ms"] for each in mishaps)

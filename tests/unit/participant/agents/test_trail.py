@@ -6,6 +6,7 @@ import pytest
 
 from participant.agents.trail import Sight, Trail, decode_page, mishaps_in, past_after
 from protocol.envelope import Envelope
+from protocol.epochs.course import Course
 from protocol.history.records import Step
 
 MESSAGE = b"m" * 16
@@ -36,7 +37,12 @@ def test_a_page_is_due_only_after_something_that_could_have_come_otherwise():
 def test_a_step_that_fails_for_ever_makes_few_pages_and_no_page_that_is_lost_takes_its_mishap_along():
     trail, of, journal = fresh(), sight(0).of, {}
     for attempt in range(1, 101):
-        trail.mishap(of, Step("step", "pay", 0, "failed", attempt, attempt, "", b"", f"error {attempt}"))
+        trail.mishap(
+            of,
+            Step(
+                "step", "pay", 0, "failed", attempt, attempt, "", b"", f"error {attempt}", course=Course(runs=attempt)
+            ),
+        )
         if trail.due:
             trail.for_ledger()
     assert trail.pages == 20
@@ -46,7 +52,7 @@ def test_a_step_that_fails_for_ever_makes_few_pages_and_no_page_that_is_lost_tak
     again.add(sight(0))
     again.write(journal, MESSAGE)
     found = mishaps_in(journal.values())[of]
-    assert (found.began, found.attempt, found.reason, found.failed_with) == (1, 100, "error 100", "error 99")
+    assert (found.began, found.course.runs, found.reason, found.failed_with) == (1, 100, "error 100", "error 99")
 
 
 def test_when_the_first_of_a_batch_is_passed_over_the_rest_does_not_join_the_batch_before():

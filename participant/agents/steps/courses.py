@@ -1,0 +1,52 @@
+"""Says how a step came to its end, from what its turn has seen and what the effect ledger has. Pure.
+
+The calls of a function are counted where they begin. The count goes into the effect ledger with the step's end, and
+into the turn's trail with an error. A claim whose calls neither of them has counted makes the count a lower bound.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from participant.effects.entries import Kind, State
+from protocol.epochs.course import ANSWERED, EXPIRED, IN_DOUBT, RECORDED, SETTLED, Course, course_in
+
+if TYPE_CHECKING:
+    from participant.effects.entries import Entry
+
+
+def meet(course: Course, entry: Entry) -> None:
+    """Add what an earlier claim of the step tells. It has no end, or was released, or was settled."""
+    noted = course_in(entry.reason)
+    if entry.settled:
+        course.by = "" if noted is None else noted.by
+        course.decision = "happened" if entry.state is State.DONE else "did-not-happen"
+    elif noted is not None:
+        course.runs, course.exact, course.by, course.decision = noted.runs, noted.exact, noted.by, noted.decision
+        course.claim = entry.claim_id
+    course.exact = course.exact and course.claim == entry.claim_id
+
+
+def at_end(seen: Course | None, entry: Entry, incarnation: int, *, own: bool) -> Course:
+    """The course of a step or question that has its end.
+
+    Args:
+        seen: What its turn has seen of it.
+        entry: Has the end.
+        incarnation: The cluster's, now.
+        own: The entry was made for this turn.
+    """
+    if seen is not None and seen.claim == entry.claim_id and not entry.settled:
+        return seen.final()
+    noted = None if entry.state is State.FAILED else course_in(entry.reason)
+    if seen is not None and entry.settled:
+        course = replace(seen, how=SETTLED, incarnation=incarnation if noted is None else noted.incarnation)
+        meet(course, entry)
+        noted, own = course.final(), own or seen.how == IN_DOUBT
+    elif noted is None and entry.kind is Kind.QUESTION:
+        noted = Course(ANSWERED if entry.state is State.DONE else EXPIRED, incarnation)
+    if noted is None:
+        return Course(RECORDED, exact=False)
+    return noted if own else noted.recorded()

@@ -1,0 +1,184 @@
+"""How each end came about, how often its function ran, and who decided."""
+
+import asyncio
+import os
+import sys
+from collections import Counter
+from dataclasses import dataclass
+
+import pytest
+
+from participant import (
+    Agent,
+    Backoff,
+    Context,
+    DeadLetter,
+    DidNotHappen,
+    Happened,
+    NotDone,
+    Participant,
+    Retry,
+    StepFailed,
+    Stop,
+    handler,
+)
+from tests.cli_cluster import ENVIRONMENT, ROOT
+from tests.integration.in_process.test_history import cleancut, folder  # noqa: F401 - fixtures
+from tests.waiting import until
+
+# ruff: noqa: F811 - the fixtures above
+
+CALLS = Counter()
+QUICKLY = Backoff(first=0.001)
+
+
+@dataclass
+class Pay:
+    way: str
+
+
+def transfer(way: str) -> str:
+    CALLS[way] += 1
+    if way == "busy" and CALLS[way] < 4:
+        raise NotDone("busy")
+    if way == "declined" and CALLS[way] == 1:
+        raise StepFailed("declined")
+    if way.startswith("doubt") and CALLS[way] == 1:
+        raise ConnectionError("the bank hung up")
+    return "T-1"
+
+
+class Payout(Agent, kind="payout"):
+    failure = Retry(attempts=2, backoff=QUICKLY, then=DeadLetter())
+
+    @handler
+    async def on_pay(self, ctx: Context, pay: Pay) -> None:
+        options = {
+            "busy": {"idempotent": True, "retry": Retry(attempts=2, backoff=QUICKLY)},
+            "doubt resolved": {"resolve": lambda token: "T-1"},
+            "keyed": {"key": "once"},
+            "diverges": {"intent": ctx.attempt},
+        }
+        await ctx.step(transfer, pay.way, **options.get(pay.way, {}))
+        if (pay.way == "broken" and not CALLS["mended"]) or (pay.way == "diverges" and ctx.attempt == 1):
+            raise ValueError("no address")
+        if pay.way == "asks":
+            await ctx.ask("Close it?")
+
+
+class Strict(Payout, kind="strict"):
+    failure = Stop()
+
+
+@pytest.fixture
+def ends(cleancut):
+    CALLS.clear()
+
+    async def of(token):
+        """Each turn's outcome and who decided, with the same of its steps."""
+        return [
+            (
+                f"{turn['outcome']} {turn.get('decided_by', '')}".strip(),
+                *((each["how"], each["runs"], each.get("decided_by")) for each in turn["steps"]),
+            )
+            for turn in sorted((await cleancut("task", "show", token, "--json"))["turns"], key=lambda x: x["number"])
+        ]
+
+    return of
+
+
+RAN, RECORDED = ("ran", 1, None), ("recorded", 0, None)
+
+
+async def test_each_way_to_an_end_is_told_apart_and_counts_the_real_calls(folder, cleancut, ends):
+    async with Participant(hosts=[Payout], folder=folder) as desk:
+        for way in ("busy", "doubt resolved", "keyed"):
+            await desk.call("payout/a", Pay(way), token=way)
+        await desk.call("payout/a", Pay("keyed"), token="same key")
+        for way in ("doubt-yes", "doubt-no", "diverges"):
+            await desk.ingest(f"payout/{way}", Pay(way), token=way)
+        await until(lambda: len(desk.parked) == 3)
+        parked = {each.message.token: each for each in desk.parked}
+        assert await ends("doubt-yes") == [("open", ("in-doubt", 1, None))]
+        assert "the bank hung up" in parked["doubt-yes"].reason
+        await desk.settle(parked["doubt-yes"].token, Happened("T-1"))
+        await cleancut("effects", "settle", parked["doubt-no"].token, "--did-not-happen")
+        await cleancut("effects", "settle", parked["diverges"].token, "--take-recorded")
+        await desk.wait_idle()
+        assert await ends("busy") == [("committed", ("ran", 4, None))]
+        assert await ends("doubt resolved") == [("committed", ("resolved", 1, None))]
+        assert await ends("keyed") + await ends("same key") == [("committed", RAN), ("committed", RECORDED)]
+        assert await ends("doubt-yes") == [("committed", ("settled", 1, "program"))]
+        assert "ran twice, an earlier call settled as not done by operator" in await cleancut(
+            "task", "show", "doubt-no"
+        )
+        assert await ends("diverges") == [("settled operator",), ("committed", RAN)]
+        assert {each["why"] for each in (await cleancut("effects", "list", "--json"))["effects"]} == {""}
+
+
+@pytest.mark.parametrize("cut_in_the_turn", [False, True])
+async def test_after_a_restore_a_payment_and_an_answer_are_listed_once(folder, cleancut, ends, cut_in_the_turn):
+    async with Participant(Payout("a"), folder=folder) as desk:
+        await cleancut("epoch", "trigger", "--name", "before")
+        await desk.ingest("payout/a", Pay("asks"), token="t")
+        (question,) = await until(desk.questions)
+        await cleancut("epoch", "trigger", "--name", "within")
+        await desk.answer(question.token, True)
+        await desk.wait_idle()
+        await cleancut("epoch", "restore", "within" if cut_in_the_turn else "before", "--yes")
+        await desk.wait_quiet()
+        assert await ends("t") == [
+            ("committed", RAN, ("answered", None, "program")),
+            ("committed", RECORDED, ("recorded", None, "program")),
+        ]
+
+
+async def test_it_says_who_has_retried_dropped_resumed_or_cancelled(folder, cleancut, ends):
+    async with Participant(hosts=[Payout, Strict], folder=folder) as desk:
+        for agent in ("payout/retried", "payout/dropped", "strict/a"):
+            await desk.ingest(agent, Pay("broken"), token=agent)
+        await desk.ingest("payout/declined", Pay("declined"), token="declined")
+        for name in "abc":
+            await desk.ingest(f"payout/{name}", Pay("asks"), token=name)
+        await until(lambda: len(desk.dead_letters) == 3 == len(desk.questions()) and desk.stopped)
+        CALLS["mended"] = 1
+        await desk.drop_dead_letters(agent="payout/dropped")
+        await cleancut("dead-letters", "retry", "--all")
+        await cleancut("agent", "resume", "strict/a")
+        await cleancut("agent", "cancel", "payout/a")
+        await desk.cancel("payout/b")
+        await desk.call("payout/c", Pay("plain"), when_busy="cancel")
+        await desk.wait_idle()
+        again = [("retried operator",), ("committed", RECORDED)]
+        assert await ends("payout/retried") == [("dead-letter", RAN), *again]
+        assert await ends("strict/a") == [("stopped", RAN), *again]
+        assert (await ends("declined"))[-1] == ("committed", RECORDED, RAN)
+        assert await ends("payout/dropped") == [("dead-letter", RAN), ("dropped program",)]
+        for name, by in zip("abc", ("operator", "program", "a newer input"), strict=True):
+            assert await ends(name) == [(f"cancelled {by}", RAN, ("cancelled", None, None))]
+        shown = await cleancut("task", "show", "payout/retried")
+        assert shown.index("dead-letter") < shown.index("retried by operator") < shown.index("committed")
+
+
+async def die_in_doubt(path):
+    async with Participant(hosts=[Payout], folder=path) as desk:
+        await desk.ingest("payout/a", Pay("doubt"), token="doubt")
+        await until(lambda: desk.parked)
+        await desk.ingest("payout/b", Pay("asks"), token="asks")
+        await until(desk.questions)
+        os._exit(9)
+
+
+async def test_a_crash_loses_neither_a_count_nor_the_error_of_a_step_in_doubt(folder, cleancut, ends):
+    program = f"from {__name__} import *; asyncio.run(die_in_doubt({str(folder)!r}))"
+    child = await asyncio.create_subprocess_exec(sys.executable, "-c", program, cwd=ROOT, env=ENVIRONMENT)
+    assert await child.wait() == 9
+    CALLS["doubt"] = 1
+    async with Participant(hosts=[Payout], folder=folder) as desk:
+        (parked,) = await until(lambda: desk.parked)
+        assert "in doubt, ran once: ConnectionError: the bank hung up" in await cleancut("task", "show", "doubt")
+        await desk.settle(parked.token, DidNotHappen())
+        await desk.answer((await until(desk.questions))[0].token, True)
+        await desk.wait_idle()
+        assert await ends("doubt") == [("committed", ("ran", 2, "program"))]
+        assert (await ends("asks"))[0][:2] == ("committed", RAN)
