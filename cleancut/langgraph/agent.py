@@ -20,10 +20,11 @@ from langgraph._internal import _constants as keys
 from langgraph._internal._config import merge_configs
 from langgraph.channels import DeltaChannel, UntrackedValue
 from langgraph.checkpoint.base import CheckpointTuple, empty_checkpoint
-from langgraph.checkpoint.serde.types import _DeltaSnapshot
+from langgraph.constants import START
 from langgraph.errors import EmptyInputError, GraphRecursionError, InvalidUpdateError
 from langgraph.pregel import Pregel
 from langgraph.pregel._checkpoint import achannels_from_checkpoint
+from langgraph.pregel._messages import ensure_message_ids, input_message_id
 from langgraph.pregel.protocol import StreamProtocol
 from langgraph.runtime import Runtime
 from langgraph.store.memory import InMemoryStore
@@ -44,9 +45,9 @@ from cleancut.adapters import (
 from cleancut.adapters.transcript import Answer
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
-from cleancut.langgraph.memory import ANSWERED, MESSAGES, Part, Writes, closed, message_of, messages_in, plain
+from cleancut.langgraph.memory import ANSWERED, MESSAGES, Part, Writes, closed, list_in, message_of, messages_in, plain
 from cleancut.langgraph.saver import Local
-from cleancut.langgraph.steps import RUNNING, Running
+from cleancut.langgraph.steps import RUNNING, Running, only_writes
 from cleancut.langgraph.threads import Find, Key, Rows, Saved, Thread, Write
 from cleancut.langgraph.values import Recent, Values, ref_of
 from cleancut.langgraph.writes import can_keep, check_targets
@@ -107,7 +108,7 @@ def _warm(_identity: int, _name: str) -> tuple[dict[bytes, bytes], Recent]:
 
 
 class _Commits(Local):
-    """The checkpointer of a run. Nodes are steps, so their writes are kept only where a channel is made of them."""
+    """The checkpointer of a run. Each checkpoint has the whole state, and nodes are steps, so no writes are kept."""
 
     def __init__(self, agent: GraphAgent, ctx: Context) -> None:
         serde = getattr(agent.graph.checkpointer, "serde", None)
@@ -115,21 +116,26 @@ class _Commits(Local):
         self.serde = agent.graph._apply_checkpointer_allowlist(self).serde  # type: ignore[union-attr]  # noqa: SLF001
         self.agent, self.ctx, self.written = agent, ctx, Transcript()
         blobs, self.recent = _warm(id(agent), agent.id)
-        self.run, self.known = Running(agent.graph, self.serde, ToolRules(agent.cut_off), blobs=blobs), lambda _: blobs
+        self.run = Running(agent.graph, self.serde, ToolRules(agent.cut_off), blobs=blobs, recent=self.recent)
+        self.known = lambda _: blobs
+        self._input: tuple[RunnableConfig, Any] | None = None
         self.untracked = [name for name, each in agent.graph.channels.items() if isinstance(each, UntrackedValue)]
 
     async def _find(self, thread: str, find: Find) -> Rows:
         rows, blobs = self.thread.find(find), self.run.blobs
-        whole = all(
-            ref[:1] != b"#" or ref in blobs for ref in rows.refs()
-        )  # a blob is never there without its children
+        whole = all(ref[:1] != b"#" or ref in blobs for ref in rows.refs())  # a blob is there only with its children
         return Rows(rows.checkpoints, rows.writes, blobs) if whole else await super()._find(thread, find)
 
     def meet(self, loop: Any) -> None:
-        """LangGraph would count the supersteps anew after a crash."""
-        if begun := self.agent.begun:
-            self.loop, loop.stop = loop, begun.stop or loop.stop
-            begun.stop = loop.stop
+        """Called before LangGraph reads the input."""
+        self.loop, self.run.channels, run_id = loop, loop.channels, loop.config[keys.CONF].get("run_id")
+        if begun := self.agent.begun:  # LangGraph would count the supersteps anew after a crash
+            begun.stop = loop.stop = begun.stop or loop.stop
+        match loop.input:  # it would give the same id, but only after a look at each message
+            case {"messages": [BaseMessage()] as said}:
+                taken = self.run.recent.by_id(list_in(loop.channels, "messages"))
+                if input_message_id(run_id, "messages", 0) not in taken:
+                    ensure_message_ids(loop.specs, [("messages", said)], input_run_id=run_id)
 
     def tidy(self, *also: Key) -> None:
         """Delete all checkpoints but the newest and these."""
@@ -150,26 +156,39 @@ class _Commits(Local):
         return Command(update=update) if update else None
 
     async def aput_writes(self, config: RunnableConfig, writes: Any, task_id: str, task_path: str = "") -> None:
-        if deltas := [each for each in writes if isinstance(self.agent.graph.channels.get(each[0]), DeltaChannel)]:
-            await super().aput_writes(config, deltas, task_id, task_path)
+        pass
 
     async def aput(self, config: RunnableConfig, checkpoint: Any, metadata: Any, new_versions: Any) -> RunnableConfig:
-        channels, values = self.run.channels, Values(self.serde, {})
+        if metadata["source"] == "input":  # no commit follows it, so nobody would read it
+            self._input = config, new_versions
+            return config
+        graph, channels, values = self.agent.graph, self.run.channels, Values(self.serde, {})
         state = {name: each.get() for name, each in channels.items() if each.is_available()}
-        for name in state.keys() & self.untracked:
-            if can_keep(values, name, state[name], channels) if name in new_versions else name in self.run.refs:
-                checkpoint["channel_values"][name] = state[name]
-        saved = await super().aput(config, checkpoint, metadata, new_versions)
-        if metadata["source"] != "input":  # the first superstep does not wait for that one
-            if ANSWERED in self.run.part.notes and self.agent.begun:  # alone, the answer begins another invocation
-                self.agent.begun.stop = self.loop.stop = metadata["step"] + self.loop.config["recursion_limit"] + 1
-            self.begin_superstep()
-            names = {*self.agent.graph.stream_channels_list} - {"messages", *self.untracked}
-            self.agent.shown = {name: _SHORT.repr(each) for name, each in state.items() if name in names}
-            self.agent.keep(self.ctx, self.written)
-            if self.ctx.committed % _PRUNE_EVERY == _PRUNE_EVERY - 1:
-                self.tidy()
-            await self.ctx.commit()
+        for name, each in state.items():
+            # A value is saved by what is new in it. So a `DeltaChannel` needs no chain of checkpoints, which each run would read.
+            if isinstance(channels[name], DeltaChannel) or (
+                name in self.untracked
+                and (can_keep(values, name, each, channels) if name in new_versions else name in self.run.refs)
+            ):
+                checkpoint["channel_values"][name] = each
+        if self._input is not None:
+            lists = (channels[name] for name in new_versions if isinstance(state.get(name), list))
+            own_reducers = all(getattr(each, "_indexed_reducer", None) for each in lists)
+            self.run.recent.untouched = own_reducers and START in graph.nodes and only_writes(graph.nodes[START])
+            config, new_versions, self._input = self._input[0], self._input[1] | new_versions, None
+        try:
+            saved = await super().aput(config, checkpoint, metadata, new_versions)
+        finally:
+            self.run.recent.untouched = False
+        if ANSWERED in self.run.part.notes and self.agent.begun:  # alone, the answer begins another invocation
+            self.agent.begun.stop = self.loop.stop = metadata["step"] + self.loop.config["recursion_limit"] + 1
+        self.begin_superstep()
+        names = {*graph.stream_channels_list} - {"messages", *self.untracked}
+        self.agent.shown = {name: _SHORT.repr(each) for name, each in state.items() if name in names}
+        self.agent.keep(self.ctx, self.written)
+        if self.ctx.committed % _PRUNE_EVERY == _PRUNE_EVERY - 1:
+            self.tidy()
+        await self.ctx.commit()
         return saved
 
     async def close(self, config: RunnableConfig, answers: list[Answer], writes: Writes) -> None:
@@ -192,7 +211,7 @@ class _Commits(Local):
                     stored = {key: each for key, each in stored.items() if key != keys.TASKS and key[:7] != "branch:"}
         for name, each in changed.items():
             found.checkpoint["channel_versions"].setdefault(name, 1)
-            stored[name] = _DeltaSnapshot(each) if isinstance(channels[name], DeltaChannel) else each
+            stored[name] = each
         if changed:
             await super().aput(found.parent_config or config, {**found.checkpoint, "channel_values": stored}, found.metadata, stored)  # fmt: skip
 

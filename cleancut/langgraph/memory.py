@@ -19,6 +19,7 @@ from langgraph.types import Overwrite
 
 from cleancut.adapters import UNKNOWN, Attachment, Say, current_transcript
 from cleancut.adapters.transcript import Answer
+from cleancut.langgraph.values import Recent
 
 Writes: TypeAlias = list[tuple[str, Any]]
 Notes: TypeAlias = list[list[Any]]
@@ -101,17 +102,22 @@ class Part:
             yield from part.done() if part.sent is None else ()
 
 
-def notes_of(writes: Iterable[tuple[str, Any]], channels: Mapping[str, Any], state: str, *, users: bool = False) -> Notes:  # fmt: skip
+def list_in(channels: Mapping[str, Any], name: str) -> list[Any]:
+    """A channel's value if that is a list, or else an empty one."""
+    found = name in channels and channels[name].is_available() and channels[name].get()
+    return found if isinstance(found, list) else []
+
+
+def notes_of(writes: Writes, channels: Mapping[str, Any], state: str, recent: Recent, *, users: bool = False) -> Notes:
     """What is new in these writes. `state` names the superstep, and `users` says that the user's words count, too."""
     notes: Notes = []
     for name, value in writes:
         if name not in MESSAGES or (name == "__root__" and not isinstance(value, list | BaseMessage)):
             continue
-        old = channels[name].get() if name in channels and channels[name].is_available() else []
         new = value.value if isinstance(value, Overwrite) else value
-        old, new = old if isinstance(old, list) else [], new if isinstance(new, list) else [new]
+        old, new = list_in(channels, name), new if isinstance(new, list) else [new]
         new = [*messages_in(new[len(old) :] if new[: len(old)] == old else new)]
-        known = {each.id: each for each in old if getattr(each, "id", None)}
+        known = recent.by_id(old)
         # What takes the place of other messages is a summary, in whichever role.
         adds = not isinstance(value, Overwrite) and all(each.type != "remove" for each in new)
         for each in new:

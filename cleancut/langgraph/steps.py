@@ -16,7 +16,7 @@ import itertools
 import logging
 import re
 from collections import ChainMap
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from importlib import import_module
@@ -25,7 +25,7 @@ from typing import Any, Final
 import msgspec
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.language_models import BaseChatModel
-from langchain_core.messages import AIMessage, ToolMessage
+from langchain_core.messages import AIMessage, HumanMessage, ToolMessage
 from langchain_core.outputs import ChatGeneration, ChatResult
 from langchain_core.runnables import ensure_config
 from langchain_core.tools.base import BaseTool, _format_output
@@ -41,23 +41,15 @@ from langgraph.pregel._write import ChannelWrite
 from langgraph.types import Command
 
 from cleancut import adapters
-from cleancut.adapters import (
-    Approval,
-    Line,
-    ToolRules,
-    calling,
-    current_transcript,
-    in_turn,
-    rules_around,
-    show_results,
-)
+from cleancut.adapters import Approval, Line, ToolRules, calling, show_results, tool_step, tool_step_blocking
+from cleancut.adapters.second_call import run_has_ended, run_has_ended_blocking
 from cleancut.adapters.turns import Work
 from cleancut.langgraph import shown
 from cleancut.langgraph.harmless import rule_of
 from cleancut.langgraph.memory import ANSWERED, Part, add_notes, as_json, notes_of, plain
 from cleancut.langgraph.saver import Local, at_once, running_loop
 from cleancut.langgraph.threads import Thread
-from cleancut.langgraph.values import Values, reach, ref_of
+from cleancut.langgraph.values import Recent, Values, reach, ref_of
 from cleancut.langgraph.writes import check_targets, kept, loaded, recorded
 from participant import Rejected, current, report_usage
 from participant.state.warn_once import warn_once
@@ -86,6 +78,7 @@ class Running:
     """Of that state's values."""
     blobs: dict[bytes, bytes] = dataclasses.field(default_factory=dict)
     """Of that state, and of earlier ones."""
+    recent: Recent = dataclasses.field(default_factory=Recent)
     channels: Any = dataclasses.field(default_factory=dict)
     """Of the graph whose node runs here."""
     part: Part = dataclasses.field(default_factory=Part)
@@ -115,6 +108,11 @@ class _Way:
 
     async def ask(self, question: object, **settings: Any) -> Any:
         return await self.wait(self.ctx.ask(plain(question), **settings))
+
+    async def ended(self, result: Any) -> Any:
+        """Of a run or a request. The code of the tool around it may act from here on."""
+        await self.wait((run_has_ended_blocking if self.blocks else run_has_ended)())
+        return result
 
     def enter(self, part: Part, channels: Any) -> None:
         """For the function of a step."""
@@ -191,16 +189,20 @@ async def _outcome(way: _Way, work: Callable[[], Any], given: dict[str, Any], pa
 async def _graph(way: _Way, inner: Callable[..., Any], *arguments: Any, **settings: Any) -> Any:
     """LangGraph numbers the subgraphs of a node. Graphs in the tool of another framework are told apart here."""
     with way.ctx.lane(str(way.ctx.uuid())) if way.run.part.outer is None else nullcontext():
-        return await way.wait(inner(*arguments, **settings))
+        output = await way.wait(inner(*arguments, **settings))
+    return await way.ended(output)
+
+
+def only_writes(start: Any) -> bool:
+    """Whether a graph's first node runs none of the program's code, as a conditional entry would."""
+    return all(isinstance(each, ChannelWrite) for each in start.writers)
 
 
 async def _node(way: _Way, inner: Callable[..., Any], task: Any, *more: Any, **settings: Any) -> Any:
     """A node is a step that is made of steps. Its result is what it has written, what it has sent, and its parts' notes."""
     conf, run, live = task.config[keys.CONF], way.run, []
     ns, channels, write = conf["checkpoint_ns"], conf[keys.CONFIG_KEY_READ].args[1], conf[keys.CONFIG_KEY_SEND]
-    if outermost := run.part.outer is None and run.graph is not None:
-        run.channels = channels
-    part = run.part.begin(task.name)
+    outermost, part = run.part.outer is None and run.graph is not None, run.part.begin(task.name)
 
     def send(writes: Any) -> None:
         write(writes)
@@ -236,11 +238,11 @@ async def _node(way: _Way, inner: Callable[..., Any], task: Any, *more: Any, **s
 
     place, command, notes = [str(task.path), conf[_PAD].step if keys.NS_SEP in ns else 0], b"", []
     with way.ctx.lane(f"{re.sub(r':[0-9a-f-]{36}', '', ns)} {place}"):
-        if task.name == START and all(isinstance(each, ChannelWrite) for each in task.writers):
-            await way.wait(inner(task, *more, **settings))  # none of the user's code runs
+        if task.name == START and only_writes(task):
+            await way.wait(inner(task, *more, **settings))
         else:
             await pause("before", run.graph.interrupt_before_nodes if outermost else ())
-            function = Work(way.function(work))
+            function = Work(way.function(work), shown="()")
             command, writes, blobs, held, *notes = await way.wait(
                 way.ctx.step(
                     function.blocking if way.blocks else function.awaiting, place, intent=run.state,
@@ -258,7 +260,7 @@ async def _node(way: _Way, inner: Callable[..., Any], task: Any, *more: Any, **s
                 add_notes(notes)
         heard = task.name != START or (outermost and not run.input_is_noted)
         said = [*task.writes, *(live[-1]._update_as_tuples() if command else ())] if heard else []
-        notes += add_notes(notes_of(said, channels, run.state, users=outermost))
+        notes += add_notes(notes_of(said, channels, run.state, run.recent, users=outermost))
         part.end(task.writes if task.name != START else [], notes)
         await pause("after", run.graph.interrupt_after_nodes if outermost else ())
     if command:
@@ -274,9 +276,8 @@ async def _tool(way: _Way, inner: Callable[..., Any], tool: Any, tool_input: Any
     except (TypeError, ValueError):  # the tool refuses these arguments, so it does nothing that could be in doubt
         return await way.wait(inner(tool, tool_input, *more, **settings))
     arguments = plain(tool._filter_injected_args(tool_input) if isinstance(tool_input, dict) else tool_input)
-    step = functools.partial(
-        adapters.tool_step_blocking if way.blocks else adapters.tool_step, cut_off=rule_of(tool, run.rules), rules=run.rules
-    )  # fmt: skip
+    rule = rule_of(tool, run.rules, blocks=way.blocks)
+    step = functools.partial(tool_step_blocking if way.blocks else tool_step, cut_off=rule, rules=run.rules)
     lane, part, text = call_id or str(way.ctx.uuid()), run.part.begin(tool.name), as_json(arguments)
     noted, show = call_id or f"~{lane}", current().stream if run.graph is not None else id
 
@@ -311,13 +312,13 @@ async def _tool(way: _Way, inner: Callable[..., Any], tool: Any, tool_input: Any
         call.begun = how in {"value", "parent"}
         return how, what
 
-    asked = current_transcript().find(noted)
+    asked = adapters.current_transcript().find(noted)
     notes = add_notes([] if asked and asked.arguments == text else [["call", noted, text, tool.name]])
     show(Line("call", text, tool.name))
     with way.ctx.lane(lane):
         how, what = await _answering(way, config, part, attempt)
     update = [*what._update_as_tuples()] if isinstance(what, Command) else [("messages", what)] if call_id else []
-    results = [each for each in notes_of(update, run.channels, run.state) if each[:2] == ["result", noted]]
+    results = [each for each in notes_of(update, run.channels, run.state, run.recent) if each[:2] == ["result", noted]]
     add_notes(results := results or [["result", noted, "" if isinstance(what, Command) else str(what), tool.name]])
     part.end([*(part.sent or ()), *update], (notes and notes + results) + [ANSWERED] * (ANSWERED in part.notes))
     if how == "parent":
@@ -340,8 +341,8 @@ class _Words(BaseCallbackHandler):
         self._show(str(token if chunk is None else chunk.text))
 
 
-async def _model(way: _Way, asked: Iterable[Any], tags: Any, request: Callable[[Any], Awaitable[Any]]) -> Any:
-    """`request` gets a function that shows words."""
+async def _model(way: _Way, asked: list[Any], tags: Any, request: Callable[[Any], Awaitable[Any]]) -> Any:
+    """`asked` has the messages, or whatever else the model is given. `request` gets a function that shows words."""
     speaker, live = way.run.part.begin("").path, []
 
     async def work() -> bytes:
@@ -351,9 +352,12 @@ async def _model(way: _Way, asked: Iterable[Any], tags: Any, request: Callable[[
         return way.whole.dump(live[-1])
 
     # Threads share a lane, and come to their requests in any order.
-    about = ref_of(repr([*asked]).encode()).hex() if way.blocks else None
+    about = ref_of(repr([getattr(each, "content", each) for each in asked]).encode()).hex() if way.blocks else None
+    new = itertools.takewhile(lambda each: isinstance(each, HumanMessage | ToolMessage), reversed(asked))
+    # Any other serializer may encrypt, and then no record is to have the words.
+    words = "\n".join([each.text for each in new][::-1]) if type(way.run.serde) is JsonPlusSerializer else ""
     step = adapters.model_step_blocking if way.blocks else adapters.model_step
-    result = await way.wait(step(way.function(work), about=about, retry=None))
+    result = await way.wait(step(way.function(work), about=about, asked=words, retry=None))
     return live[-1] if live else way.whole.load(result)
 
 
@@ -368,7 +372,7 @@ def _report(answers: list[Any]) -> None:
         )
 
 
-async def _generate(way: _Way, inner: Callable[..., Any], model: Any, messages: Any, **settings: Any) -> ChatResult:
+async def _generate(way: _Way, inner: Callable[..., Any], model: Any, messages: Any, **settings: Any) -> Any:
     manager = copy.copy(settings.get("run_manager"))
 
     async def request(show: Any) -> Any:
@@ -385,9 +389,9 @@ async def _generate(way: _Way, inner: Callable[..., Any], model: Any, messages: 
         _report([each.message for each in result.generations[:1]])  # each has the usage of the whole request
         return [(each.message, each.generation_info) for each in result.generations], result.llm_output
 
-    answers, output = await _model(way, (each.content for each in messages), getattr(manager, "tags", ()), request)
+    answers, output = await _model(way, messages, getattr(manager, "tags", ()), request)
     generations = [ChatGeneration(message=message, generation_info=info) for message, info in answers]
-    return ChatResult(generations=generations, llm_output=output)
+    return await way.ended(ChatResult(generations=generations, llm_output=output))
 
 
 async def _chunks(way: _Way, inner: Callable[..., Any], model: Any, input: Any, config: Any = None, **more: Any) -> Any:  # noqa: A002 - LangChain's name
@@ -400,7 +404,7 @@ async def _chunks(way: _Way, inner: Callable[..., Any], model: Any, input: Any, 
         return found
 
     tags = [*ensure_config(config)["tags"], *(model.tags or ())]
-    return await _model(way, (each.content for each in model._convert_input(input).to_messages()), tags, request)
+    return await _model(way, model._convert_input(input).to_messages(), tags, request)
 
 
 async def _decision(way: _Way, inner: Callable[..., Any], model: Any, *more: Any, **settings: Any) -> Any:
@@ -419,8 +423,8 @@ def _wrap(owner: Any, name: str, how: Callable[..., Any]) -> None:
         try:
             run = RUNNING.get()
         except LookupError:
-            run = None if (rules := rules_around()) is None else Running(None, JsonPlusSerializer(), rules)
-        if run is None or in_turn() is None:
+            run = None if (rules := adapters.rules_around()) is None else Running(None, JsonPlusSerializer(), rules)
+        if run is None or adapters.in_turn() is None:
             return inner(*arguments, **keywords)
         if blocks and running_loop() is not None and running_loop() is run.loop:
             warn_once(

@@ -12,7 +12,6 @@ from __future__ import annotations
 import marshal
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
 from operator import attrgetter, is_
 from types import NoneType
 from typing import Any, Final
@@ -83,22 +82,44 @@ class _Memo:
 _MEMO: Final = _Memo()
 
 
-@dataclass
 class Recent:
     """The long list of messages that one thread has saved last. Its next run gets these objects, if nobody has changed them."""
 
-    ref: bytes = b""
-    messages: list[Any] = field(default_factory=list)
-    fields: list[Any] = field(default_factory=list)
-    refs: list[bytes] = field(default_factory=list)
+    def __init__(self) -> None:
+        self.untouched = False
+        """No code of the program has run since they were found unchanged."""
+        self.clear()
+
+    def clear(self) -> None:
+        """Forget the list."""
+        self.ref = b""
+        self.messages: list[Any] = []
+        self.refs: list[bytes] = []
+        self.runs: list[bytes] = []
+        """The lowest level of its tree."""
+        self._by_id: dict[str, Any] = {}
+        self._fields: list[Any] = []
+
+    def add(self, message: Any, ref: bytes) -> None:
+        """The list has grown."""
+        self.messages.append(message)
+        self.refs.append(ref)
+        self._fields.append(_MEMO.by_ref.get(ref, (None, None))[1])
+        self._by_id.update(self.by_id([message]))
+
+    def by_id(self, messages: list[Any]) -> Mapping[str, Any]:
+        """Those that have an id. For this list, none is looked at."""
+        if len(messages) == len(self.messages) > _RUN and all(map(is_, messages, self.messages)):
+            return self._by_id
+        return {each.id: each for each in messages if getattr(each, "id", None)}
 
     def begins(self, messages: list[Any]) -> bool:
         """Whether they begin with this list as it was saved. All loops here run in C."""
-        head = messages[: len(self.messages)]
+        own = self.messages
+        if len(messages) < len(own) or not all(map(is_, messages, own)):
+            return False
         with suppress(ValueError, TypeError):  # a message has got an array, or an item is no message
-            return (
-                all(map(is_, head, self.messages)) and [*map(vars, head)] == self.fields and not any(map(_EXTRA, head))
-            )
+            return self.untouched or ([*map(vars, own)] == self._fields and not any(map(_EXTRA, own)))
         return False
 
 
@@ -152,16 +173,20 @@ class Values:
             return self._item(value)
         if (recent := self._recent) is None or len(value) <= _RUN or type(value[0]) not in _MESSAGES:
             return self._tree(b"L", [*map(self._item, value)])
-        same = len(recent.refs) if recent.ref in self._known and recent.begins(value) else 0
-        recent.ref, recent.messages, recent.refs[same:] = b"", value[:same], map(self._item, value[same:])
-        recent.fields[same:] = [_MEMO.by_ref.get(ref, (None, None))[1] for ref in recent.refs[same:]]
-        recent.ref, recent.messages = self._tree(b"L", recent.refs), [*value]
+        if not (recent.ref in self._known and recent.begins(value)):
+            recent.clear()
+        recent.ref, full = b"", len(recent.refs) // _RUN
+        for each in value[len(recent.refs) :]:
+            recent.add(each, self._item(each))
+        recent.runs[full:] = self._runs(recent.refs[full * _RUN :])
+        recent.ref = self._tree(b"L", recent.runs)
         return recent.ref
 
+    def _runs(self, refs: list[bytes]) -> list[bytes]:
+        return [self._add(b"R" + msgpack.encode(refs[at : at + _RUN])) for at in range(0, len(refs), _RUN)]
+
     def _tree(self, kind: bytes, refs: list[bytes]) -> bytes:
-        while len(refs) > _RUN:
-            refs = [self._add(b"R" + msgpack.encode(refs[at : at + _RUN])) for at in range(0, len(refs), _RUN)]
-        return self._add(kind + msgpack.encode(refs))
+        return self._tree(kind, self._runs(refs)) if len(refs) > _RUN else self._add(kind + msgpack.encode(refs))
 
     def _item(self, value: Any) -> bytes:
         if type(value) in _MESSAGES and not value.__pydantic_extra__:

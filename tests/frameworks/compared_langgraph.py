@@ -48,7 +48,7 @@ class GraphTalk(Talk):
         self.streams, self.typed = streams, typed
 
     def alone(self):
-        graph = self.agent.copy({"checkpointer": InMemorySaver()})
+        graph = self.agent.copy({"checkpointer": InMemorySaver(serde=getattr(self.agent.checkpointer, "serde", None))})
         config = self.options.get("config", {})
         config = {**config, "configurable": {**config.get("configurable", {}), "thread_id": "ann"}}
         config["callbacks"] = [Streams()] if self.streams else []

@@ -236,8 +236,7 @@ async def test_a_long_run_keeps_its_whole_state_and_few_checkpoints(lg, delta):
         ]
 
     async def more(state):
-        if not delta:
-            state["messages"][0].content = f"changed {len(state['messages'])}"
+        state["messages"][0].content = f"changed {len(state['messages'])}"
         return {"messages": [("ai", str(len(state["messages"])))]}
 
     graph = lg.StateGraph(State).add_node(more).add_edge(lg.START, "more")
@@ -248,7 +247,7 @@ async def test_a_long_run_keeps_its_whole_state_and_few_checkpoints(lg, delta):
         assert len(state["checkpoints"]) < 30
         found = await cluster.call("long/1", lg.GetState())
         assert [each["content"] for each in found["messages"]] == [
-            "go" if delta else "changed 69",
+            "changed 69",
             *map(str, range(1, 70)),
         ]
         assert await cluster.call("long/1", Say("go")) == "71"

@@ -174,7 +174,7 @@ async def test_graphs_in_the_tool_of_another_framework_are_made_of_steps(lg, llm
     class Desk(lg.Agent, kind="desk"):
         @lg.handler
         async def on_say(self, ctx: lg.Context, say: Say) -> list[str]:
-            return await tool_step("shop", "1", {}, tool)
+            return await tool_step("shop", "1", {}, tool, cut_off="repeat")
 
     assert await crashing(Desk, Say("go"), gate, tmp_path) == [["did buy tea", "did buy milk"]]
     assert (rig.tool_calls(), set(rig.model_calls().values())) == ({"buy tea": 1, "buy milk": 1}, {1})
